@@ -1,0 +1,44 @@
+"""Records the compatibility fixtures with an unmodified release binary."""
+
+import argparse
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+import client_files
+import cluster
+import commands
+import redis_ring
+
+
+def _absolute(text: str) -> Path:
+    return Path(text).resolve()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("binary", type=_absolute, help="the release's annulus binary")
+    parser.add_argument("source", type=_absolute, help="the release's source tree")
+    parser.add_argument("output", type=_absolute, help="directory for the fixtures")
+    parser.add_argument("--only", choices=["commands", "cluster", "redis", "clients"])
+    parser.add_argument("--model", type=_absolute, help="keep the model build here")
+    args = parser.parse_args()
+    binary, source, output = args.binary, args.source, args.output
+    output.mkdir(parents=True, exist_ok=True)
+
+    with tempfile.TemporaryDirectory() as temporary:
+        work = Path(temporary)
+        model = args.model or work / "model"
+        recorders: dict[str, Callable[[], None]] = {
+            "commands": lambda: commands.record(binary, source, model, work, output),
+            "cluster": lambda: cluster.record(binary, work, output),
+            "redis": lambda: redis_ring.record(binary, work, output),
+            "clients": lambda: client_files.record(binary, source, work, output),
+        }
+        for name in [args.only] if args.only else recorders:
+            print(f"recording {name}", flush=True)
+            recorders[name]()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+"""Selects model episodes and merges them into one log, with one ring per episode."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import features
+from model import Decision, Model
+
+# Episodes 11 to 14 need too many entries or edit the state without a log entry.
+CANDIDATES = [*range(11), *range(15, 90), 115, 118, 119, 124]
+# Rejections do not change a ring, so the log keeps only a few of each shape.
+MAX_REPEATS = 3
+MAX_TICK_MS = 10_000
+# One ring stops right after each of these, so the log snapshots hold those states.
+STOP_AFTER = ["HandOver::Begin", "HandOver::Intend"]
+
+
+def select(model: Model) -> list[dict[str, Any]]:
+    """Returns entries without timestamps that cover all that the candidates cover."""
+    played = {number: model.play(number) for number in CANDIDATES}
+    covered = {n: [features.covered(one) for one in played[n]] for n in played}
+    repeats: Counter[frozenset[str]] = Counter()
+    entries: list[dict[str, Any]] = []
+    for ring, (number, end) in enumerate(_prefixes(covered)):
+        for decision in _thin(played[number][:end], repeats):
+            _append(entries, _rename(decision, ring, len(entries)))
+    return entries
+
+
+def _prefixes(covered: dict[int, list[set[str]]]) -> Iterator[tuple[int, int]]:
+    """Greedily yields (episode, length), cutting each after its last new feature."""
+    for feature in STOP_AFTER:
+        end, number = min(
+            (length, n)
+            for n in covered
+            for length, found in enumerate(covered[n], start=1)
+            if feature in found
+        )
+        yield number, end
+    totals = {n: set[str]().union(*covered[n]) for n in covered}
+    missing = set[str]().union(*totals.values())
+    while missing:
+        number = max(totals, key=lambda n: len(totals[n] & missing))
+        end = 0
+        while totals[number] & missing:
+            missing -= covered[number][end]
+            end += 1
+        yield number, end
+
+
+def _append(entries: list[dict[str, Any]], entry: dict[str, Any]) -> None:
+    """Appends an entry, merging consecutive ticks to shorten the log."""
+    last = entries[-1]["command"].get("Tick") if entries else None
+    tick = entry["command"].get("Tick")
+    if last and tick and last["elapsed_ms"] + tick["elapsed_ms"] <= MAX_TICK_MS:
+        last["elapsed_ms"] += tick["elapsed_ms"]
+    else:
+        entries.append(entry)
+
+
+def _thin(
+    episode: list[Decision], repeats: Counter[frozenset[str]]
+) -> Iterator[Decision]:
+    for decision in episode:
+        rejection = decision.outcome.get("Rejected")
+        if rejection:
+            shape = frozenset(features.covered(decision))
+            repeats[shape] += 1
+            # The merged log is already initialized and would accept such an entry.
+            if rejection == "NotInitialised" or repeats[shape] > MAX_REPEATS:
+                continue
+        elif _ring(decision) not in (None, "test"):
+            continue
+        yield decision
+
+
+def _ring(decision: Decision) -> Any:
+    return decision.entry["command"].get("Ring", {}).get("ring")
+
+
+def _rename(decision: Decision, episode: int, index: int) -> dict[str, Any]:
+    """Makes the ring name and the request ID unique across episodes."""
+    command, request_id = decision.entry["command"], decision.entry["request_id"]
+    if _ring(decision) == "test":
+        command = {"Ring": command["Ring"] | {"ring": f"episode-{episode}"}}
+    if request_id:
+        request_id = f"e{episode:07x}{request_id[8:]}"
+    elif "Rejected" in decision.outcome:
+        # The state stores a rejection only under a request ID.
+        request_id = f"d{index:031x}"
+    return {"request_id": request_id, "command": command}

@@ -1,0 +1,80 @@
+"""Builds and runs the release's membership model as a source of log entries."""
+
+import json
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+APPLY = "let effect = self.state.apply(&entry);"
+CAPTURE = "crate::export::capture(&entry, &effect.outcome);"
+
+
+@dataclass(frozen=True)
+class Decision:
+    """A log entry, its exact serialized form and its outcome."""
+
+    text: str
+    entry: dict[str, Any]
+    outcome: dict[str, Any]
+
+
+class Model:
+    """The model test with `model_export.rs` added. Reuses a build in `directory`."""
+
+    def __init__(self, source: Path, directory: Path) -> None:
+        self.directory = directory
+        self.executable = directory / "model-export"
+        if not self.executable.exists():
+            self._patch(source)
+            self._build()
+
+    def play(self, episode: int) -> list[Decision]:
+        """Returns the entries of one episode with seed 1."""
+        return _parse(self._run("play", EPISODE=str(episode)))
+
+    def replay(self, entries: list[dict[str, Any]]) -> list[Decision]:
+        """Applies entries to an empty state and serializes them as the release does."""
+        (self.directory / "input").write_text("\n".join(map(json.dumps, entries)))
+        return _parse(self._run("replay"))
+
+    def variants(self) -> dict[str, list[str]]:
+        """Returns the variant names of the command enums and of `Rejection`."""
+        return dict(json.loads(self._run("list_variants")))
+
+    def _patch(self, source: Path) -> None:
+        ignore = shutil.ignore_patterns("target", ".git", "node_modules")
+        shutil.copytree(source, self.directory, ignore=ignore, dirs_exist_ok=True)
+        tests = self.directory / "membership/tests/model"
+        shutil.copy(Path(__file__).with_name("model_export.rs"), tests / "export.rs")
+        main, world = tests / "main.rs", tests / "world.rs"
+        main.write_text(main.read_text() + "mod export;\n")
+        world.write_text(world.read_text().replace(APPLY, APPLY + CAPTURE))
+
+    def _build(self) -> None:
+        command = ["cargo", "test", "-j1", "--no-run", "--locked"]
+        command += ["-p", "annulus-membership", "--test", "model"]
+        command += ["--message-format=json-render-diagnostics"]
+        for name in ("annulus-membership", "annulus-ring", "serde_json", "sha2"):
+            command += ["--config", f"profile.dev.package.{name}.opt-level=0"]
+        output = subprocess.check_output(command, cwd=self.directory, timeout=900)
+        built = (json.loads(line).get("executable") for line in output.splitlines())
+        shutil.copy(next(path for path in built if path), self.executable)
+
+    def _run(self, test: str, **environment: str) -> str:
+        subprocess.run(
+            [self.executable, "--exact", f"export::{test}", "--nocapture"],
+            cwd=self.directory,
+            env=os.environ | environment,
+            stdout=subprocess.DEVNULL,
+            check=True,
+            timeout=120,
+        )
+        return (self.directory / "output").read_text()
+
+
+def _parse(output: str) -> list[Decision]:
+    rows = (line.split("\t") for line in output.splitlines())
+    return [Decision(text, json.loads(text), json.loads(out)) for text, out in rows]

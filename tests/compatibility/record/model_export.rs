@@ -1,0 +1,50 @@
+//! Exports log entries from the membership model. `model.py` adds this module to a copy of the
+//! release source; it is not part of the workspace.
+
+use std::{cell::RefCell, env, fmt::Write as _, fs};
+
+use annulus_membership::{
+    Change, Command, Entry, HandOver, Outcome, Rejection, RingCommand, State,
+};
+use serde_json::{json, to_string};
+
+use super::{episode, variants};
+
+thread_local! {
+    static LINES: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+/// Buffers one line: the entry, a tab and the outcome.
+pub fn capture(entry: &Entry, outcome: &Outcome) {
+    let (entry, outcome) = (to_string(entry).unwrap(), to_string(outcome).unwrap());
+    LINES.with_borrow_mut(|lines| writeln!(lines, "{entry}\t{outcome}").unwrap());
+}
+
+#[test]
+fn play() {
+    let number = env::var("EPISODE").unwrap().parse().unwrap();
+    assert_eq!(episode::play(1, number, None).violation, None);
+    fs::write("output", LINES.take()).unwrap();
+}
+
+#[test]
+fn replay() {
+    let mut state = State::new();
+    for line in fs::read_to_string("input").unwrap().lines() {
+        let entry = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        capture(&entry, &state.apply(&entry).outcome);
+    }
+    fs::write("output", LINES.take()).unwrap();
+}
+
+#[test]
+fn list_variants() {
+    let names = json!({
+        "Command": variants::of::<Command>(),
+        "RingCommand": variants::of::<RingCommand>(),
+        "Change": variants::of::<Change>(),
+        "HandOver": variants::of::<HandOver>(),
+        "Rejection": variants::of::<Rejection>(),
+    });
+    fs::write("output", names.to_string()).unwrap();
+}

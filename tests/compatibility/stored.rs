@@ -1,0 +1,206 @@
+//! The current code opens the data directories and client files that the release wrote.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream},
+    path::Path,
+    process::Stdio,
+};
+
+use annulus_client::Client;
+use annulus_kv::KvClient;
+use annulus_tests::{
+    cluster::{SOON, wide},
+    ports,
+    wait::{until, until_true},
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+use crate::fixture::{self, Fixture, object, text};
+
+#[tokio::test]
+async fn replaying_a_recorded_log_reproduces_every_epoch() {
+    let fixture = Fixture::start("commands-log").await;
+    fixture.assert_checksums().await;
+}
+
+#[tokio::test]
+async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
+    let fixture = Fixture::start("commands-snapshot").await;
+    fixture.assert_checksums().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() {
+    let mut fixture = Fixture::start("cluster").await;
+    let ring = fixture.ring().to_owned();
+    // The pause keeps the join at its recorded step during the first round of reads.
+    let pause = ["ring", "pause", &ring, "--reason", "test"];
+    let _ = fixture.annulus(&pause).await.done();
+    for name in fixture.node_names() {
+        let node = fixture.node("kv", &name);
+        fixture.start_node(node);
+    }
+    fixture.assert_checksums().await;
+    fixture.wait_for_nodes().await;
+    assert_kv_keys(&fixture).await;
+    let show = fixture.show().await;
+    assert_eq!(
+        show["transition"]["step"],
+        fixture.expected["transition"]["step"]
+    );
+
+    let _ = fixture.annulus(&["ring", "resume", &ring]).await.done();
+    fixture
+        .wait_for_change(text(&fixture.expected["join"]))
+        .await;
+    assert_kv_keys(&fixture).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
+    let mut fixture = Fixture::start("redis").await;
+    let mut servers = BTreeMap::new();
+    for name in fixture.node_names() {
+        let redis = Redis::start(&fixture.dir.path().join(format!("{name}-redis"))).await;
+        let mut agent = fixture.node("redis", &name);
+        agent.set_option("--server", &redis.address);
+        fixture.start_node(agent);
+        servers.insert(name, redis);
+    }
+    fixture.assert_checksums().await;
+    fixture.wait_for_nodes().await;
+    assert_redis_keys(&fixture, &servers).await;
+
+    // Reads bypass the agents. A drain makes them use their recorded replica catalogs.
+    let drain = ["node", "drain", fixture.ring(), "n1"];
+    let _ = fixture.annulus(&drain).await.done();
+    servers.remove("n1");
+    assert_redis_keys(&fixture, &servers).await;
+}
+
+#[tokio::test]
+async fn the_client_starts_from_every_recorded_cache_file_without_a_server() {
+    let expected = fixture::expected("clients");
+    let ring = text(&expected["ring"]);
+    let unresponsive = TcpListener::bind("127.0.0.1:0").expect("bind a loopback port");
+    let endpoint = unresponsive.local_addr().expect("a bound address");
+    for writer in ["rust", "python", "node"] {
+        for (version, extension) in [("current", "snapshot"), ("previous", "snapshot.previous")] {
+            let file = format!("{ring}.{extension}");
+            let source = format!("clients/{writer}/{file}");
+            let dir = TempDir::new().expect("create a temporary directory");
+            fs::copy(fixture::path(&source), dir.path().join(file)).expect("copy the cache file");
+            let client = Client::builder(ring)
+                .endpoints([endpoint])
+                .cache_dir(dir.path())
+                .connect_lazy()
+                .expect("valid client settings");
+            assert_routes(&client, &expected[version], &source);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_client_routes_by_a_recorded_ring_export() {
+    let expected = fixture::expected("clients");
+    let source = "clients/export.snapshot";
+    let client = Client::builder(text(&expected["ring"]))
+        .file(fixture::path(source))
+        .connect_lazy()
+        .expect("open the export");
+    assert_routes(&client, &expected["current"], source);
+}
+
+/// Checks the value and version of every key, including tombstones. Retries only failed reads.
+async fn assert_kv_keys(fixture: &Fixture) {
+    let kv = KvClient::new(fixture.client().await);
+    for (key_hex, recorded) in object(&fixture.expected["keys"]) {
+        let key = hex::decode(key_hex).expect("a hexadecimal key");
+        let found = until(SOON, format!("a read of key {key_hex}"), || async {
+            kv.get(&key).await.map_err(|error| error.to_string())
+        })
+        .await;
+        let found = json!({
+            "value_hex": found.value.as_ref().map(hex::encode),
+            "version": found.version.map(|version| version.to_string()),
+        });
+        assert_eq!(&found, recorded, "key {key_hex}");
+    }
+}
+
+async fn assert_redis_keys(fixture: &Fixture, servers: &BTreeMap<String, Redis>) {
+    let client = fixture.client().await;
+    for (key, recorded) in object(&fixture.expected["keys"]) {
+        let route = client.lookup(key.as_bytes()).expect("the key has an owner");
+        let owner = route.owner().node_id.as_str();
+        let found = servers[owner].get(key).expect("read from Redis");
+        assert_eq!(found.as_deref(), Some(text(recorded)), "{key} on {owner}");
+    }
+}
+
+fn assert_routes(client: &Client, expected: &Value, source: &str) {
+    let Some(held) = client.held() else {
+        panic!("{source} was not loaded: {:?}", client.status().last_error);
+    };
+    assert_eq!(held.epoch.0, wide(&expected["epoch"]), "{source}");
+    assert_eq!(
+        held.checksum.to_string(),
+        text(&expected["checksum"]),
+        "{source}"
+    );
+    for (key_hex, recorded) in object(&expected["replicas"]) {
+        let key = hex::decode(key_hex).expect("a hexadecimal key");
+        let route = client.lookup(&key).expect("the key has an owner");
+        let replicas: Vec<_> = route.members().map(|node| node.node_id.as_str()).collect();
+        assert_eq!(&json!(replicas), recorded, "{source}, key {key_hex}");
+    }
+}
+
+/// A `redis-server` that is killed on drop.
+struct Redis {
+    address: String,
+    _process: Child,
+}
+
+impl Redis {
+    /// Starts a server and waits until it has loaded the RDB file in `dir`.
+    async fn start(dir: &Path) -> Self {
+        let port = ports::free().to_string();
+        let process = Command::new("redis-server")
+            .args(["--bind", "127.0.0.1", "--port", &port, "--save", ""])
+            .current_dir(dir)
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("this test needs redis-server 7.0 or later on PATH");
+        let redis = Self {
+            address: format!("127.0.0.1:{port}"),
+            _process: process,
+        };
+        until_true(SOON, "Redis to load its RDB file", || {
+            redis.get("ready").is_ok()
+        })
+        .await;
+        redis
+    }
+
+    /// Reads a value that is one line of text.
+    fn get(&self, key: &str) -> io::Result<Option<String>> {
+        let mut stream = TcpStream::connect(&self.address)?;
+        stream.set_read_timeout(Some(SOON))?;
+        stream.write_all(format!("GET {key}\r\n").as_bytes())?;
+        let mut lines = BufReader::new(stream).lines();
+        let header = lines.next().transpose()?.unwrap_or_default();
+        match header.strip_prefix('$') {
+            Some("-1") => Ok(None),
+            Some(_) => lines.next().transpose(),
+            None => Err(io::Error::other(format!("unexpected reply {header:?}"))),
+        }
+    }
+}
