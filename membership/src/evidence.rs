@@ -289,8 +289,11 @@ pub(crate) fn copies<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CopyEvide
     #[derive(Deserialize)]
     struct Said {
         source: Option<NodeId>,
-        #[serde(flatten)]
-        copies: CopyEvidence,
+        // Not flattened: that would hide unknown fields from the log decoder.
+        gainer: NodeId,
+        ranges: u32,
+        source_root: Option<Root>,
+        gainer_root: Root,
     }
     #[derive(Default)]
     struct Gained {
@@ -302,15 +305,18 @@ pub(crate) fn copies<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CopyEvide
     let mut gained: BTreeMap<NodeId, Gained> = BTreeMap::new();
     for said in Vec::<Said>::deserialize(from)? {
         let Some(source) = said.source else {
-            copies.push(said.copies);
+            copies.push(CopyEvidence {
+                gainer: said.gainer,
+                ranges: said.ranges,
+                source_root: said.source_root,
+                gainer_root: said.gainer_root,
+            });
             continue;
         };
-        let so_far = gained.entry(said.copies.gainer).or_default();
-        so_far.ranges = so_far.ranges.saturating_add(said.copies.ranges);
-        so_far
-            .gainer_root
-            .add_source(&source, said.copies.gainer_root);
-        if let Some(root) = said.copies.source_root {
+        let so_far = gained.entry(said.gainer).or_default();
+        so_far.ranges = so_far.ranges.saturating_add(said.ranges);
+        so_far.gainer_root.add_source(&source, said.gainer_root);
+        if let Some(root) = said.source_root {
             let roots = so_far.source_root.get_or_insert_default();
             roots.add_source(&source, root);
         }

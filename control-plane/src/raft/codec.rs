@@ -2,25 +2,80 @@
 //!
 //! JSON, because the log outlives releases and a self-describing form can gain fields.
 
-use std::io;
+use std::{fmt, io, path::Path};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::de::DeserializeOwned;
 
 use super::types::{LogEntry, Payload};
+use super::{StartError, stored};
 
 const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Bytes that are no payload.
+/// Why stored or received bytes cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CodecError {
-    #[error("the payload is empty")]
-    Empty,
-    #[error("payload kind {0} is unknown to this release")]
-    Kind(u8),
-    #[error("the payload is not what its kind says: {0}")]
-    Json(#[from] serde_json::Error),
+    /// The bytes are not what any version writes.
+    #[error("{0}")]
+    Damaged(String),
+    /// The bytes are intact, but hold something that this version does not know.
+    #[error("{0}")]
+    Newer(String),
+}
+
+impl CodecError {
+    /// Names the record that failed.
+    pub(super) fn within(self, record: impl fmt::Display) -> Self {
+        match self {
+            Self::Damaged(reason) => Self::Damaged(format!("{record}: {reason}")),
+            Self::Newer(reason) => Self::Newer(format!("{record}: {reason}")),
+        }
+    }
+
+    /// The startup error for data at `path`.
+    pub(super) fn at(self, path: &Path) -> StartError {
+        let path = path.to_owned();
+        match self {
+            Self::Damaged(reason) => StartError::Damaged { path, reason },
+            Self::Newer(reason) => StartError::Newer { path, reason },
+        }
+    }
+}
+
+impl From<String> for CodecError {
+    fn from(reason: String) -> Self {
+        Self::Damaged(reason)
+    }
+}
+
+impl From<serde_json::Error> for CodecError {
+    /// Checksums are verified first, so valid JSON of another shape was written that way.
+    fn from(error: serde_json::Error) -> Self {
+        if error.is_data() {
+            Self::Newer(error.to_string())
+        } else {
+            Self::Damaged(error.to_string())
+        }
+    }
+}
+
+/// Decodes all of `json` or fails. By default serde skips unknown fields, and a server would
+/// then apply a different command than the one that was committed.
+pub(super) fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
+    let mut unknown = None;
+    // A trait object, so that callers share the compiled decoders of common types.
+    let note: &mut dyn FnMut(serde_ignored::Path<'_>) = &mut |path| {
+        unknown.get_or_insert_with(|| path.to_string());
+    };
+    let mut reader = serde_json::Deserializer::from_slice(json);
+    let value = serde_ignored::deserialize(&mut reader, note)?;
+    reader.end()?;
+    match unknown {
+        None => Ok(value),
+        Some(path) => Err(CodecError::Newer(format!("unknown field `{path}`"))),
+    }
 }
 
 pub(super) fn encode_payload(payload: &Payload) -> io::Result<Bytes> {
@@ -33,18 +88,22 @@ pub(super) fn encode_payload(payload: &Payload) -> io::Result<Bytes> {
         }
         Payload::Membership(membership) => {
             bytes.get_mut().put_u8(MEMBERSHIP);
-            serde_json::to_writer(&mut bytes, membership)?;
+            serde_json::to_writer(&mut bytes, &stored::Membership(membership.clone()))?;
         }
     }
     Ok(bytes.into_inner().freeze())
 }
 
 pub(super) fn decode_payload(bytes: &Bytes) -> Result<Payload, CodecError> {
-    let (kind, json) = bytes.split_first().ok_or(CodecError::Empty)?;
+    let (kind, json) = bytes
+        .split_first()
+        .ok_or_else(|| "the payload is empty".to_owned())?;
     match *kind {
         BLANK => Ok(Payload::Blank),
         NORMAL => Ok(Payload::Normal(LogEntry::from_json(bytes.slice(1..))?)),
-        MEMBERSHIP => Ok(Payload::Membership(serde_json::from_slice(json)?)),
-        kind => Err(CodecError::Kind(kind)),
+        MEMBERSHIP => Ok(Payload::Membership(
+            from_json::<stored::Membership>(json)?.0,
+        )),
+        kind => Err(CodecError::Newer(format!("unknown payload kind {kind}"))),
     }
 }

@@ -128,15 +128,13 @@ pub enum StartError {
         /// Who asked.
         expected: u64,
     },
-    /// Written by a newer release.
-    #[error("{dir} has store format {found}, this release reads {expected}: start the release that wrote it", dir = dir.display())]
-    Format {
-        /// Which directory.
-        dir: PathBuf,
-        /// What it says.
-        found: u64,
-        /// What is known here.
-        expected: u64,
+    /// Written by a newer version.
+    #[error("{path} was written by a newer version of Annulus ({reason}); keep the directory and start the version that wrote it, or a later one", path = path.display())]
+    Newer {
+        /// The file or directory.
+        path: PathBuf,
+        /// What this version does not support.
+        reason: String,
     },
     /// Something in it is not as it was written.
     #[error("{path} is damaged: {reason}; this server does not start with it. Remedy: keep the directory for inspection, remove this server from the cluster and add a new one under a new id with an empty directory", path = path.display())]

@@ -20,9 +20,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::StartError;
+use super::codec::{self, CodecError};
 use super::log_store::{MemoryStorage, sync_directory, write_durably};
 use super::types::{SnapshotMeta, StoredMembership};
+use super::{StartError, stored};
 
 const MAGIC: &[u8] = b"annulus log snapshot 1\n";
 const HASH: usize = 64;
@@ -40,30 +41,19 @@ pub(super) enum LogSnapshots {
 }
 
 /// What one holds.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug)]
 pub(super) struct Content {
     pub(super) meta: SnapshotMeta,
     pub(super) state: State,
     pub(super) shelf: Shelf,
 }
 
-/// The same, borrowed.
-#[derive(Serialize)]
-struct ContentRef<'a> {
-    meta: &'a SnapshotMeta,
-    state: &'a State,
-    shelf: &'a Shelf,
-}
-
-/// Bytes that are no log snapshot, or no longer.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum SnapshotError {
-    #[error("it does not begin as a log snapshot of this format does")]
-    Magic,
-    #[error("its content hashes to {found}, its header says {expected}")]
-    Hash { found: String, expected: String },
-    #[error("its content does not read: {0}")]
-    Content(#[from] serde_json::Error),
+/// The JSON form of [`Content`]: borrowed when written, owned when read.
+#[derive(Serialize, Deserialize)]
+struct Body<S, H> {
+    meta: stored::SnapshotMeta,
+    state: S,
+    shelf: H,
 }
 
 /// The bytes of a log snapshot.
@@ -74,7 +64,14 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
     let body = bytes.len();
     #[cfg(feature = "bait")]
     let state = &without_answers(state);
-    serde_json::to_writer(&mut bytes, &ContentRef { meta, state, shelf })?;
+    serde_json::to_writer(
+        &mut bytes,
+        &Body {
+            meta: meta.into(),
+            state,
+            shelf,
+        },
+    )?;
     let hash = hex::encode(Sha256::digest(&bytes[body..]));
     bytes[MAGIC.len()..MAGIC.len() + HASH].copy_from_slice(hash.as_bytes());
     Ok(bytes.into())
@@ -91,19 +88,24 @@ fn without_answers(state: &State) -> State {
 }
 
 /// Checks the hash, then reads.
-pub(super) fn decode(bytes: &[u8]) -> Result<Content, SnapshotError> {
-    let body = checked(bytes)?;
-    Ok(serde_json::from_slice(body)?)
+pub(super) fn decode(bytes: &[u8]) -> Result<Content, CodecError> {
+    let Body { meta, state, shelf } = codec::from_json(checked(bytes)?)?;
+    Ok(Content {
+        meta: meta.into(),
+        state,
+        shelf,
+    })
 }
 
-fn checked(bytes: &[u8]) -> Result<&[u8], SnapshotError> {
-    let rest = bytes.strip_prefix(MAGIC).ok_or(SnapshotError::Magic)?;
-    let (expected, rest) = rest.split_at_checked(HASH).ok_or(SnapshotError::Magic)?;
-    let body = rest.strip_prefix(b"\n").ok_or(SnapshotError::Magic)?;
+fn checked(bytes: &[u8]) -> Result<&[u8], CodecError> {
+    let no_header = || "it does not begin as a log snapshot does".to_owned();
+    let rest = bytes.strip_prefix(MAGIC).ok_or_else(no_header)?;
+    let (expected, rest) = rest.split_at_checked(HASH).ok_or_else(no_header)?;
+    let body = rest.strip_prefix(b"\n").ok_or_else(no_header)?;
     let found = hex::encode(Sha256::digest(body));
     if found.as_bytes() != expected {
         let expected = String::from_utf8_lossy(expected).into_owned();
-        return Err(SnapshotError::Hash { found, expected });
+        return Err(format!("its content hashes to {found}, its header says {expected}").into());
     }
     Ok(body)
 }
@@ -165,10 +167,7 @@ impl LogSnapshots {
                         Err(error) => return Err(failed(&file, error)),
                     }
                 };
-                checked(&bytes).map_err(|error| StartError::Damaged {
-                    path: file.clone(),
-                    reason: error.to_string(),
-                })?;
+                checked(&bytes).map_err(|error| error.at(&file))?;
                 Ok(Some(bytes.into()))
             }
         }
@@ -208,12 +207,12 @@ fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Reads the head of a content only: for serving, where the state is not needed.
-pub(super) fn meta_of(bytes: &[u8]) -> Result<SnapshotMeta, SnapshotError> {
+pub(super) fn meta_of(bytes: &[u8]) -> Result<SnapshotMeta, CodecError> {
     #[derive(Deserialize)]
     struct Head {
-        meta: SnapshotMeta,
+        meta: stored::SnapshotMeta,
     }
-    Ok(serde_json::from_slice::<Head>(checked(bytes)?)?.meta)
+    Ok(serde_json::from_slice::<Head>(checked(bytes)?)?.meta.into())
 }
 
 /// What a new state machine starts from.

@@ -28,6 +28,7 @@ mod runtime;
 mod service;
 mod shared;
 mod standing;
+mod stored;
 mod types;
 mod wire;
 

@@ -23,7 +23,7 @@ use tonic::{Request, Status};
 use super::dial::{Dial, DialError};
 use super::log_store::Name;
 use super::types::{Snapshot, TypeConfig, Vote};
-use super::wire;
+use super::{stored, wire};
 
 /// The metadata field that says whom a call is for, so that a server that took over another's
 /// address does not answer in its name.
@@ -250,7 +250,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let bytes = snapshot.snapshot;
         let total = bytes.len() as u64;
         let deadline = SNAPSHOT_GRACE + Duration::from_secs(total / SNAPSHOT_BYTES_PER_SECOND);
-        let meta = serde_json::to_vec(&snapshot.meta)
+        let meta = serde_json::to_vec(&stored::SnapshotMeta::from(&snapshot.meta))
             .map_err(|error| NetworkError::<TypeConfig>::new(&error))?;
         let head = v1::SnapshotMeta {
             vote: Some(wire::vote_out(vote)),

@@ -533,9 +533,10 @@ fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, Star
     let snapshots = LogSnapshots::directory(dir.join("snapshots"))?;
     let newest = snapshots.newest()?;
     let newest = newest.map(|bytes| log_snapshot::decode(&bytes)).transpose();
-    let newest = newest.map_err(|error| StartError::Damaged {
-        path: snapshots.path(),
-        reason: format!("the newest log snapshot: {error}"),
+    let newest = newest.map_err(|error| {
+        error
+            .within("the newest log snapshot")
+            .at(&snapshots.path())
     })?;
     // What was purged from the log must be in a log snapshot, or it is nowhere.
     let covered = newest.as_ref().and_then(|newest| newest.meta.last_log_id);

@@ -17,7 +17,7 @@ use super::node::Node;
 use super::runtime::apart;
 use super::service::NOT_APPENDED;
 use super::types::{LogEntry, LogId};
-use super::{Leader, ProposeError, ReadError, Standing, wire};
+use super::{Leader, ProposeError, ReadError, Standing, codec, wire};
 
 /// Most bytes of an entry. Larger targets are refused when they are planned.
 pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
@@ -248,7 +248,7 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
     let size = message.request.len() as u64;
     let request = node.peers().addressed(leader.id, left(until), message);
     match tokio::time::timeout(left(until), client.propose(request)).await {
-        Ok(Ok(response)) => match serde_json::from_slice(&response.into_inner().outcome) {
+        Ok(Ok(response)) => match codec::from_json(&response.into_inner().outcome) {
             Ok(outcome) => Attempt::Done(outcome),
             Err(error) => Attempt::Perhaps(format!("the leader's answer does not read: {error}")),
         },

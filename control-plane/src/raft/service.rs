@@ -16,7 +16,7 @@ use super::node::Node;
 use super::propose::{self, Attempt};
 use super::runtime::{LARGE, apart};
 use super::types::Snapshot;
-use super::{ProposeError, wire};
+use super::{ProposeError, codec, stored, wire};
 
 /// How long a peer may be silent within a log snapshot.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(15);
@@ -144,10 +144,10 @@ impl Service for RaftService {
         let mut stream = self.take(request)?;
         let (head, bytes) = gather(&mut stream).await?;
         let vote = wire::vote_in(head.vote)?;
-        let meta = serde_json::from_slice(&head.meta)
+        let meta: stored::SnapshotMeta = codec::from_json(&head.meta)
             .map_err(|error| Status::invalid_argument(format!("meta does not read: {error}")))?;
         let snapshot = Snapshot {
-            meta,
+            meta: meta.into(),
             snapshot: bytes,
         };
         let raft = self.node.raft();
@@ -182,9 +182,7 @@ impl Service for RaftService {
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
         let request = self.take(request)?.request;
-        let read = apart(request.len() > LARGE, move || {
-            serde_json::from_slice(&request)
-        });
+        let read = apart(request.len() > LARGE, move || codec::from_json(&request));
         let request = read
             .await
             .map_err(stopped)?

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::codec::{self, CodecError};
 use annulus_membership::{Applied, Command, Entry, Outcome};
 use annulus_ring::Epoch;
 use bytes::Bytes;
 use openraft::impls::leader_id_std;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::runtime::SeededTokio;
 
@@ -40,9 +40,9 @@ impl LogEntry {
         })
     }
 
-    pub(super) fn from_json(json: Bytes) -> Result<Self, serde_json::Error> {
+    pub(super) fn from_json(json: Bytes) -> Result<Self, CodecError> {
         Ok(Self {
-            entry: Arc::new(serde_json::from_slice(&json)?),
+            entry: Arc::new(codec::from_json(&json)?),
             json,
         })
     }
@@ -53,18 +53,6 @@ impl LogEntry {
 
     pub(super) fn json(&self) -> &Bytes {
         &self.json
-    }
-}
-
-impl Serialize for LogEntry {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.entry.serialize(to)
-    }
-}
-
-impl<'de> Deserialize<'de> for LogEntry {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Self::new(Entry::deserialize(from)?).map_err(serde::de::Error::custom)
     }
 }
 

@@ -6,8 +6,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use super::codec;
 use super::types::{LogEntry, LogId, Payload, RaftEntry, TypeConfig, Vote, log_id};
+use super::{codec, stored};
 
 /// Most bytes of one raft message on either end: one entry at its limit, or many small ones.
 pub(super) const MAX_MESSAGE_BYTES: usize = 12 << 20;
@@ -20,7 +20,10 @@ pub(super) enum WireError {
     #[error("{field} is {found}, which this release does not know")]
     Unknown { field: &'static str, found: i32 },
     #[error("entry {index}: {reason}")]
-    Entry { index: u64, reason: String },
+    Entry {
+        index: u64,
+        reason: codec::CodecError,
+    },
     #[error("entries are not consecutive: {found} follows {before}")]
     Order { before: u64, found: u64 },
 }
@@ -73,7 +76,9 @@ pub(super) fn append_out(
         let payload = match &entry.payload {
             Payload::Blank => Wire::Blank(true),
             Payload::Normal(entry) => Wire::Normal(entry.json().clone()),
-            Payload::Membership(voters) => Wire::Membership(serde_json::to_vec(voters)?.into()),
+            Payload::Membership(voters) => {
+                Wire::Membership(serde_json::to_vec(&stored::Membership(voters.clone()))?.into())
+            }
         };
         Ok(v1::RaftEntry {
             log_id: Some(log_id_out(entry.log_id)),
@@ -121,16 +126,16 @@ fn entry_in(entry: v1::RaftEntry) -> Result<RaftEntry, WireError> {
     let log_id = log_id_in(entry.log_id.ok_or(WireError::Missing("log_id"))?);
     let bad = |error: codec::CodecError| WireError::Entry {
         index: log_id.index,
-        reason: error.to_string(),
+        reason: error,
     };
     let payload = match entry.payload.ok_or(WireError::Missing("payload"))? {
         Wire::Blank(_) => Payload::Blank,
-        Wire::Normal(json) => {
-            Payload::Normal(LogEntry::from_json(json).map_err(|error| bad(error.into()))?)
-        }
-        Wire::Membership(json) => {
-            Payload::Membership(serde_json::from_slice(&json).map_err(|error| bad(error.into()))?)
-        }
+        Wire::Normal(json) => Payload::Normal(LogEntry::from_json(json).map_err(bad)?),
+        Wire::Membership(json) => Payload::Membership(
+            codec::from_json::<stored::Membership>(&json)
+                .map_err(bad)?
+                .0,
+        ),
     };
     Ok(RaftEntry { log_id, payload })
 }

@@ -39,10 +39,9 @@ impl Identity {
     pub(super) fn check(self, dir: &Path, server_id: u64) -> Result<(), StartError> {
         let dir = dir.to_owned();
         if self.format != FORMAT {
-            return Err(StartError::Format {
-                dir,
-                found: self.format,
-                expected: FORMAT,
+            return Err(StartError::Newer {
+                path: dir,
+                reason: format!("format {}", self.format),
             });
         }
         if self.server_id != server_id {

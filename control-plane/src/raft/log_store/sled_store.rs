@@ -21,8 +21,9 @@ use super::identity::{DirectoryLock, Identity, failed, sync_directory};
 use super::mark::Mark;
 use super::record::{self, Assembler};
 use super::store::{Change, Loaded, Store, StoreError};
+use crate::raft::codec::{self, CodecError};
 use crate::raft::types::LogId;
-use crate::raft::{StartError, codec};
+use crate::raft::{StartError, stored};
 
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
@@ -131,18 +132,19 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         .open_tree("meta")
         .map_err(|error| damaged(error.to_string()))?;
 
+    let unreadable = |error: CodecError| error.at(&store);
     let inside: Identity = read_meta(&meta, IDENTITY)
-        .map_err(&damaged)?
+        .map_err(unreadable)?
         .ok_or_else(|| damaged("it holds no identity: it has lost what it held".to_owned()))?;
     inside.check(dir, server_id)?;
-    let sequence = read_meta(&meta, SEQUENCE).map_err(&damaged)?.unwrap_or(0);
+    let sequence = read_meta(&meta, SEQUENCE).map_err(unreadable)?.unwrap_or(0);
     if sequence < witnessed {
         return Err(damaged(format!(
             "it ends at write {sequence}, but write {witnessed} was durable: its tail is gone, or \
              it is an old copy"
         )));
     }
-    let (loaded, parts) = load(&log, &meta).map_err(&damaged)?;
+    let (loaded, parts) = load(&log, &meta).map_err(unreadable)?;
     if identity.is_none() {
         // The power went between the rename of the store and this line; nothing is in it yet.
         if loaded.vote.is_some() || !loaded.entries.is_empty() || loaded.purged.is_some() {
@@ -262,11 +264,13 @@ fn make(dir: &Path, store: &Path, mark: &Path, server_id: u64) -> Result<(), Sta
 
 type Parts = BTreeMap<u64, u16>;
 
-fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), String> {
-    let purged: Option<LogId> = read_meta(meta, PURGED)?;
+fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecError> {
+    let purged = read_meta::<stored::LogId>(meta, PURGED)?.map(LogId::from);
     let mut loaded = Loaded {
-        vote: read_meta(meta, VOTE)?,
-        committed: read_meta::<Option<LogId>>(meta, COMMITTED)?.flatten(),
+        vote: read_meta::<stored::Vote>(meta, VOTE)?.map(Into::into),
+        committed: read_meta::<Option<stored::LogId>>(meta, COMMITTED)?
+            .flatten()
+            .map(Into::into),
         purged,
         entries: BTreeMap::new(),
         cluster_id: read_meta(meta, CLUSTER)?,
@@ -290,8 +294,8 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), String> 
     }
     for (index, (log_id, payload)) in assembler.finish(purged)? {
         let size = payload.len();
-        let payload =
-            codec::decode_payload(&payload).map_err(|error| format!("entry {index}: {error}"))?;
+        let payload = codec::decode_payload(&payload)
+            .map_err(|error| error.within(format_args!("entry {index}")))?;
         loaded
             .entries
             .insert(index, (openraft::Entry { log_id, payload }, size));
@@ -307,7 +311,8 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), String> 
             "its last entry is of term {}, its vote of {}: the vote has been lost",
             last_term.unwrap_or(0),
             voted_in.map_or_else(|| "none".to_owned(), |term| term.to_string())
-        ));
+        )
+        .into());
     }
     Ok((loaded, parts))
 }
@@ -320,18 +325,18 @@ fn meta_value(value: &impl Serialize) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-fn read_meta<T: DeserializeOwned>(meta: &sled::Tree, name: &str) -> Result<Option<T>, String> {
+fn read_meta<T: DeserializeOwned>(meta: &sled::Tree, name: &str) -> Result<Option<T>, CodecError> {
     let Some(bytes) = meta.get(name).map_err(|error| error.to_string())? else {
         return Ok(None);
     };
     let whole = bytes.split_first_chunk::<4>();
     let whole = whole.filter(|(crc, json)| crc32fast::hash(json).to_be_bytes() == **crc);
     let Some((_, json)) = whole else {
-        return Err(format!("its {name} does not match its checksum"));
+        return Err(format!("its {name} does not match its checksum").into());
     };
-    serde_json::from_slice(json)
+    codec::from_json(json)
         .map(Some)
-        .map_err(|error| format!("its {name}: {error}"))
+        .map_err(|error| error.within(format_args!("its {name}")))
 }
 
 impl SledStore {
@@ -422,10 +427,12 @@ impl Store for SledStore {
                 Change::Vote(_) | Change::Purged(_) => {
                     self.apply(&self.log, std::mem::take(&mut log))?;
                     match change {
-                        Change::Vote(vote) => self.put_meta(&mut meta, VOTE, vote)?,
+                        Change::Vote(vote) => {
+                            self.put_meta(&mut meta, VOTE, &stored::Vote::from(*vote))?
+                        }
                         Change::Purged(upto) => {
                             self.purged = self.purged.max(Some(upto.index));
-                            self.put_meta(&mut meta, PURGED, upto)?;
+                            self.put_meta(&mut meta, PURGED, &stored::LogId::from(*upto))?;
                         }
                         Change::Put { .. }
                         | Change::Committed(_)
@@ -434,7 +441,9 @@ impl Store for SledStore {
                     }
                     self.apply_in_turn(&self.meta, std::mem::take(&mut meta))?;
                 }
-                Change::Committed(committed) => self.put_meta(&mut meta, COMMITTED, committed)?,
+                Change::Committed(committed) => {
+                    self.put_meta(&mut meta, COMMITTED, &committed.map(stored::LogId::from))?
+                }
                 Change::Cluster(id) => self.put_meta(&mut meta, CLUSTER, id)?,
             }
         }
