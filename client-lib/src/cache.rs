@@ -52,7 +52,12 @@ pub(crate) enum LoadError {
 impl LoadError {
     /// Whether the file itself is at fault, and not only the way to it or what is held already.
     fn is_damage(&self) -> bool {
-        !matches!(self, Self::Read { .. }) && !self.is_old_news()
+        !matches!(self, Self::Read { .. }) && !self.is_old_news() && !self.needs_upgrade()
+    }
+
+    /// Whether a newer version wrote the file.
+    pub(crate) fn needs_upgrade(&self) -> bool {
+        matches!(self, Self::Refused { source, .. } if source.needs_upgrade())
     }
 
     /// Whether it is only not newer than what is held.

@@ -76,6 +76,20 @@ impl SnapshotRefused {
         matches!(self.decoding(), Some(DecodeError::NotNewer { .. }))
     }
 
+    /// Whether the snapshot is intact but needs a newer version of this library.
+    #[must_use]
+    pub fn needs_upgrade(&self) -> bool {
+        match self.decoding() {
+            Some(DecodeError::Format { found, expected }) => found > expected,
+            Some(
+                DecodeError::UnknownHash { .. }
+                | DecodeError::UnknownLayout { .. }
+                | DecodeError::UnknownState { .. },
+            ) => true,
+            _ => false,
+        }
+    }
+
     /// The alarm: one epoch with two checksums, as (epoch, held, found).
     #[must_use]
     pub fn fork(&self) -> Option<(Epoch, Checksum, Checksum)> {

@@ -90,9 +90,10 @@ impl Followed {
             };
             seen = now;
             if let Err(error) = taken {
-                let is_damage = !error.is_old_news();
-                if is_damage {
-                    this.board.update(|status| status.damaged_file_count += 1);
+                if !error.is_old_news() {
+                    if !error.needs_upgrade() {
+                        this.board.update(|status| status.damaged_file_count += 1);
+                    }
                     this.board.trouble(&error);
                 }
                 tracing::warn!(ring = %this.current.ring(), %error, "the new file is not used");

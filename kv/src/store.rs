@@ -88,7 +88,9 @@ pub enum OpenError {
         reason: String,
     },
     /// Written by another version.
-    #[error("store {path} has format {found}, this version reads {FORMAT}")]
+    #[error(
+        "store {path} was written by a newer version of Annulus (it has format {found}, this version reads {FORMAT}); keep the directory and start that version or a later one"
+    )]
     Format {
         /// Which file.
         path: String,
@@ -515,6 +517,17 @@ fn open_whole(path: &Path) -> Result<Database, OpenError> {
     };
     let damage = match std::panic::catch_unwind(open) {
         Ok(Ok(database)) => return Ok(database),
+        // redb reports its own newer file formats as corruption.
+        Ok(Err(redb::Error::Corrupted(reason))) if reason.contains("file format version <=") => {
+            let text = format!(
+                "written by a newer version of Annulus ({reason}); keep the directory and start that version or a later one"
+            );
+            let error = std::io::Error::new(std::io::ErrorKind::Unsupported, text);
+            return Err(OpenError::Engine {
+                path: shown,
+                source: Box::new(redb::Error::Io(error)),
+            });
+        }
         Ok(Err(redb::Error::Corrupted(reason))) => reason,
         // The engine's own word, not the system's: the file does not begin like one of its files.
         Ok(Err(redb::Error::Io(error))) if error.raw_os_error().is_none() => error.to_string(),

@@ -135,7 +135,9 @@ pub enum DecodeError {
         expected: Checksum,
     },
     /// A format from the future: upgrade this program.
-    #[error("snapshot format {found} is not known here, expected {expected}; upgrade this program")]
+    #[error(
+        "snapshot format {found} needs a newer version of Annulus, this one reads format {expected}; upgrade this program"
+    )]
     Format {
         /// As found.
         found: u32,

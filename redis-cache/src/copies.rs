@@ -24,6 +24,7 @@ enum Role {
 
 /// One copy's line in the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Row {
     slot: Slot,
     role: Role,
@@ -48,13 +49,25 @@ pub(crate) struct State {
     pub complete: bool,
 }
 
+/// Valid JSON of an unknown shape was written that way, so it is newer rather than damaged.
+fn decode(bytes: &[u8]) -> io::Result<Vec<Row>> {
+    serde_json::from_slice(bytes).map_err(|error| {
+        if serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok() {
+            let text = format!("{FILE} was written by a newer version of Annulus ({error}); keep the directory and start that version or a later one");
+            return io::Error::new(io::ErrorKind::Unsupported, text);
+        }
+        let text = format!("{FILE} is damaged ({error}); delete it to start with a cold cache");
+        io::Error::new(io::Error::from(error).kind(), text)
+    })
+}
+
 impl Copies {
     /// Opens the file in `dir`, or begins without copies.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let path = dir.join(FILE);
         let rows: Vec<Row> = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes)?,
+            Ok(bytes) => decode(&bytes)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
@@ -156,6 +169,19 @@ impl Copies {
 #[allow(clippy::unwrap_used, reason = "an expectation of the test")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn newer_files_are_told_apart_from_damaged_ones() {
+        for (json, word) in [
+            (r#"[{"slot":1,"role":"live","added":1}]"#, "newer version"),
+            (r#"[{"slot":1,"role":"added"}]"#, "newer version"),
+            (r#"{"format":2}"#, "newer version"),
+            (r#"[{"slot":1,"#, "damaged"),
+        ] {
+            let error = super::decode(json.as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(word), "{json}: {error}");
+        }
+    }
 
     #[test]
     fn copies_outlive_the_process_and_markers_need_not() {

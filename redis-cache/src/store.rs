@@ -36,9 +36,7 @@ const CHUNK: usize = 200;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The directory of the copies' file, or the file.
-    #[error(
-        "directory {path}: {source}; a damaged copies.json may be deleted, the node is cold then"
-    )]
+    #[error("directory {path}: {source}")]
     Copies {
         /// Which.
         path: String,

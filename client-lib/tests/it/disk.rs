@@ -65,12 +65,42 @@ async fn a_client_starts_from_its_file_with_nobody_up() {
     assert_eq!(stub.requests()[0].have.as_ref().unwrap().epoch, 2);
 }
 
+/// The cases of [`damaged`] that a newer version could have written.
+const NEWER: &[&str] = &["unknown hash", "unknown layout", "unknown format"];
+
+#[tokio::test]
+async fn a_newer_file_is_reported_as_newer_and_stays_in_place() {
+    let cases = damaged(2);
+    for name in NEWER {
+        let dir = tempfile::tempdir().unwrap();
+        let content = cases
+            .iter()
+            .find(|case| case.0 == *name)
+            .unwrap()
+            .1
+            .encode_to_vec();
+        fs::write(file(dir.path()), &content).unwrap();
+        let status = alone(dir.path()).status();
+        assert_eq!(
+            (status.damaged_file_count, status.epoch),
+            (0, None),
+            "{name}"
+        );
+        assert!(
+            format!("{:?}", status.last_error).contains("upgrade this program"),
+            "{status:?}"
+        );
+        assert_eq!(fs::read(file(dir.path())).unwrap(), content);
+    }
+}
+
 #[tokio::test]
 async fn c46_a_damaged_file_is_refused_counted_and_kept_aside() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut files: Vec<(String, Vec<u8>)> = damaged(2)
         .into_iter()
+        .filter(|(name, ..)| !NEWER.contains(name))
         .map(|(name, message, _)| (name.to_owned(), message.encode_to_vec()))
         .collect();
     let good = bytes(2).encode_to_vec();

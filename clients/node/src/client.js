@@ -254,6 +254,8 @@ export class Client {
         if (error instanceof Refused && error.why === 'not_newer') return;
         this.#note(error, path);
         if (!(error instanceof Refused)) continue;
+        // Intact, but written by a newer version.
+        if (['format', 'unknown_hash', 'unknown_layout', 'unknown_state'].includes(error.why)) continue;
         try {
           keep.putAside(path);
         } catch (failed) {

@@ -114,7 +114,7 @@ function verify(message, expect) {
 
 function formatIsKnown(found) {
   if (found !== FORMAT) {
-    throw new Refused('format', `format ${found} is not known here, expected ${FORMAT}; upgrade this package`);
+    throw new Refused('format', `format ${found} needs a newer version of Annulus, this one reads format ${FORMAT}; upgrade this package`);
   }
 }
 

@@ -248,6 +248,9 @@ class Client:
                     # A good one: what ``file`` named is as new.
                     return
                 self._note(error, str(path))
+                if error.why in ("format", "unknown_hash", "unknown_layout", "unknown_state"):
+                    # Intact, but written by a newer version.
+                    continue
                 # Or the next good snapshot would push the damaged one over the previous.
                 try:
                     path.replace(str(path) + ".damaged")

@@ -163,7 +163,7 @@ def verify(message: Dict[str, Any], expect: Expect) -> Dict[str, Any]:
 
 def _format(found: int) -> None:
     if found != FORMAT:
-        told = "format %d is not known here, expected %d; upgrade this package"
+        told = "format %d needs a newer version of Annulus, this one reads format %d; upgrade this package"
         raise Refused("format", told % (found, FORMAT))
 
 

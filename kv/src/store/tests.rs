@@ -545,6 +545,23 @@ fn a_second_process_is_refused_and_another_format_named() {
 }
 
 #[test]
+fn a_newer_storage_engine_format_is_not_called_damage() {
+    let (dir, store) = open();
+    drop(store);
+    let path = dir.path().join(super::FILE);
+    let mut bytes = std::fs::read(&path).unwrap();
+    // The first byte of each of redb's two commit slots is the file format version.
+    (bytes[64], bytes[192]) = (99, 99);
+    std::fs::write(&path, &bytes).unwrap();
+    let error = Store::open(dir.path()).unwrap_err().to_string();
+    assert!(
+        error.contains("newer version") && !error.contains("damaged"),
+        "{error}"
+    );
+    assert!(std::fs::read(&path).unwrap() == bytes);
+}
+
+#[test]
 fn a_cut_does_not_see_later_writes() {
     let (_dir, store) = live();
     store
