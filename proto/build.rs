@@ -2,7 +2,7 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
-        "common", "status", "plan", "explain", "admin", "watch", "agent", "raft",
+        "common", "status", "plan", "explain", "admin", "watch", "agent", "raft", "upgrade",
     ]
     .map(|name| format!("annulus/v1/{name}.proto"));
     println!("cargo::rerun-if-changed=annulus");

@@ -339,18 +339,23 @@ impl Link {
             return Ok(true);
         }
         let incarnation = Incarnation(welcome.incarnation);
-        if known.incarnation != incarnation || known.cluster_id.is_none() {
+        let registers = known.incarnation != incarnation || known.cluster_id.is_none();
+        let format = known.format.max(welcome.feature_level);
+        if registers || format > known.format {
             let shared = self.shared.clone();
             let synced = simulated::spawn_blocking(move || {
                 shared.identity.update(|known| {
                     known.incarnation = incarnation;
                     known.cluster_id = Some(found);
+                    known.format = format;
                 })
             });
             synced
                 .await
                 .map_err(StepError::from)?
                 .map_err(StepError::from)?;
+        }
+        if registers {
             self.shared
                 .status
                 .send_modify(|status| status.incarnation = incarnation);

@@ -37,12 +37,14 @@ impl From<v1::ClusterStatus> for ClusterView {
             matched_index: server.matched_index.map(Into::into),
             heard_ms_ago: server.heard_ms_ago.map(Into::into),
             trouble: server.trouble,
+            diverged: server.diverged,
         };
         Self {
             cluster_id: hex::encode(&status.cluster_id),
             freshness: status.freshness.unwrap_or_default().into(),
             leader_id: led.then(|| status.leader_id.into()),
             leader_endpoint: Some(status.leader_endpoint).filter(|endpoint| !endpoint.is_empty()),
+            feature_level: annulus_ring::FeatureLevel::from_wire(status.feature_level).0,
             term: status.term.into(),
             last_log_index: status.last_log_index.into(),
             watchers: status.watchers,

@@ -212,13 +212,30 @@ pub enum ClusterCommand {
         /// Servers as ID=HOST:PORT [default: the endpoints, numbered from 1]
         #[arg(value_name = "ID=HOST:PORT", value_parser = parse_server)]
         servers: Vec<(u64, String)>,
+        /// Start at this feature level, to admit older agents [default: the newest]
+        #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
+        feature_level: Option<u32>,
     },
+    /// Follow and finish a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
+    /// Check that all servers hold the same state
+    Verify,
     /// Servers, leader, term and how far each has got
     Status {
         /// Answer from the asked server's own state, whatever its age
         #[arg(long)]
         local: bool,
     },
+}
+
+/// `annulus cluster upgrade ..`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Show the feature level and the version of each server and agent
+    Status,
+    /// Raise the feature level; older binaries cannot be put back afterwards
+    Finalize,
 }
 
 /// `annulus ring ..`.

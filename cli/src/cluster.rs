@@ -1,7 +1,11 @@
 //! `annulus cluster`: founding the control plane, and its servers.
 
+mod upgrade;
+mod verify;
+
 use std::io::{self, Write};
 
+use annulus_ring::FeatureLevel;
 use serde::Serialize;
 
 use crate::{
@@ -15,7 +19,12 @@ use crate::{
 /// Runs `annulus cluster ..`.
 pub async fn run(global: &Global, command: ClusterCommand) -> Result {
     match command {
-        ClusterCommand::Init { servers } => init(global, servers).await,
+        ClusterCommand::Init {
+            servers,
+            feature_level,
+        } => init(global, servers, feature_level.map(FeatureLevel)).await,
+        ClusterCommand::Upgrade(command) => upgrade::run(global, command).await,
+        ClusterCommand::Verify => verify::run(global).await,
         ClusterCommand::Status { local } => {
             let cluster = Admin::new(global)?.cluster(Read::from(local)).await?;
             render::print(global.output, &Servers(cluster))
@@ -46,7 +55,7 @@ impl Render for Founded {
     }
 }
 
-async fn init(global: &Global, servers: Vec<(u64, String)>) -> Result {
+async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<FeatureLevel>) -> Result {
     let servers = if servers.is_empty() {
         (1..).zip(global.endpoints.iter().cloned()).collect()
     } else {
@@ -61,7 +70,7 @@ async fn init(global: &Global, servers: Vec<(u64, String)>) -> Result {
         endpoints,
         ..global.clone()
     })?;
-    let cluster_id = admin.init_cluster(&servers).await?;
+    let cluster_id = admin.init_cluster(&servers, level).await?;
     let server = |(id, endpoint): (u64, String)| FoundedServer {
         id: id.into(),
         endpoint,

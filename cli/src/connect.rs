@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError, Client, admin};
 use annulus_proto::v1;
-use annulus_ring::{Endpoint, Epoch, NodeId, RingKind, RingName, Snapshot, Zone};
+use annulus_ring::{Endpoint, Epoch, FeatureLevel, NodeId, RingKind, RingName, Snapshot, Zone};
 use futures::future::join_all;
 
 use crate::{
@@ -90,7 +90,7 @@ pub struct Dumped {
 /// Asks whichever server answers.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    client: AdminClient,
+    pub client: AdminClient,
     endpoints: Vec<Endpoint>,
 }
 
@@ -116,12 +116,16 @@ impl Admin {
     }
 
     /// Founds the control plane; gives the cluster id as 32 hexadecimal digits.
-    pub async fn init_cluster(&self, servers: &[(u64, String)]) -> Result<String> {
+    pub async fn init_cluster(
+        &self,
+        servers: &[(u64, String)],
+        level: Option<FeatureLevel>,
+    ) -> Result<String> {
         let servers = servers
             .iter()
             .map(|(id, text)| Ok((*id, config::endpoint(text, "server")?)))
             .collect::<Result<Vec<_>>>()?;
-        match self.client.init_cluster(servers.clone()).await {
+        match self.client.init_cluster_at(servers.clone(), level).await {
             Ok(id) => Ok(id.to_string()),
             Err(error @ AdminError::Unavailable { .. }) => {
                 let silent = self.survey().await.silent;
@@ -631,7 +635,8 @@ impl Admin {
         self.explained(answer).await.map(Accepted::from)
     }
 
-    async fn explained<T>(&self, answer: Result<T, AdminError>) -> Result<T> {
+    /// Turns an error of [`Self::client`] into a message and an exit code.
+    pub async fn explained<T>(&self, answer: Result<T, AdminError>) -> Result<T> {
         match answer {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.explain(error).await),

@@ -50,6 +50,8 @@ pub struct ClusterView {
     pub leader_id: Option<Wide>,
     /// Where it listens.
     pub leader_endpoint: Option<String>,
+    /// The committed feature level.
+    pub feature_level: u32,
     /// Raft's term.
     pub term: Wide,
     /// Index of the last log entry.
@@ -77,6 +79,8 @@ pub struct ServerView {
     pub heard_ms_ago: Option<Wide>,
     /// What is wrong with it, as a sentence about it; only the leader says.
     pub trouble: Option<String>,
+    /// Its state cannot be trusted; `trouble` says why.
+    pub diverged: bool,
 }
 
 /// A ring.
@@ -343,12 +347,13 @@ impl ClusterView {
         };
         writeln!(
             out,
-            "cluster {}  {leader}  term {}  servers {}  log {}  watchers {}",
+            "cluster {}  {leader}  term {}  servers {}  log {}  watchers {}  feature level {}",
             render::short(&self.cluster_id),
             self.term,
             self.servers.len(),
             self.last_log_index,
-            self.watchers
+            self.watchers,
+            self.feature_level
         )?;
         writeln!(out, "{}", self.freshness.sentence())?;
         self.servers.iter().try_for_each(|server| {
@@ -381,6 +386,7 @@ impl ClusterView {
                 .matched_index
                 .map_or("-".to_owned(), |index| index.to_string());
             let heard = match (&server.trouble, server.heard_ms_ago) {
+                _ if server.diverged => "DIVERGED".to_owned(),
                 (Some(_), None) => "DOWN".to_owned(),
                 (Some(_), Some(ms)) => format!("DOWN, heard {} ago", span(ms.0)),
                 (None, Some(ms)) => format!("{} ago", span(ms.0)),

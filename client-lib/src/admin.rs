@@ -27,7 +27,7 @@ use annulus_proto::{
     snapshot::{DecodeError, Expect, verify_and_decode},
     v1,
 };
-use annulus_ring::{ClusterId, Endpoint, Epoch, NodeId, RingName, Snapshot};
+use annulus_ring::{ClusterId, Endpoint, Epoch, FeatureLevel, NodeId, RingName, Snapshot};
 use bytes::Bytes;
 use tonic::{Request, Response, Status, transport::Channel};
 
@@ -42,6 +42,7 @@ use crate::{
 mod error;
 mod failover;
 mod plans;
+mod upgrade;
 
 pub use error::AdminError;
 
@@ -195,6 +196,19 @@ impl AdminClient {
         &self,
         servers: impl IntoIterator<Item = (u64, Endpoint)>,
     ) -> Result<ClusterId, AdminError> {
+        self.init_cluster_at(servers, None).await
+    }
+
+    /// [`Self::init_cluster`] at the given feature level; by default the highest that all the
+    /// servers support. A lower level admits older agents.
+    ///
+    /// # Errors
+    /// As [`Self::init_cluster`].
+    pub async fn init_cluster_at(
+        &self,
+        servers: impl IntoIterator<Item = (u64, Endpoint)>,
+        level: Option<FeatureLevel>,
+    ) -> Result<ClusterId, AdminError> {
         let servers = servers
             .into_iter()
             .map(|(id, endpoint)| v1::init_cluster_request::Server {
@@ -203,6 +217,7 @@ impl AdminClient {
             });
         let request = v1::InitClusterRequest {
             servers: servers.collect(),
+            feature_level: level.map_or(0, |level| level.0),
         };
         let (endpoint, answer) = self.ask(Manner::Once, request, wire::init_cluster).await?;
         annulus_proto::convert::cluster_id("cluster_id", &answer.cluster_id).map_err(|error| {
@@ -624,6 +639,9 @@ mod wire {
     calls! {
         init_cluster: InitClusterRequest -> InitClusterResponse,
         get_cluster_status: ClusterStatusRequest -> ClusterStatus,
+        get_upgrade_status: UpgradeStatusRequest -> UpgradeStatus,
+        finalize_upgrade: FinalizeUpgradeRequest -> FinalizeUpgradeResponse,
+        verify_state: VerifyStateRequest -> VerifyStateResponse,
         create_ring: CreateRingRequest -> MutationResponse,
         found_ring: FoundRingRequest -> MutationResponse,
         list_rings: ListRingsRequest -> ListRingsResponse,

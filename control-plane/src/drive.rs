@@ -143,7 +143,8 @@ impl Driver {
     /// `news`: something was said or applied, so links look too.
     fn look(&mut self, news: bool) {
         let standing = self.context.node.standing();
-        let term = standing.is_leader().then_some(standing.term);
+        let leads = standing.is_leader() && self.context.node.shared().divergence().is_none();
+        let term = leads.then_some(standing.term);
         let changed = self.context.links.lead(term);
         if changed {
             self.change_office(term);

@@ -11,7 +11,7 @@ use crate::context::Context;
 const LOOK: Duration = Duration::from_millis(500);
 
 /// Serving while the leader is heard, as watch streams are; NotServing before a cluster is founded,
-/// and from the moment a server is asked to stop.
+/// while the server has diverged, and from the moment a server is asked to stop.
 #[derive(Debug)]
 pub(crate) struct Health {
     reporter: HealthReporter,
@@ -29,7 +29,8 @@ impl Health {
             let mut serves = false;
             loop {
                 let heard = context.node.last_heard();
-                let now = heard.is_some_and(|ago| ago <= bound);
+                let now = heard.is_some_and(|ago| ago <= bound)
+                    && context.node.shared().divergence().is_none();
                 if now != serves {
                     say(&told, now).await;
                     serves = now;

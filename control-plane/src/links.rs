@@ -9,6 +9,7 @@ use std::{
 };
 
 use annulus_membership::{Boot, Report, Reports};
+use annulus_proto::v1::Build;
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -45,6 +46,7 @@ struct Entry {
     boot: Boot,
     endpoint: Endpoint,
     heard_ms: u64,
+    build: Option<Build>,
     cut: CancellationToken,
 }
 
@@ -156,6 +158,7 @@ impl Links {
             boot,
             endpoint: endpoint.clone(),
             heard_ms: now_ms,
+            build: None,
             cut: cut.clone(),
         };
         links.insert(node.clone(), entry);
@@ -197,6 +200,11 @@ impl Links {
             .get(ring)
             .map_or(&silent, |links| &links.reports);
         look(leading.then_some(reports))
+    }
+
+    /// The build of a connected agent.
+    pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<Build> {
+        self.lock().rings.get(ring)?.links.get(node)?.build.clone()
     }
 
     /// Links open, over all rings.
@@ -248,6 +256,18 @@ impl Link {
         });
         self.links.heard.notify_one();
         done
+    }
+
+    /// Records the agent's build.
+    pub(crate) fn set_build(&self, build: Build) {
+        let mut inner = self.links.lock();
+        let entry = inner
+            .rings
+            .get_mut(&self.ring)
+            .and_then(|ring| ring.links.get_mut(&self.node));
+        if let Some(entry) = entry.filter(|entry| entry.serial == self.serial) {
+            entry.build = Some(build);
+        }
     }
 
     /// The node renewed. `false`: the link has ended.

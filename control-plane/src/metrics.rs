@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError, atomic::AtomicU64};
 
 use annulus_membership::Outcome;
-use annulus_ring::{Endpoint, RingName};
+use annulus_ring::{Endpoint, FeatureLevel, RingName};
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -53,6 +53,9 @@ pub(crate) struct Metrics {
 struct Read {
     leader: Numbers<LeaderLabel>,
     leads: Gauge<u64, AtomicU64>,
+    diverged: Gauge<u64, AtomicU64>,
+    level: Gauge<u64, AtomicU64>,
+    max_level: Gauge<u64, AtomicU64>,
     term: Gauge<u64, AtomicU64>,
     applied: Gauge<u64, AtomicU64>,
     behind: Gauge<u64, AtomicU64>,
@@ -98,6 +101,9 @@ impl Metrics {
             "proposals", "Commands proposed by this server, by kind and outcome", self.proposals;
             "leader", "1 for the endpoint that leads, as this server knows it", read.leader;
             "leads", "1 if this server leads", read.leads;
+            "diverged", "1 if this server's state cannot be trusted and is not served", read.diverged;
+            "feature_level", "The committed feature level", read.level;
+            "max_feature_level", "The highest feature level that this binary supports", read.max_level;
             "term", "Raft's term", read.term;
             "applied_index", "Last log index applied here", read.applied;
             "links", "Links of data nodes open here (leader only)", read.links;
@@ -177,6 +183,10 @@ impl Read {
                 .set(1);
         }
         self.leads.set(u64::from(standing.is_leader()));
+        let shared = context.node.shared();
+        self.diverged.set(shared.divergence().is_some().into());
+        self.level.set(shared.level().0.into());
+        self.max_level.set(FeatureLevel::NEWEST.0.into());
         self.term.set(standing.term);
         self.applied.set(standing.applied_index.unwrap_or(0));
         self.behind.set(context.behind_ms());

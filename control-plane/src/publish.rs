@@ -55,6 +55,9 @@ pub(crate) async fn delta(
 
 /// Takes the newest from the shelf, if it is newer.
 fn refresh(context: &Context, ring: &RingName) {
+    if context.node.shared().divergence().is_some() {
+        return;
+    }
     let held = context.publisher.hub.place(ring);
     let newer = context.node.shared().read(|state, shelf| {
         let known = state.rings.get(ring)?;
@@ -89,6 +92,10 @@ impl Source for Context {
 
     fn behind(&self, _: &RingName) -> Duration {
         self.behind()
+    }
+
+    fn unavailable(&self) -> Option<Status> {
+        Some(ApiError::Diverged(self.node.shared().divergence()?).into())
     }
 
     fn others(&self) -> Vec<String> {

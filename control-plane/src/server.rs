@@ -188,6 +188,11 @@ impl Server {
         tasks.push(tokio::spawn(publish::run(Arc::clone(&context))));
         tasks.push(tokio::spawn(drive::run(Arc::clone(&context))));
         tasks.push(tokio::spawn(confirm::run(Arc::clone(&context))));
+        let comparing = context
+            .stop
+            .clone()
+            .run_until_cancelled_owned(raft::compare::run(context.node.clone()).boxed());
+        tasks.push(tokio::spawn(comparing.map(drop)));
         tasks.push(tokio::spawn(watch_over(Arc::clone(&context), ending)));
         tracing::info!(
             server = context.config.server_id, listen = %local_addr,

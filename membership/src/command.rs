@@ -6,8 +6,9 @@
 use std::fmt;
 
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, Epoch, HashName, Incarnation, NodeId, Position, Replication,
-    RingKind, RingName, SessionId, Slot, SlotChange, Step, TransitionId, Weight, Zone,
+    Availability, ClusterId, Endpoint, Epoch, FeatureLevel, HashName, Incarnation, NodeId,
+    Position, Replication, RingKind, RingName, SessionId, Slot, SlotChange, Step, TransitionId,
+    Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -117,6 +118,13 @@ pub enum Command {
         /// At most [`crate::MAX_TICK_MS`].
         elapsed_ms: u64,
     },
+    /// Raises the feature level. The proposer checks that every server and agent supports it.
+    RaiseLevel {
+        /// The new level.
+        level: FeatureLevel,
+    },
+    /// Changes nothing. Every server hashes its state at this entry.
+    Checkpoint,
     /// Something about one ring.
     Ring {
         /// Which.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, List, Member, NodeId, Slot, SlotChange, Step, TransitionId,
-    Weight,
+    Availability, ClusterId, Endpoint, FeatureLevel, List, Member, NodeId, Slot, SlotChange, Step,
+    TransitionId, Weight,
 };
 
 use crate::{
@@ -24,6 +24,11 @@ pub enum Event {
     Ticked {
         /// By how much.
         elapsed_ms: u64,
+    },
+    /// The feature level rose.
+    LevelRaised {
+        /// The new level.
+        level: FeatureLevel,
     },
     /// A ring exists.
     RingCreated {
@@ -249,6 +254,7 @@ impl Event {
             Self::EndpointChanged { node, .. } => member(node),
             Self::Initialised { .. }
             | Self::Ticked { .. }
+            | Self::LevelRaised { .. }
             | Self::Registered { .. }
             | Self::ChangeAccepted { .. }
             | Self::ChangeRefused { .. }

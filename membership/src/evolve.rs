@@ -24,7 +24,10 @@ impl State {
     ) -> (Applied, Option<RingName>) {
         let name = match command {
             Command::Ring { ring, .. } => Some(ring.clone()),
-            Command::Init { .. } | Command::Tick { .. } => None,
+            Command::Init { .. }
+            | Command::Tick { .. }
+            | Command::RaiseLevel { .. }
+            | Command::Checkpoint => None,
         };
         let Some(name) = name else {
             decision
@@ -64,6 +67,7 @@ impl State {
     fn evolve_cluster(&mut self, event: &Event) {
         match event {
             Event::Initialised { cluster_id } => self.cluster_id = Some(*cluster_id),
+            Event::LevelRaised { level } => self.feature_level = *level,
             Event::Ticked { elapsed_ms } => {
                 self.ring_time_ms += elapsed_ms;
                 let now_ms = self.ring_time_ms;
@@ -131,7 +135,10 @@ impl RingState {
     /// `self.epoch` is already that of the snapshot that the events make, if they make one.
     fn evolve(&mut self, event: &Event, now_ms: u64, wall_ms: u64) {
         match event {
-            Event::Initialised { .. } | Event::Ticked { .. } | Event::RingCreated { .. } => {}
+            Event::Initialised { .. }
+            | Event::Ticked { .. }
+            | Event::LevelRaised { .. }
+            | Event::RingCreated { .. } => {}
             Event::Registered { node, registered } => self.register(node, registered),
             Event::EndpointChanged { node, endpoint } => {
                 if let Some(entry) = self.roster.get_mut(node)

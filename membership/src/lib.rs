@@ -31,6 +31,7 @@ pub mod expected;
 pub mod fold;
 pub mod greet;
 pub mod kept;
+mod levels;
 mod members;
 pub mod outcome;
 mod packed;

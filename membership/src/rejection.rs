@@ -1,8 +1,8 @@
 //! A command refused by `decide`: an answer, not a failure. Nothing was touched.
 
 use annulus_ring::{
-    AssignError, Endpoint, Epoch, Incarnation, NodeId, Replication, ReplicationError, RingName,
-    Slot, Step, TransitionId, Weight, Zone,
+    AssignError, Endpoint, Epoch, FeatureLevel, Incarnation, NodeId, Replication, ReplicationError,
+    RingName, Slot, Step, TransitionId, Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,16 @@ pub enum Rejection {
     /// Another cluster id.
     #[error("the cluster is already initialised under another id")]
     AlreadyInitialised,
+    /// The command belongs to a level that the cluster has not reached.
+    #[error(
+        "this needs feature level {needed}, and the cluster is at level {current}; upgrade every server and agent, then run `annulus cluster upgrade finalize`"
+    )]
+    FeatureLevelTooLow {
+        /// The command's level.
+        needed: FeatureLevel,
+        /// The cluster's level.
+        current: FeatureLevel,
+    },
     /// Name is taken.
     #[error("ring {ring} exists")]
     RingExists {

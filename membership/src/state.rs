@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use annulus_ring::{
-    Candidate, Checksum, ClusterId, Endpoint, Epoch, Generation, Handle, Incarnation, List, Member,
-    MemberState, NodeId, Quorums, RangeSets, Replication, RingName, SessionId, Slot, SlotTable,
-    Step, TransitionId, Weight, Zone, copies::Retained, place::Rules,
+    Candidate, Checksum, ClusterId, Endpoint, Epoch, FeatureLevel, Generation, Handle, Incarnation,
+    List, Member, MemberState, NodeId, Quorums, RangeSets, Replication, RingName, SessionId, Slot,
+    SlotTable, Step, TransitionId, Weight, Zone, copies::Retained, place::Rules,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -30,6 +30,9 @@ pub struct State {
     pub rings: BTreeMap<RingName, RingState>,
     /// Answers to request ids, kept for retries.
     pub answers: Answers,
+    /// Selects the rules and the allowed commands.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    pub feature_level: FeatureLevel,
 }
 
 /// Answers by request id, oldest first out: see [`crate::MAX_ANSWERS`].

@@ -6,7 +6,6 @@ use annulus_ring::{
     Availability, Candidate, Handle, Layout, Member, MemberState, NodeId, Replication, RingName,
     Slot, SlotChange, Snapshot, Transition, Weight,
     place::{self, Shortfall},
-    snapshot::FORMAT,
 };
 
 use crate::{Requorum, RingState, State};
@@ -17,7 +16,7 @@ impl State {
     pub fn snapshot(&self, name: &RingName) -> Option<Snapshot> {
         let ring = self.rings.get(name)?;
         Some(Snapshot {
-            format: FORMAT,
+            format: self.rules().snapshot_format,
             cluster_id: self.cluster_id?,
             ring: name.clone(),
             generation: ring.generation,
@@ -25,7 +24,7 @@ impl State {
             previous_checksum: ring.previous_checksum,
             created_at_ms: ring.published_at_ms,
             layout: Layout {
-                placement_version: annulus_ring::ASSIGNER_VERSION,
+                placement_version: self.rules().placement_version,
                 hash: ring.config.hash,
                 seed: ring.config.seed,
                 replication: ring.replication(),

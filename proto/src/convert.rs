@@ -406,6 +406,7 @@ impl From<Hello> for v1::Hello {
             empty: hello.empty,
             adopted_epoch: hello.adopted_epoch.0,
             takes_deltas: hello.takes_deltas,
+            build: Some(v1::Build::current()),
         }
     }
 }

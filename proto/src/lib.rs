@@ -22,6 +22,7 @@ pub mod shelf;
 pub mod snapshot;
 
 mod packing;
+mod version;
 
 /// Generated from `annulus/v1/*.proto`.
 pub mod v1 {

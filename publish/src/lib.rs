@@ -119,6 +119,12 @@ pub trait Source: Send + Sync + Sized + 'static {
     /// For how long it has not known that what it has is the newest.
     fn behind(&self, ring: &RingName) -> Duration;
 
+    /// Why the source must serve nothing for now. New streams fail with this status, and open
+    /// ones end instead of reporting progress.
+    fn unavailable(&self) -> Option<Status> {
+        None
+    }
+
     /// Where else its readers may go.
     fn others(&self) -> Vec<String>;
 

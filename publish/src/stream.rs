@@ -62,6 +62,9 @@ impl<S: Source> Watch<S> {
     }
 
     async fn open(&self, request: Request<v1::WatchRequest>) -> Result<SharedBody, Status> {
+        if let Some(status) = self.source.unavailable() {
+            return Err(status);
+        }
         let refuse = |refusal: Refusal| self.source.refuse(refusal);
         let publisher = self.source.publisher();
         let remote = request.remote_addr();
@@ -336,7 +339,7 @@ impl<S: Source> Reader<S> {
             return Some(self.bye(Reason::Ahead));
         }
         let behind = self.source.behind(&self.ring);
-        if behind > bound && now >= self.give_up_behind {
+        if (behind > bound && now >= self.give_up_behind) || self.source.unavailable().is_some() {
             return Some(self.bye(Reason::Behind));
         }
         if now >= self.next_progress {

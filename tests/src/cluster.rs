@@ -520,13 +520,13 @@ impl Cluster {
     /// What nobody may ever write: every process's log is looked through.
     ///
     /// # Panics
-    /// If some process panicked.
+    /// If some process panicked or diverged.
     pub fn nobody_panicked(&self) {
         for process in self.processes() {
             let log = process.log();
             assert!(
-                !log.contains("panicked at"),
-                "{} panicked\n{}",
+                !log.contains("panicked at") && !log.contains("has diverged"),
+                "{} panicked or diverged\n{}",
                 process.name,
                 process.tail()
             );

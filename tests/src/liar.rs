@@ -70,6 +70,7 @@ impl Claim {
             empty: true,
             adopted_epoch: 0,
             takes_deltas: false,
+            build: Some(v1::Build::current()),
         }
     }
 }

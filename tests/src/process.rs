@@ -67,6 +67,11 @@ impl Process {
         }
     }
 
+    /// Uses another binary from the next start on.
+    pub fn set_binary(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+    }
+
     /// From the next start on it is run by this command, which must leave it its number; by none if
     /// there are no words.
     pub fn run_by(&mut self, words: &[&str]) {

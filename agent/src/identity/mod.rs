@@ -7,11 +7,14 @@ use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions, TryLockError},
     io,
+    num::NonZeroU32,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use annulus_ring::{ClusterId, Epoch, Generation, HashName, Incarnation, NodeId, RingName, Slot};
+use annulus_ring::{
+    ClusterId, Epoch, FeatureLevel, Generation, HashName, Incarnation, NodeId, RingName, Slot,
+};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -20,14 +23,12 @@ use crate::{bait, simulated};
 
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
-/// The `format` that this build writes and reads.
-const FORMAT: u32 = 1;
 
 /// What an agent remembers over restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Which fields there are.
+    /// The cluster's feature level at the last handshake. Binaries below it refuse the directory.
     pub format: u32,
     /// The ring that the directory belongs to.
     pub ring: RingName,
@@ -68,7 +69,7 @@ pub struct CircleCut {
 /// Why an agent's directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The system said no.
+    /// An I/O error. Its kind is [`io::ErrorKind::Unsupported`] if a newer version wrote the directory.
     #[error("agent directory: {doing} {path}: {source}", path = .path.display())]
     Io {
         /// What was being done.
@@ -232,7 +233,7 @@ impl IdentityFile {
 impl Identity {
     fn new(ring: RingName, node_id: NodeId) -> Self {
         Self {
-            format: FORMAT,
+            format: FeatureLevel::FIRST.0,
             ring,
             node_id,
             birth: simulated::unique(),
@@ -254,6 +255,7 @@ impl Identity {
             generation: self.generation,
             adopted: self.adopted,
             cluster_id: self.cluster_id,
+            format: self.format,
             ..Self::new(self.ring.clone(), self.node_id.clone())
         };
     }
@@ -287,15 +289,23 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
         path: path.to_owned(),
         why,
     };
-    let known: Identity =
+    // The format is read first, because a newer one may have other fields.
+    #[derive(Deserialize)]
+    struct Header {
+        format: NonZeroU32,
+    }
+    let header: Header =
         serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
-    if known.format != FORMAT {
-        return Err(damaged(format!(
-            "format {} is not known here",
-            known.format
+    if let Err(reason) = FeatureLevel(header.format.get()).supported() {
+        let text = format!(
+            "written by a newer version of Annulus ({reason}); keep the directory and start that version or a later one"
+        );
+        return Err(io_error("open", path)(io::Error::new(
+            io::ErrorKind::Unsupported,
+            text,
         )));
     }
-    Ok(known)
+    serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))
 }
 
 fn to_json(known: &Identity) -> Vec<u8> {
@@ -382,6 +392,23 @@ mod tests {
             matches!(second, Err(IdentityError::InUse { .. })),
             "{second:?}"
         );
+    }
+
+    #[test]
+    fn a_newer_directory_is_reported_as_newer_and_left_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ring, node) = names();
+        let path = dir.path().join(FILE);
+        Disk::create(&path, br#"{"format":99,"new_field":1}"#).unwrap();
+        let before = fs::read(&path).unwrap();
+        let error = IdentityFile::open(dir.path(), &ring, &node)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("newer version") && !error.contains("damaged"),
+            "{error}"
+        );
+        assert_eq!(fs::read(&path).unwrap(), before);
     }
 
     #[test]

@@ -109,7 +109,7 @@ impl Cluster {
             }
         }
         loop {
-            match self.admin.init_cluster(&servers).await {
+            match self.admin.init_cluster(&servers, None).await {
                 Ok(_) => break,
                 Err(failure) => self.again(failure, deadline).await?,
             }

@@ -130,9 +130,10 @@ pub(super) fn judge(status: &Status) -> Verdict {
             let name = format!("{:?}", status.code());
             Verdict::Final(AdminError::Refused { name, message })
         }
-        (Code::Unimplemented, None) => {
-            Verdict::NotDone("something else than a control-plane server answers there".to_owned())
-        }
+        (Code::Unimplemented, None) => Verdict::NotDone(
+            "it lacks this call: it runs an older version, or is not a control-plane server"
+                .to_owned(),
+        ),
         (
             Code::Ok
             | Code::Cancelled

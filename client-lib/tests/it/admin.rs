@@ -99,6 +99,24 @@ impl v1::admin_server::Admin for Admin {
             _ => Err(Status::unavailable("no leader: 1 of 3 servers reachable")),
         }
     }
+    async fn get_upgrade_status(
+        &self,
+        _: Request<v1::UpgradeStatusRequest>,
+    ) -> Answer<v1::UpgradeStatus> {
+        Err(Status::unimplemented(""))
+    }
+    async fn finalize_upgrade(
+        &self,
+        _: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Answer<v1::FinalizeUpgradeResponse> {
+        Err(Status::unimplemented(""))
+    }
+    async fn verify_state(
+        &self,
+        _: Request<v1::VerifyStateRequest>,
+    ) -> Answer<v1::VerifyStateResponse> {
+        Err(Status::unimplemented(""))
+    }
     async fn create_ring(
         &self,
         request: Request<v1::CreateRingRequest>,

@@ -14,7 +14,9 @@ use annulus_proto::{
     convert::{self, EpochRef},
     v1,
 };
-use annulus_ring::{Epoch, HashName, NodeId, Replication, RingKind, RingName, UnknownKind};
+use annulus_ring::{
+    Epoch, FeatureLevel, HashName, NodeId, Replication, RingKind, RingName, UnknownKind,
+};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
@@ -23,6 +25,7 @@ use super::{
     pass_on::{Call, Place, admin_of, explain, passed, probe, troubles},
     show,
     status::ApiError,
+    upgrade, verify,
 };
 use crate::{
     context::Context,
@@ -211,6 +214,7 @@ impl Admin {
                 self.wait_to_be_told(&call, member).await?;
             }
         }
+        let level = (request.feature_level > 0).then_some(FeatureLevel(request.feature_level));
         let others: Vec<String> = servers
             .iter()
             .filter(|(id, _)| **id != own)
@@ -219,7 +223,7 @@ impl Admin {
         let cluster_id = self
             .context
             .node
-            .init(servers, call.left())
+            .init_at(servers, level, call.left())
             .await
             .map_err(ApiError::Init)?;
         tracing::info!(%cluster_id, "cluster is initialised");
@@ -661,6 +665,30 @@ impl v1::admin_server::Admin for Admin {
         Ok(Response::new(
             self.cluster_status(call, request.into_inner()).await?,
         ))
+    }
+
+    async fn get_upgrade_status(
+        &self,
+        request: Request<v1::UpgradeStatusRequest>,
+    ) -> Answer<v1::UpgradeStatus> {
+        let call = Call::of(&self.context, &request);
+        Ok(Response::new(upgrade::status(&self.context, call).await?))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Answer<v1::FinalizeUpgradeResponse> {
+        let call = Call::of(&self.context, &request);
+        Ok(Response::new(upgrade::finalize(&self.context, call).await?))
+    }
+
+    async fn verify_state(
+        &self,
+        request: Request<v1::VerifyStateRequest>,
+    ) -> Answer<v1::VerifyStateResponse> {
+        let call = Call::of(&self.context, &request);
+        Ok(Response::new(verify::verify(&self.context, call).await?))
     }
 
     async fn create_ring(

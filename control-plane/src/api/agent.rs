@@ -23,7 +23,7 @@ use annulus_proto::{
     v1::{self, from_agent, to_agent},
 };
 use annulus_publish::Published;
-use annulus_ring::{Epoch, Incarnation, NodeId, RingName, SessionId, Slot};
+use annulus_ring::{Epoch, FeatureLevel, Incarnation, NodeId, RingName, SessionId, Slot};
 use tokio::{
     sync::{mpsc, watch::Receiver},
     time::Instant,
@@ -35,6 +35,7 @@ use super::{
     pass_on::{Call, explain},
     reports,
     status::{ApiError, cause},
+    upgrade::check_agent,
 };
 use crate::{
     config::ms,
@@ -141,13 +142,23 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
         }
         Ok(Ok(None) | Err(_)) | Err(_) => return End::Gone,
     };
+    // The session ends when the level changes, and the agent is checked again when it reconnects.
+    let level = context.node.shared().level();
+    let build = hello.build.clone().unwrap_or_else(v1::Build::unreported);
+    if let Err(error) = check_agent(&build, level) {
+        return End::refused(error, true);
+    }
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
         Err(error) => return End::refused(error.into(), true),
     };
     match open(context, &hello).await {
         Ok((entered, term, incarnation, discard)) => {
-            let welcome = welcome(context, incarnation, discard);
+            if context.node.shared().level() != level {
+                return End::Leader;
+            }
+            entered.set_build(build);
+            let welcome = welcome(context, level, incarnation, discard);
             if out.send(Ok(welcome)).await.is_err() {
                 return End::Gone;
             }
@@ -169,6 +180,7 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
                 directed: None,
                 ack_due: None,
                 term,
+                level,
                 unconfirmed: VecDeque::new(),
                 confirmed_seq: 0,
             };
@@ -285,7 +297,12 @@ fn retained(ring: &RingState, node: &NodeId) -> Vec<v1::SlotSet> {
     ring.retained_by(node).into_iter().map(message).collect()
 }
 
-fn welcome(context: &Context, incarnation: Incarnation, discard: bool) -> v1::ToAgent {
+fn welcome(
+    context: &Context,
+    level: FeatureLevel,
+    incarnation: Incarnation,
+    discard: bool,
+) -> v1::ToAgent {
     let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let welcome = v1::Welcome {
         cluster_id: cluster_id
@@ -293,6 +310,7 @@ fn welcome(context: &Context, incarnation: Incarnation, discard: bool) -> v1::To
             .unwrap_or_default(),
         incarnation: incarnation.0,
         discard,
+        feature_level: level.0,
     };
     v1::ToAgent {
         message: Some(to_agent::Message::Welcome(welcome)),
@@ -316,6 +334,8 @@ struct Session {
     ack_due: Option<u64>,
     /// In which this link was opened.
     term: u64,
+    /// The feature level that the agent was told.
+    level: FeatureLevel,
     /// Renewals that no round has confirmed, and when they were heard.
     unconfirmed: VecDeque<(u64, Instant)>,
     confirmed_seq: u64,
@@ -337,6 +357,9 @@ impl Session {
         let stop = self.context.stop.clone();
         let cut = self.entered.cut.clone();
         loop {
+            if self.context.node.shared().level() != self.level {
+                return End::Leader;
+            }
             let due = self.view_due || self.directive_due || self.ack_due.is_some();
             tokio::select! {
                 biased;

@@ -12,6 +12,8 @@ mod plans;
 mod reports;
 mod show;
 pub(crate) mod status;
+mod upgrade;
+mod verify;
 
 pub(crate) use show::{adopted, kind, progress};
 

@@ -165,6 +165,7 @@ pub(crate) async fn passed<T>(
     }
     let reason = match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => "no answer within the deadline".to_owned(),
+        Code::Unimplemented => return Err(ApiError::LeaderTooOld(leader.endpoint.clone())),
         _ => status.message().to_owned(),
     };
     Err(silent(leader, changes && !never_sent(&status), reason))
@@ -228,8 +229,15 @@ pub(crate) async fn no_leader(context: &Context) -> ApiError {
     }
 }
 
+/// What is wrong with a server.
+#[derive(Debug)]
+pub(crate) struct Trouble {
+    pub(crate) text: String,
+    pub(crate) diverged: bool,
+}
+
 /// What is wrong with the other servers, by id: each is asked for a sign of life.
-pub(crate) async fn troubles(context: &Context) -> BTreeMap<u64, String> {
+pub(crate) async fn troubles(context: &Context) -> BTreeMap<u64, Trouble> {
     let standing = context.node.standing();
     let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let cluster_id = cluster_id.map(|id| convert::id128_bytes(id.0));
@@ -241,8 +249,22 @@ pub(crate) async fn troubles(context: &Context) -> BTreeMap<u64, String> {
         let cluster_id = cluster_id.as_ref();
         async move {
             let answer = probe(context, &server.endpoint).await;
-            let trouble = trouble(*id, cluster_id, answer)?;
-            Some((*id, trouble))
+            let mut servers = answer.iter().flat_map(|status| &status.servers);
+            let divergence = servers
+                .find(|server| server.diverged)
+                .and_then(|server| server.trouble.clone());
+            let level = context.node.shared().level();
+            let too_old = !level.is_first()
+                && answer
+                    .as_ref()
+                    .is_ok_and(|status| status.feature_level == 0);
+            let diverged = divergence.is_some();
+            let text = trouble(*id, cluster_id, answer)
+                .or(divergence)
+                .or_else(|| {
+                    too_old.then(|| format!("does not support feature level {level}; upgrade it"))
+                })?;
+            Some((*id, Trouble { text, diverged }))
         }
     });
     join_all(asked).await.into_iter().flatten().collect()

@@ -9,7 +9,7 @@ use annulus_membership::{
 use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName, Slot, Step};
 
-use super::changes::span_messages;
+use super::{changes::span_messages, pass_on::Trouble};
 use crate::{clock::whole_ms, context::Context};
 
 /// One ring. What only the leader knows is absent elsewhere.
@@ -370,9 +370,19 @@ pub(super) fn cluster(
     context: &Context,
     rings: Vec<v1::RingStatus>,
     freshness: v1::Freshness,
-    mut troubles: BTreeMap<u64, String>,
+    mut troubles: BTreeMap<u64, Trouble>,
 ) -> v1::ClusterStatus {
     let standing = context.node.standing();
+    if let Some(divergence) = context.node.shared().divergence() {
+        let text = format!("has diverged: {divergence}");
+        troubles.insert(
+            standing.server_id,
+            Trouble {
+                text,
+                diverged: true,
+            },
+        );
+    }
     let answered = context.node.answered();
     let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let leader = standing.leader.as_ref();
@@ -397,10 +407,12 @@ pub(super) fn cluster(
                 heard_ms_ago: answered
                     .get(id)
                     .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
-                trouble: troubles.remove(id),
+                diverged: troubles.get(id).is_some_and(|trouble| trouble.diverged),
+                trouble: troubles.remove(id).map(|trouble| trouble.text),
             })
             .collect(),
         rings,
+        feature_level: context.node.shared().level().0,
         last_log_index: standing.last_log_index.unwrap_or(0),
         watchers: context.publisher.watchers.count(),
     }

@@ -14,12 +14,12 @@
 use annulus_membership::Rejection;
 use annulus_proto::{convert::ConvertError, v1};
 use annulus_publish::TooManyStreams;
-use annulus_ring::{Epoch, NameError, RingName, hash::UnknownHash};
+use annulus_ring::{Epoch, FeatureLevel, NameError, RingName, hash::UnknownHash};
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::raft::{InitError, ProposeError, ReadError};
+use crate::raft::{Divergence, InitError, ProposeError, ReadError};
 
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +112,9 @@ pub(crate) enum ApiError {
         /// What happened.
         reason: String,
     },
+    /// The leader does not implement a forwarded call.
+    #[error("the leader at {0} runs an older version that lacks this call; upgrade it first")]
+    LeaderTooOld(String),
     /// No cluster yet.
     #[error(
         "this server belongs to no cluster: `annulus cluster init` founds one, once; if it belonged \
@@ -124,6 +127,22 @@ pub(crate) enum ApiError {
     /// Too many at once.
     #[error(transparent)]
     TooManyStreams(#[from] TooManyStreams),
+    /// This server's state cannot be trusted.
+    #[error("this server has diverged: {0}")]
+    Diverged(Divergence),
+    /// A server or agent is not ready for the new level.
+    #[error(
+        "cannot raise the feature level: {0}; `annulus cluster upgrade status` shows every server and agent"
+    )]
+    UpgradeBlocked(String),
+    /// An agent does not support the committed level.
+    #[error(
+        "the cluster is at feature level {level}, and this agent supports up to {supported}; upgrade the agent"
+    )]
+    AgentTooOld {
+        level: FeatureLevel,
+        supported: FeatureLevel,
+    },
     /// This server ends.
     #[error("this server stops: {0}; use another server")]
     Stopping(String),
@@ -153,15 +172,18 @@ impl ApiError {
                 InitError::Fatal { .. } => Code::Unavailable,
             },
             Self::BadPeer { silent: true, .. } => Code::Unavailable,
-            Self::BadPeer { silent: false, .. } | Self::Forgotten { .. } => {
-                Code::FailedPrecondition
-            }
+            Self::BadPeer { silent: false, .. }
+            | Self::Forgotten { .. }
+            | Self::LeaderTooOld(_)
+            | Self::UpgradeBlocked(_)
+            | Self::AgentTooOld { .. } => Code::FailedPrecondition,
             Self::UnknownEpoch { .. } => Code::NotFound,
             Self::NoQuorum { .. }
             | Self::NoLeader { .. }
             | Self::LeaderMoved
             | Self::LeaderSilent { .. }
             | Self::NotInitialised
+            | Self::Diverged(_)
             | Self::Stopping(_) => Code::Unavailable,
             Self::Unknown(_) => Code::DeadlineExceeded,
             Self::TooManyStreams(_) => Code::ResourceExhausted,
@@ -202,6 +224,10 @@ impl ApiError {
             Self::LeaderSilent { .. } => "LeaderSilent",
             Self::NotInitialised => "NotInitialised",
             Self::TooManyStreams(_) => "TooManyStreams",
+            Self::LeaderTooOld(_) => "LeaderTooOld",
+            Self::Diverged(_) => "Diverged",
+            Self::UpgradeBlocked(_) => "UpgradeBlocked",
+            Self::AgentTooOld { .. } => "AgentTooOld",
             Self::Passed(_) => "Passed",
         };
         name.to_owned()
@@ -252,6 +278,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::PlanOutdated { .. } => Code::Aborted,
         Rejection::NotInitialised
         | Rejection::AlreadyInitialised
+        | Rejection::FeatureLevelTooLow { .. }
         | Rejection::SingleReplica
         | Rejection::NotFounded { .. }
         | Rejection::NotLinked { .. }
@@ -372,6 +399,7 @@ impl From<ReadError> for ApiError {
                 reachable: 0,
                 total: 0,
             },
+            ReadError::Diverged(divergence) => Self::Diverged(divergence),
             ReadError::NotInitialised => Self::NotInitialised,
             ReadError::Fatal { reason } => Self::Stopping(reason),
         }

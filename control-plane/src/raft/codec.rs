@@ -4,6 +4,7 @@
 
 use std::{fmt, io, path::Path};
 
+use annulus_ring::level::UnsupportedLevel;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 
@@ -41,6 +42,12 @@ impl CodecError {
             Self::Damaged(reason) => StartError::Damaged { path, reason },
             Self::Newer(reason) => StartError::Newer { path, reason },
         }
+    }
+}
+
+impl From<UnsupportedLevel> for CodecError {
+    fn from(error: UnsupportedLevel) -> Self {
+        Self::Newer(error.to_string())
     }
 }
 

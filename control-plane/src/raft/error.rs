@@ -49,6 +49,9 @@ pub enum ProposeError {
 /// A read that could not be made linearizable.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ReadError {
+    /// This server's state cannot be trusted.
+    #[error("this server has diverged: {0}")]
+    Diverged(super::Divergence),
     /// No leader confirmed within the deadline.
     #[error("no leader confirmed the read within {waited_ms} ms; try again, or read locally")]
     NoLeader {

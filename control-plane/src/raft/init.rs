@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_membership::{Command, Request, RequestId};
 use annulus_proto::v1;
-use annulus_ring::ClusterId;
+use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
 use openraft::BasicNode;
 use openraft::errors::{InitializeError, RaftError};
@@ -19,10 +19,17 @@ use super::{InitError, ProposeError, runtime};
 pub(super) async fn init(
     node: &Node,
     servers: BTreeMap<u64, String>,
+    level: Option<FeatureLevel>,
     deadline: Duration,
 ) -> Result<ClusterId, InitError> {
     let until = Instant::now() + deadline;
     check(node.server_id(), &servers)?;
+    // Repeating the call on an existing cluster must not finalize an upgrade.
+    let level = if is_named(node) {
+        FeatureLevel::FIRST
+    } else {
+        initial_level(node, &servers, level).await?
+    };
     let nodes: BTreeMap<u64, BasicNode> = servers
         .iter()
         .map(|(id, endpoint)| (*id, BasicNode::new(endpoint)))
@@ -59,7 +66,58 @@ pub(super) async fn init(
     let known = standings.wait_for(super::Standing::initialised);
     // Should it not come, the proposal says so.
     let _ = tokio::time::timeout_at(until, known).await;
+    set_level(node, level, until).await?;
     name(node, id, until).await
+}
+
+fn is_named(node: &Node) -> bool {
+    node.shared().read(|state, _| state.cluster_id.is_some())
+}
+
+/// The wanted level, or the highest that every server supports.
+async fn initial_level(
+    node: &Node,
+    servers: &BTreeMap<u64, String>,
+    wanted: Option<FeatureLevel>,
+) -> Result<FeatureLevel, InitError> {
+    let mut level = wanted.unwrap_or(FeatureLevel::NEWEST);
+    for (id, endpoint) in servers {
+        let report =
+            node.inspect(*id, endpoint)
+                .await
+                .map_err(|reason| InitError::NotEnlisted {
+                    server: *id,
+                    endpoint: endpoint.clone(),
+                    reason,
+                })?;
+        let supported = report.build.unwrap_or_default().level();
+        if wanted.is_some() && level > supported {
+            return Err(bad(format!(
+                "server {id} supports feature levels up to {supported}, not {level}"
+            )));
+        }
+        level = level.min(supported);
+    }
+    Ok(level)
+}
+
+/// Commits the level before the cluster ID, so that an interrupted bootstrap can be repeated.
+async fn set_level(node: &Node, level: FeatureLevel, until: Instant) -> Result<(), InitError> {
+    let left = || until.saturating_duration_since(Instant::now());
+    let unknown = |reason| InitError::Unknown { reason };
+    node.linearize(left())
+        .await
+        .map_err(|error| unknown(error.to_string()))?;
+    if level > node.shared().level() && !is_named(node) {
+        let request = Request {
+            request_id: Some(RequestId(runtime::generator().random())),
+            command: Command::RaiseLevel { level },
+        };
+        node.propose(request, left())
+            .await
+            .map_err(|error| unknown(error.to_string()))?;
+    }
+    Ok(())
 }
 
 /// Every server notes to which cluster it belongs before there is anything to lose: from then on a

@@ -1,7 +1,7 @@
 //! Log snapshots: the whole replicated state at one index, as a file of ours.
 //!
 //! ```text
-//!   annulus log snapshot 1\n
+//!   annulus log snapshot <feature level>\n
 //!   <sha-256 of what follows, 64 hex digits>\n
 //!   <JSON: last_log_id, last_membership, state, shelf>
 //! ```
@@ -12,10 +12,12 @@
 
 use std::fs;
 use std::io;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use annulus_membership::State;
 use annulus_proto::shelf::Shelf;
+use annulus_ring::FeatureLevel;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -25,7 +27,7 @@ use super::log_store::{MemoryStorage, sync_directory, write_durably};
 use super::types::{SnapshotMeta, StoredMembership};
 use super::{StartError, stored};
 
-const MAGIC: &[u8] = b"annulus log snapshot 1\n";
+const MAGIC: &str = "annulus log snapshot ";
 const HASH: usize = 64;
 const EXTENSION: &str = "snapshot";
 
@@ -58,8 +60,9 @@ struct Body<S, H> {
 
 /// The bytes of a log snapshot.
 pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::Result<Bytes> {
-    let mut bytes = MAGIC.to_vec();
-    bytes.resize(MAGIC.len() + HASH, b'0');
+    let mut bytes = format!("{MAGIC}{}\n", state.feature_level).into_bytes();
+    let header = bytes.len();
+    bytes.resize(header + HASH, b'0');
     bytes.push(b'\n');
     let body = bytes.len();
     #[cfg(feature = "bait")]
@@ -73,7 +76,7 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
         },
     )?;
     let hash = hex::encode(Sha256::digest(&bytes[body..]));
-    bytes[MAGIC.len()..MAGIC.len() + HASH].copy_from_slice(hash.as_bytes());
+    bytes[header..header + HASH].copy_from_slice(hash.as_bytes());
     Ok(bytes.into())
 }
 
@@ -97,9 +100,29 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Content, CodecError> {
     })
 }
 
+/// The level that the first line names, and the bytes after that line.
+fn first_line(bytes: &[u8]) -> Option<(FeatureLevel, &[u8])> {
+    let mut parts = bytes
+        .strip_prefix(MAGIC.as_bytes())?
+        .splitn(2, |byte| *byte == b'\n');
+    let level: NonZeroU32 = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    Some((FeatureLevel(level.get()), parts.next()?))
+}
+
+fn no_header() -> String {
+    "it does not begin as a log snapshot does".to_owned()
+}
+
+/// The feature level of a log snapshot, if this version supports it.
+pub(super) fn level_of(bytes: &[u8]) -> Result<FeatureLevel, CodecError> {
+    let (level, _) = first_line(bytes).ok_or_else(no_header)?;
+    level.supported()?;
+    Ok(level)
+}
+
 fn checked(bytes: &[u8]) -> Result<&[u8], CodecError> {
-    let no_header = || "it does not begin as a log snapshot does".to_owned();
-    let rest = bytes.strip_prefix(MAGIC).ok_or_else(no_header)?;
+    let (level, rest) = first_line(bytes).ok_or_else(no_header)?;
+    level.supported()?;
     let (expected, rest) = rest.split_at_checked(HASH).ok_or_else(no_header)?;
     let body = rest.strip_prefix(b"\n").ok_or_else(no_header)?;
     let found = hex::encode(Sha256::digest(body));

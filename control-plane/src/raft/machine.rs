@@ -8,7 +8,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use annulus_membership::{Outcome, State};
+use annulus_membership::{Command, Outcome, State};
 use annulus_proto::shelf::Shelf;
 use annulus_proto::snapshot;
 use annulus_ring::{Epoch, Generation, RingName};
@@ -17,10 +17,14 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
+use super::codec::CodecError;
+use super::divergence::{self, Attestation};
 use super::log_snapshot::{self, LogSnapshots};
+use super::log_store::LogStore;
 use super::shared::Inner;
+use super::state_hash::CHECKPOINT_EVERY;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, no_outcome};
-use super::{Applied, Shared};
+use super::{Applied, Divergence, Shared};
 
 /// openraft's state machine.
 #[derive(Clone, Debug)]
@@ -30,11 +34,29 @@ pub struct Machine {
     last_applied: Option<LogId>,
     membership: StoredMembership,
     epochs: Arc<BTreeMap<RingName, (Generation, Epoch)>>,
+    log: LogStore,
+    /// What was published before this start, until replay reaches its index.
+    expected: Option<divergence::Published>,
 }
 
 impl Machine {
-    pub(super) fn new(shared: Arc<Shared>, snapshots: LogSnapshots) -> Self {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        snapshots: LogSnapshots,
+        log: LogStore,
+        attestation: Option<Attestation>,
+    ) -> Self {
+        let expected = match attestation {
+            Some(Attestation::Published(published)) => Some(published),
+            Some(Attestation::Diverged { index }) => {
+                shared.diverge(Divergence::Hash { index });
+                None
+            }
+            None => None,
+        };
         Self {
+            log,
+            expected,
             shared,
             snapshots,
             last_applied: None,
@@ -48,7 +70,10 @@ impl Machine {
         entry: &annulus_membership::Entry,
         news: &mut BTreeMap<RingName, News>,
     ) -> Outcome {
-        let (outcome, published) = self.shared.write(|inner| apply(inner, entry));
+        let (outcome, published) = self.shared.write(|inner| {
+            inner.index = self.index();
+            apply(inner, entry)
+        });
         if let Some((ring, epoch)) = published {
             Arc::make_mut(&mut self.epochs).insert(ring.clone(), epoch);
             news.entry(ring).or_default().add(epoch.1);
@@ -56,11 +81,28 @@ impl Machine {
         outcome
     }
 
-    fn publish(&self) {
-        let index = self.last_applied.map_or(0, |id| id.index);
+    fn index(&self) -> u64 {
+        self.last_applied.map_or(0, |id| id.index)
+    }
+
+    /// Checks replay, then shows the new index to readers.
+    fn publish(&mut self) {
+        let index = self.index();
+        let level = self.shared.write(|inner| {
+            inner.index = index;
+            inner.state.feature_level
+        });
+        // A log snapshot may skip past the index; then nothing before it is replayed.
+        if let Some(expected) = self.expected.take_if(|expected| expected.index <= index)
+            && expected.index == index
+            && let Err(divergence) = self.shared.read(|state, _| expected.check(state))
+        {
+            self.shared.diverge(divergence);
+        }
         self.shared.publish(Applied {
             index,
             epochs: self.epochs.clone(),
+            level,
         });
     }
 
@@ -129,6 +171,15 @@ pub(super) fn epochs_of(shelf: &Shelf) -> BTreeMap<RingName, (Generation, Epoch)
     newest.collect()
 }
 
+fn unusable(error: CodecError) -> io::Error {
+    io::Error::other(match error {
+        CodecError::Damaged(reason) => format!("the log snapshot is damaged: {reason}"),
+        CodecError::Newer(reason) => {
+            format!("the log snapshot is from a newer version ({reason}); upgrade this server")
+        }
+    })
+}
+
 /// Runs what blocks: on tokio's threads for it, or right here when snapshots are in memory, as
 /// a simulation must not leave its one thread.
 async fn blocking<T: Send + 'static>(
@@ -175,11 +226,20 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     no_outcome()
                 }
             };
+            let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if logged.entry().command == Command::Checkpoint);
+            if requested || self.index().is_multiple_of(CHECKPOINT_EVERY) {
+                let state = self.shared.read(|state, _| state.clone());
+                self.shared.hashes.checkpoint(self.index(), state);
+            }
             // Readers first: whoever is answered must find here what the answer says.
             self.publish();
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
+        }
+        if self.expected.is_none() && self.shared.wrong_at().is_none() {
+            let published = self.shared.read_indexed(divergence::Published::of);
+            self.log.attest(Attestation::Published(published)).await;
         }
         for (ring, News { count, newest }) in news {
             if count == 1 {
@@ -189,6 +249,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
         }
         Ok(())
+    }
+
+    /// A wrong state must not replace the log, from which the right binary can still rebuild it.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self::SnapshotBuilder> {
+        if !force && self.shared.wrong_at().is_some() {
+            return None;
+        }
+        Some(self.get_snapshot_builder().await)
     }
 
     /// Takes its view here, between two entries: building goes on beside applying.
@@ -207,8 +275,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
         let snapshots = self.snapshots.clone();
         let expected = meta.clone();
+        let level = log_snapshot::level_of(&snapshot).map_err(unusable)?;
+        self.log.require_level(level).await?;
         let content = blocking(&self.snapshots, move || {
-            let content = log_snapshot::decode(&snapshot).map_err(io::Error::other)?;
+            let content = log_snapshot::decode(&snapshot).map_err(unusable)?;
             if content.meta != expected {
                 return Err(io::Error::other(format!(
                     "a log snapshot up to {:?} came as one up to {:?}",
@@ -223,11 +293,18 @@ impl RaftStateMachine<TypeConfig> for Machine {
             Ok(content)
         })
         .await?;
+        if self.last_applied.is_some() && self.shared.wrong_at().is_some() {
+            // The publisher may hold wrong epochs, and it never goes back. Only a restart drops them.
+            return Err(io::Error::other(
+                "the leader's log snapshot replaced this server's diverged state; restart the server",
+            ));
+        }
         self.last_applied = content.meta.last_log_id;
         self.membership = content.meta.last_membership;
         self.epochs = Arc::new(epochs_of(&content.shelf));
         self.shared.write(|inner| {
             *inner = Inner {
+                index: self.index(),
                 state: content.state,
                 shelf: content.shelf,
                 newest: BTreeMap::new(),

@@ -15,9 +15,14 @@
 //! a committed entry does), `log_store` (what "on disk" means here).
 
 mod codec;
+pub(crate) mod compare;
+mod divergence;
 mod error;
 mod fatal;
+#[cfg(test)]
+mod format_tests;
 mod init;
+pub(crate) mod inspect;
 mod log_snapshot;
 mod log_store;
 mod machine;
@@ -28,6 +33,7 @@ mod runtime;
 mod service;
 mod shared;
 mod standing;
+mod state_hash;
 mod stored;
 mod types;
 mod wire;
@@ -37,6 +43,7 @@ pub mod dial;
 pub mod testing;
 
 pub use dial::Dial;
+pub use divergence::Divergence;
 pub use error::{InitError, ProposeError, ReadError, StartError};
 pub use log_store::MemoryStorage;
 pub use node::{Node, NodeConfig, Storage, WallClock};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::raft_client::RaftClient;
+use annulus_ring::FeatureLevel;
 use bytes::Bytes;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
@@ -23,11 +24,18 @@ use tonic::{Request, Status};
 use super::dial::{Dial, DialError};
 use super::log_store::Name;
 use super::types::{Snapshot, TypeConfig, Vote};
-use super::{stored, wire};
+use super::{Shared, stored, wire};
 
 /// The metadata field that says whom a call is for, so that a server that took over another's
 /// address does not answer in its name.
 pub(super) const TO: &str = "annulus-to";
+/// Replaces [`TO`] above level 1. Version 0.1.0 refuses calls without `TO`, which keeps it from
+/// voting, and from taking heartbeats as proof that it is current.
+pub(super) const TO_SERVER: &str = "annulus-to-server";
+/// The sender's committed feature level; absent means 1.
+pub(super) const LEVEL: &str = "annulus-level";
+/// The highest level that the sender supports; absent means 1.
+pub(super) const MAX_LEVEL: &str = "annulus-max-level";
 /// The metadata field that says of which cluster the sender is, once it knows; 32 hex digits.
 pub(super) const CLUSTER: &str = "annulus-cluster";
 /// Bytes of a log snapshot in one message.
@@ -52,14 +60,16 @@ pub(super) enum Lane {
 pub(super) struct Peers {
     dial: Dial,
     name: Name,
+    shared: Arc<Shared>,
     channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
 }
 
 impl Peers {
-    pub(super) fn new(dial: Dial, name: Name) -> Self {
+    pub(super) fn new(dial: Dial, name: Name, shared: Arc<Shared>) -> Self {
         Self {
             dial,
             name,
+            shared,
             channels: Arc::default(),
         }
     }
@@ -68,7 +78,10 @@ impl Peers {
     pub(super) fn addressed<T>(&self, to: u64, deadline: Duration, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        metadata.insert(TO, to.into());
+        let level = self.shared.level();
+        metadata.insert(if level.is_first() { TO } else { TO_SERVER }, to.into());
+        metadata.insert(LEVEL, level.0.into());
+        metadata.insert(MAX_LEVEL, FeatureLevel::NEWEST.0.into());
         if let Some(name) = self.name.get() {
             let name = format!("{:032x}", name.0).parse();
             metadata.insert(CLUSTER, name.expect("hex digits are ASCII"));
@@ -146,9 +159,9 @@ type RpcError = RPCError<TypeConfig>;
 fn failed(status: &Status) -> RpcError {
     match status.code() {
         // Backs off; anything else is tried again at once.
-        tonic::Code::Unavailable | tonic::Code::FailedPrecondition => {
-            RPCError::Unreachable(Unreachable::from_string(status))
-        }
+        tonic::Code::Unavailable
+        | tonic::Code::FailedPrecondition
+        | tonic::Code::InvalidArgument => RPCError::Unreachable(Unreachable::from_string(status)),
         _ => RPCError::Network(NetworkError::from_string(status)),
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use annulus_membership::{Outcome, Request};
 use annulus_proto::v1;
-use annulus_ring::ClusterId;
+use annulus_ring::{ClusterId, FeatureLevel};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::rt::WatchReceiver;
@@ -158,10 +158,11 @@ impl Node {
         } = config;
         let bell = FatalBell::new();
         let (loaded, writer, snapshots) = open(server_id, storage, bell.clone()).await?;
+        let attestation = loaded.attestation.clone();
         let log = LogStore::new(loaded, writer);
         let shared = Arc::new(Shared::new());
-        let machine = Machine::new(shared.clone(), snapshots);
-        let peers = Peers::new(dial, log.name().clone());
+        let machine = Machine::new(shared.clone(), snapshots, log.clone(), attestation);
+        let peers = Peers::new(dial, log.name().clone(), shared.clone());
         let network = Network {
             server_id,
             peers: peers.clone(),
@@ -253,7 +254,20 @@ impl Node {
         servers: BTreeMap<u64, String>,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<ClusterId, InitError>> {
-        super::init::init(self, servers, deadline).boxed()
+        self.init_at(servers, None, deadline)
+    }
+
+    /// [`Self::init`] at the given feature level; by default the highest that all servers support.
+    ///
+    /// # Errors
+    /// See [`InitError`].
+    pub fn init_at(
+        &self,
+        servers: BTreeMap<u64, String>,
+        level: Option<FeatureLevel>,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<ClusterId, InitError>> {
+        super::init::init(self, servers, level, deadline).boxed()
     }
 
     /// Has `request` decided: here when this server leads, at the leader otherwise. Answers when

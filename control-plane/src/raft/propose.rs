@@ -77,6 +77,15 @@ pub(super) async fn propose(
     deadline: Duration,
 ) -> Result<Outcome, ProposeError> {
     let until = Instant::now() + deadline;
+    // The leader may be too old to read the command, so the level is checked here first.
+    if request.command.level() > node.shared().level()
+        && node.linearize(deadline.min(ELECTION)).await.is_ok()
+        && let Err(rejection) = node
+            .shared()
+            .read(|state, _| state.check_level(&request.command))
+    {
+        return Ok(Outcome::Rejected(rejection));
+    }
     let mut perhaps: Option<String> = None;
     let mut last: Option<(String, String)> = None;
     let mut nobody_since: Option<Instant> = None;
@@ -135,6 +144,9 @@ pub(super) async fn propose(
 /// heartbeat was acknowledged although it is known as the leader already, is waited for; and
 /// what was committed before is applied before the request is judged by it.
 pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Attempt {
+    if node.shared().wrong_at().is_some() {
+        return Attempt::NotAppended("the leader has diverged".to_owned());
+    }
     let raft = node.raft();
     let lease = raft.ensure_linearizable(ReadPolicy::LeaseRead);
     match tokio::time::timeout(left(until), lease).await {
@@ -300,6 +312,9 @@ pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, Re
     loop {
         if let Some(reason) = node.fatal_reason() {
             return Err(ReadError::Fatal { reason });
+        }
+        if let Some(divergence) = node.shared().divergence() {
+            return Err(ReadError::Diverged(divergence));
         }
         let read = match route(&node.standing()) {
             Err(()) => return Err(ReadError::NotInitialised),

@@ -4,19 +4,21 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::raft_server::Raft as Service;
-use annulus_ring::ClusterId;
+use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use sha2::{Digest, Sha256};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::codec::CodecError;
 use super::log_snapshot;
-use super::network::{CLUSTER, TO};
+use super::network::{CLUSTER, LEVEL, MAX_LEVEL, TO, TO_SERVER};
 use super::node::Node;
 use super::propose::{self, Attempt};
 use super::runtime::{LARGE, apart};
 use super::types::Snapshot;
-use super::{ProposeError, codec, stored, wire};
+use super::wire::WireError;
+use super::{Divergence, ProposeError, codec, stored, wire};
 
 /// How long a peer may be silent within a log snapshot.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(15);
@@ -49,6 +51,8 @@ impl RaftService {
             .get(CLUSTER)
             .and_then(|name| u128::from_str_radix(name.to_str().ok()?, 16).ok())
             .map(ClusterId);
+        let [level, max_level] = [LEVEL, MAX_LEVEL]
+            .map(|key| number(&request, key).map(FeatureLevel).unwrap_or_default());
         let message = self.addressed(request)?;
         match (asked, self.node.log().name().get()) {
             (Some(asked), Some(own)) if asked != own => Err(Status::failed_precondition(format!(
@@ -64,17 +68,28 @@ impl RaftService {
                     asked.0
                 )))
             }
-            _ => Ok(message),
+            _ => self.check_levels(level, max_level).map(|()| message),
         }
+    }
+
+    /// Two servers talk only if each supports the other's committed level.
+    fn check_levels(&self, level: FeatureLevel, max_level: FeatureLevel) -> Result<(), Status> {
+        level
+            .supported()
+            .map_err(|error| newer(&self.node, &error))?;
+        let own = self.node.shared().level();
+        if max_level < own {
+            return Err(Status::failed_precondition(format!(
+                "the cluster is at feature level {own}, and the calling server supports up to {max_level}; upgrade it"
+            )));
+        }
+        Ok(())
     }
 
     /// Refuses what was meant for another server.
     fn addressed<T>(&self, request: Request<T>) -> Result<T, Status> {
         let here = self.node.server_id();
-        let to = request
-            .metadata()
-            .get(TO)
-            .and_then(|to| to.to_str().ok()?.parse::<u64>().ok());
+        let to: Option<u64> = number(&request, TO).or_else(|| number(&request, TO_SERVER));
         match to {
             Some(to) if to == here => Ok(request.into_inner()),
             Some(to) => Err(Status::failed_precondition(format!(
@@ -83,6 +98,21 @@ impl RaftService {
             None => Err(Status::invalid_argument(format!("{TO} is missing"))),
         }
     }
+}
+
+fn number<T, N: std::str::FromStr>(request: &Request<T>, key: &str) -> Option<N> {
+    request.metadata().get(key)?.to_str().ok()?.parse().ok()
+}
+
+/// Refuses data of a newer version. Heartbeats may still arrive, so the server must also stop
+/// serving its state as current.
+fn newer(node: &Node, reason: &impl ToString) -> Status {
+    let divergence = Divergence::Newer {
+        reason: reason.to_string(),
+    };
+    let status = Status::failed_precondition(format!("server {}: {divergence}", node.server_id()));
+    node.shared().diverge(divergence);
+    status
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
@@ -100,7 +130,13 @@ impl Service for RaftService {
         let node = self.node.clone();
         let append = async move {
             let read = apart(is_large, move || wire::append_in(request)).await;
-            let request = read.map_err(stopped)??;
+            let request = read.map_err(stopped)?.map_err(|error| match error {
+                WireError::Entry {
+                    reason: CodecError::Newer(_),
+                    ..
+                } => newer(&node, &error),
+                error => error.into(),
+            })?;
             node.raft().append_entries(request).await.map_err(stopped)
         };
         let response = if is_large {
@@ -166,6 +202,12 @@ impl Service for RaftService {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = wire::transfer_in(self.take(request)?)?;
+        if *request.to_node_id() == self.node.server_id() && self.node.shared().wrong_at().is_some()
+        {
+            return Err(Status::failed_precondition(
+                "this server has diverged and cannot lead",
+            ));
+        }
         let answer = self
             .node
             .raft()
@@ -218,6 +260,22 @@ impl Service for RaftService {
             .await
             .map_err(Status::failed_precondition)?;
         Ok(Response::new(v1::EnlistResponse {}))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<v1::InspectRequest>,
+    ) -> Result<Response<v1::InspectResponse>, Status> {
+        // A server of no cluster reports its version for the bootstrap, and no state.
+        if self.node.log().is_pristine() {
+            self.addressed(request)?;
+            return Ok(Response::new(v1::InspectResponse {
+                build: Some(v1::Build::current()),
+                ..v1::InspectResponse::default()
+            }));
+        }
+        self.take(request)?;
+        Ok(Response::new(self.node.report().await))
     }
 
     async fn read_index(

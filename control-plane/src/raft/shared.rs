@@ -5,8 +5,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use annulus_membership::State;
 use annulus_proto::shelf::Shelf;
-use annulus_ring::{Epoch, Generation, RingName, Snapshot};
+use annulus_ring::{Epoch, FeatureLevel, Generation, RingName, Snapshot};
 use tokio::sync::watch;
+
+use super::{Divergence, state_hash::StateHashes};
 
 /// How far the log is applied here, and what that published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +18,8 @@ pub struct Applied {
     pub index: u64,
     /// Newest epoch of every ring that has one.
     pub epochs: Arc<BTreeMap<RingName, (Generation, Epoch)>>,
+    /// The feature level at that entry.
+    pub level: FeatureLevel,
 }
 
 /// State and shelf, written by the machine alone, read by everybody.
@@ -23,11 +27,15 @@ pub struct Applied {
 pub struct Shared {
     inner: RwLock<Inner>,
     applied: watch::Sender<Applied>,
+    divergence: watch::Sender<Option<Divergence>>,
+    pub(super) hashes: StateHashes,
 }
 
 /// What the lock guards.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inner {
+    /// The log index that `state` is at.
+    pub(super) index: u64,
     pub(super) state: State,
     pub(super) shelf: Shelf,
     /// Every ring's newest snapshot as a value: for whoever would otherwise decode it again.
@@ -42,6 +50,8 @@ impl Shared {
         Self {
             inner: RwLock::new(Inner::default()),
             applied: watch::Sender::default(),
+            divergence: watch::Sender::default(),
+            hashes: StateHashes::default(),
         }
     }
 
@@ -54,6 +64,48 @@ impl Shared {
             return reader(&early.state, &early.shelf);
         }
         reader(&inner.state, &inner.shelf)
+    }
+
+    /// Reads the state together with its log index.
+    pub(super) fn read_indexed<T>(&self, reader: impl FnOnce(u64, &State) -> T) -> T {
+        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        reader(inner.index, &inner.state)
+    }
+
+    /// The committed feature level. Does not wait for an entry that is being applied.
+    pub fn level(&self) -> FeatureLevel {
+        self.applied.borrow().level
+    }
+
+    /// Why this state must not be served, if it must not.
+    pub fn divergence(&self) -> Option<Divergence> {
+        self.divergence.borrow().clone()
+    }
+
+    /// See [`Divergence::wrong_at`].
+    pub(super) fn wrong_at(&self) -> Option<u64> {
+        self.divergence()?.wrong_at()
+    }
+
+    /// Stops serving this state. A state that is known to be wrong keeps its first reason.
+    pub(super) fn diverge(&self, divergence: Divergence) {
+        self.divergence.send_modify(|known| {
+            if known
+                .as_ref()
+                .is_none_or(|known| known.wrong_at().is_none() && *known != divergence)
+            {
+                tracing::error!(reason = %divergence, "this server has diverged and stops serving");
+                *known = Some(divergence);
+            }
+        });
+    }
+
+    /// Serves this state again.
+    pub(super) fn recover(&self) {
+        self.divergence.send_replace(None);
+        tracing::info!("this server agrees with the cluster again and resumes serving");
+        // Wakes the publisher, which has held back new epochs.
+        self.applied.send_modify(|_| {});
     }
 
     /// A ring's newest snapshot, decoded; absent after a start, until it publishes again.
@@ -94,6 +146,9 @@ impl Shared {
     }
 
     pub(super) fn publish(&self, applied: Applied) {
+        // Progress means that the unreadable entry was replaced. If not, the leader resends it.
+        self.divergence
+            .send_if_modified(|known| known.take_if(|known| known.wrong_at().is_none()).is_some());
         self.applied.send_replace(applied);
     }
 }

@@ -293,3 +293,8 @@ pub fn oversized_request() -> annulus_membership::Request {
         command: filler(bytes),
     }
 }
+
+/// Changes one server's state outside the log, as a binary with different rules would.
+pub fn alter_state(node: &Node, alter: impl FnOnce(&mut annulus_membership::State)) {
+    node.shared().write(|inner| alter(&mut inner.state));
+}

@@ -41,8 +41,10 @@ impl LogEntry {
     }
 
     pub(super) fn from_json(json: Bytes) -> Result<Self, CodecError> {
+        let entry: Entry = codec::from_json(&json)?;
+        entry.command.level().supported()?;
         Ok(Self {
-            entry: Arc::new(codec::from_json(&json)?),
+            entry: Arc::new(entry),
             json,
         })
     }
@@ -61,6 +63,8 @@ impl fmt::Display for LogEntry {
         match &self.entry.command {
             Command::Init { cluster_id } => write!(f, "init {cluster_id:?}"),
             Command::Tick { elapsed_ms } => write!(f, "tick {elapsed_ms} ms"),
+            Command::RaiseLevel { level } => write!(f, "raise the feature level to {level}"),
+            Command::Checkpoint => f.write_str("checkpoint"),
             Command::Ring { ring, .. } => write!(f, "command on ring {ring}"),
         }
     }

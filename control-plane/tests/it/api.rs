@@ -255,7 +255,10 @@ async fn refuse_bad_clusters(cluster: &Cluster) {
     let mut ask = async |bend: &dyn Fn(&mut Vec<v1::init_cluster_request::Server>)| {
         let mut servers = cluster.named();
         bend(&mut servers);
-        let request = v1::InitClusterRequest { servers };
+        let request = v1::InitClusterRequest {
+            feature_level: 0,
+            servers,
+        };
         within("init", admin.init_cluster(request))
             .await
             .expect_err("such a cluster is refused")
@@ -841,6 +844,7 @@ async fn c55_a_leader_that_never_answers_does_not_keep_the_caller() {
     // Founding may take longer than calls are given here.
     until("a founded cluster", || async {
         let request = v1::InitClusterRequest {
+            feature_level: 0,
             servers: cluster.named(),
         };
         cluster.admin(1).init_cluster(request).await.ok()

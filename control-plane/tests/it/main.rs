@@ -12,10 +12,12 @@ mod changes;
 mod cluster;
 mod damage;
 mod deltas;
+mod divergence;
 mod health;
 mod plans;
 mod renewals;
 #[path = "../servers/mod.rs"]
 mod servers;
 mod support;
+mod upgrade;
 mod watching;

@@ -111,7 +111,10 @@ impl State {
     }
 
     fn decide(&self, command: &Command) -> Result<Decision, Rejection> {
+        self.check_level(command)?;
         match command {
+            Command::RaiseLevel { level } => Ok(self.raise_level(*level)),
+            Command::Checkpoint => Ok(Decision::default()),
             Command::Init { cluster_id } => match self.cluster_id {
                 None => Ok(vec![Event::Initialised {
                     cluster_id: *cluster_id,

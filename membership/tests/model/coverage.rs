@@ -479,7 +479,11 @@ fn commands() -> Vec<String> {
     let with = |name: &str, kinds: &[&str]| -> Vec<String> {
         kinds.iter().map(|kind| format!("{name}/{kind}")).collect()
     };
-    let mut names: Vec<String> = vec!["Init".to_owned(), "Tick".to_owned()];
+    let mut names: Vec<String> = variants::of::<Command>()
+        .iter()
+        .filter(|name| **name != "Ring")
+        .map(ToString::to_string)
+        .collect();
     names.extend(
         variants::of::<RingCommand>()
             .iter()

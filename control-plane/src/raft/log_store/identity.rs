@@ -6,15 +6,15 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use annulus_ring::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::StartError;
+use crate::raft::{StartError, codec::CodecError};
 
-/// Layout of the directory and of the records in it.
-pub(super) const FORMAT: u64 = 1;
 /// How long a quick restart waits for its predecessor to let go.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
@@ -23,27 +23,22 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Identity {
-    pub(super) format: u64,
+    /// The highest level of any entry or log snapshot that was stored here.
+    pub(super) format: FeatureLevel,
     pub(super) server_id: u64,
 }
 
 impl Identity {
     pub(super) fn new(server_id: u64) -> Self {
         Self {
-            format: FORMAT,
+            format: FeatureLevel::FIRST,
             server_id,
         }
     }
 
-    /// Refuses another server's directory, and a newer release's.
+    /// Refuses another server's directory.
     pub(super) fn check(self, dir: &Path, server_id: u64) -> Result<(), StartError> {
         let dir = dir.to_owned();
-        if self.format != FORMAT {
-            return Err(StartError::Newer {
-                path: dir,
-                reason: format!("format {}", self.format),
-            });
-        }
         if self.server_id != server_id {
             return Err(StartError::OtherServer {
                 dir,
@@ -61,12 +56,21 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed(path, &error)),
         };
-        serde_json::from_slice(&text)
+        Self::decode(&text)
             .map(Some)
-            .map_err(|error| StartError::Damaged {
-                path: path.to_owned(),
-                reason: format!("it does not read as an identity: {error}"),
-            })
+            .map_err(|error| error.at(path))
+    }
+
+    /// Reads the format first, because a newer one may have other fields.
+    fn decode(text: &[u8]) -> Result<Self, CodecError> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: NonZeroU32,
+        }
+        let damaged = |error| format!("it does not read as an identity: {error}");
+        let header: Header = serde_json::from_slice(text).map_err(damaged)?;
+        FeatureLevel(header.format.get()).supported()?;
+        Ok(serde_json::from_slice(text).map_err(damaged)?)
     }
 
     /// Whole and durable, or not there.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::store::{Change, Loaded, Store, StoreError};
 use crate::raft::codec;
+use crate::raft::divergence::Attestation;
 use crate::raft::types::{LogId, Vote};
 
 /// One server's "disk" in memory. Clones are the same disk: keep one to restart a server.
@@ -23,6 +24,7 @@ struct Held {
     purged: Option<LogId>,
     entries: BTreeMap<u64, (LogId, Bytes)>,
     cluster_id: Option<ClusterId>,
+    attestation: Option<Attestation>,
     /// The newest log snapshot, as its file would be.
     snapshot: Option<Bytes>,
     sync_takes: Duration,
@@ -81,6 +83,7 @@ impl MemoryStorage {
             purged: held.purged,
             entries: decoded.collect::<Result<_, _>>()?,
             cluster_id: held.cluster_id,
+            attestation: held.attestation.clone(),
         })
     }
 }
@@ -110,6 +113,9 @@ impl Store for MemoryStorage {
                     held.entries = held.entries.split_off(&(upto.index + 1));
                 }
                 Change::Cluster(id) => held.cluster_id = Some(*id),
+                Change::Attest(attestation) => held.attestation = Some(attestation.clone()),
+                // No other binary opens this store.
+                Change::Level(_) => {}
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use annulus_ring::ClusterId;
+use annulus_ring::{ClusterId, FeatureLevel};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
@@ -38,7 +38,8 @@ pub(super) use store::{Change, Loaded};
 pub(super) use writer::Writer;
 
 use super::codec;
-use super::types::{LogId, RaftEntry, TypeConfig, Vote};
+use super::divergence::Attestation;
+use super::types::{LogId, Payload, RaftEntry, TypeConfig, Vote};
 
 /// Most bytes of entries in one raft message, if there is more than one entry.
 const MAX_APPEND_BYTES: usize = 1 << 20;
@@ -78,6 +79,7 @@ impl LogStore {
             purged,
             entries,
             cluster_id,
+            attestation: _,
         } = loaded;
         let cache = Cache {
             vote,
@@ -113,6 +115,17 @@ impl LogStore {
         self.writer.durable(vec![Change::Cluster(id)]).await?;
         *self.name.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(id);
         Ok(())
+    }
+
+    /// Durably closes the store to binaries below `level`.
+    pub(super) async fn require_level(&self, level: FeatureLevel) -> io::Result<()> {
+        self.writer.durable(vec![Change::Level(level)]).await
+    }
+
+    /// Not synced: after a crash, replay is checked against a slightly older attestation.
+    pub(super) async fn attest(&self, attestation: Attestation) {
+        // This fails only once the writer has stopped, and the writer reports its own errors.
+        let _ = self.writer.lazy(vec![Change::Attest(attestation)]).await;
     }
 
     /// Ends the writer and closes the store; what is in the queue is written first.
@@ -245,6 +258,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             for entry in entries {
                 let payload = codec::encode_payload(&entry.payload)?;
                 let log_id = entry.log_id;
+                if let Payload::Normal(logged) = &entry.payload {
+                    changes.push(Change::Level(logged.entry().command.level()));
+                }
                 cache.entries.insert(log_id.index, (entry, payload.len()));
                 changes.push(Change::Put { log_id, payload });
             }

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use annulus_ring::FeatureLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -29,6 +30,8 @@ const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 const CLUSTER: &str = "cluster";
+/// Version 0.1.0 ignores this key.
+const ATTESTATION: &str = "attestation";
 const IDENTITY: &str = "identity";
 /// The number that the mark witnesses.
 const SEQUENCE: &str = "sequence";
@@ -44,6 +47,7 @@ pub(in crate::raft) struct SledStore {
     db: sled::Db,
     log: sled::Tree,
     meta: sled::Tree,
+    identity: Identity,
     mark: Mark,
     sequence: u64,
     dir: PathBuf,
@@ -162,6 +166,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         db,
         log,
         meta,
+        identity: identity.unwrap_or(inside),
         mark,
         sequence,
         dir,
@@ -274,6 +279,7 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
         purged,
         entries: BTreeMap::new(),
         cluster_id: read_meta(meta, CLUSTER)?,
+        attestation: read_meta(meta, ATTESTATION)?,
     };
     let mut parts = Parts::new();
     let mut assembler = Assembler::default();
@@ -345,6 +351,19 @@ impl SledStore {
             path: self.dir.join("store"),
             reason: reason.to_string(),
         }
+    }
+
+    /// Durable before the first record of `level` is written, so an older binary never sees one.
+    fn raise_format(&mut self, level: FeatureLevel) -> Result<(), StoreError> {
+        if level <= self.identity.format {
+            return Ok(());
+        }
+        self.identity.format = level;
+        let path = self.dir.join("identity");
+        self.identity.write(&path).map_err(|error| StoreError {
+            path,
+            reason: error.to_string(),
+        })
     }
 
     fn put_meta(
@@ -437,7 +456,9 @@ impl Store for SledStore {
                         Change::Put { .. }
                         | Change::Committed(_)
                         | Change::TruncateFrom(_)
-                        | Change::Cluster(_) => {}
+                        | Change::Cluster(_)
+                        | Change::Level(_)
+                        | Change::Attest(_) => {}
                     }
                     self.apply_in_turn(&self.meta, std::mem::take(&mut meta))?;
                 }
@@ -445,6 +466,10 @@ impl Store for SledStore {
                     self.put_meta(&mut meta, COMMITTED, &committed.map(stored::LogId::from))?
                 }
                 Change::Cluster(id) => self.put_meta(&mut meta, CLUSTER, id)?,
+                Change::Attest(attestation) => {
+                    self.put_meta(&mut meta, ATTESTATION, attestation)?
+                }
+                Change::Level(level) => self.raise_format(*level)?,
             }
         }
         self.apply(&self.log, log)?;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use annulus_ring::ClusterId;
+use annulus_ring::{ClusterId, FeatureLevel};
 use bytes::Bytes;
 
+use crate::raft::divergence::Attestation;
 use crate::raft::types::{LogId, RaftEntry, Vote};
 
 /// One change; a store makes them in the order given.
@@ -28,6 +29,10 @@ pub(in crate::raft) enum Change {
     Purged(LogId),
     /// The cluster's name.
     Cluster(ClusterId),
+    /// Data of this level follows, so binaries below it must refuse the store.
+    Level(FeatureLevel),
+    /// What the next start checks its replay against.
+    Attest(Attestation),
 }
 
 /// What a store held when it was opened, checked.
@@ -39,6 +44,7 @@ pub(in crate::raft) struct Loaded {
     /// Contiguous, behind `purged`; with the size of the encoded payload in bytes.
     pub entries: BTreeMap<u64, (RaftEntry, usize)>,
     pub cluster_id: Option<ClusterId>,
+    pub attestation: Option<Attestation>,
 }
 
 /// A store that failed; it is not asked again.

@@ -24,7 +24,11 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for InDirect
         let (store, loaded) = open_directory(&dir.path().join("data"), 1).unwrap();
         let log = LogStore::new(loaded, Writer::spawn(store, FatalBell::new()).unwrap());
         let snapshots = LogSnapshots::directory(dir.path().join("snapshots")).unwrap();
-        Ok((dir, log, Machine::new(Arc::new(Shared::new()), snapshots)))
+        Ok((
+            dir,
+            log.clone(),
+            Machine::new(Arc::new(Shared::new()), snapshots, log, None),
+        ))
     }
 }
 
@@ -34,8 +38,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine> for InMemory {
         let log = LogStore::new(disk.load().unwrap(), Writer::inline(disk.clone()));
         Ok((
             (),
-            log,
-            Machine::new(Arc::new(Shared::new()), LogSnapshots::Memory(disk)),
+            log.clone(),
+            Machine::new(
+                Arc::new(Shared::new()),
+                LogSnapshots::Memory(disk),
+                log,
+                None,
+            ),
         ))
     }
 }

@@ -99,7 +99,7 @@ impl Writer {
     }
 
     /// Comes back when the changes are durable.
-    pub(super) async fn durable(&self, changes: Vec<Change>) -> io::Result<()> {
+    pub(in crate::raft) async fn durable(&self, changes: Vec<Change>) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         self.send(changes, Done::Durable(sender)).await?;
         receiver.await.map_err(|_| closed())?
@@ -119,7 +119,7 @@ impl Writer {
         self.send(changes, Done::Lazy).await
     }
 
-    pub(super) async fn close(&self) {
+    pub(in crate::raft) async fn close(&self) {
         if let Self::Thread(sender) = self {
             let (done, closed) = oneshot::channel();
             if sender.send(Op_(Op::Stop(done))).await.is_ok() {
@@ -223,7 +223,9 @@ fn gather(first: Op_, queue: &mut mpsc::Receiver<Op_>) -> Group {
                         Change::Vote(_)
                         | Change::Committed(_)
                         | Change::TruncateFrom(_)
-                        | Change::Cluster(_) => {}
+                        | Change::Cluster(_)
+                        | Change::Level(_)
+                        | Change::Attest(_) => {}
                     }
                 }
                 group.changes.extend(changes);

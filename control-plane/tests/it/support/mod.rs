@@ -170,7 +170,12 @@ impl Cluster {
     }
 
     pub async fn init(&self) -> Bytes {
+        self.init_at(0).await
+    }
+
+    pub async fn init_at(&self, feature_level: u32) -> Bytes {
         let request = v1::InitClusterRequest {
+            feature_level,
             servers: self.named(),
         };
         let answer = within("init", self.admin(1).init_cluster(request)).await;
@@ -315,6 +320,7 @@ pub fn hello(node: &str) -> v1::Hello {
         empty: true,
         adopted_epoch: 0,
         takes_deltas: false,
+        build: Some(v1::Build::current()),
     }
 }
 

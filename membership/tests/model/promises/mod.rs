@@ -65,7 +65,7 @@ impl<'a> Seen<'a> {
         }
         match &self.entry.command {
             Command::Ring { ring, command } if ring == self.ring => Some(command),
-            Command::Ring { .. } | Command::Init { .. } | Command::Tick { .. } => None,
+            _ => None,
         }
     }
 

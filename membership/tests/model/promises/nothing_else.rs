@@ -17,7 +17,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     }
     let named = match &seen.entry.command {
         annulus_membership::Command::Ring { ring, .. } => Some(ring),
-        annulus_membership::Command::Init { .. } | annulus_membership::Command::Tick { .. } => None,
+        _ => None,
     };
     for (name, ring) in &before.rings {
         let same = Some(name) == named || after.rings.get(name) == Some(ring);

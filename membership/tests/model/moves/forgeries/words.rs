@@ -4,7 +4,8 @@ use annulus_membership::{
     Birth, Command, Founder, MAX_TICK_MS, Registration, RingCommand, RingConfig, WarmUp,
 };
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, Incarnation, NodeId, Replication, RingKind, RingName,
+    Availability, ClusterId, Endpoint, FeatureLevel, Incarnation, NodeId, Replication, RingKind,
+    RingName,
 };
 
 use super::{Forgery, pick_of};
@@ -15,6 +16,11 @@ pub const FORGERIES: &[Forgery] = &[
         let cluster_id = ClusterId(8);
         Some(Command::Init { cluster_id })
     }),
+    ("raise-level", |_, _| {
+        let level = FeatureLevel::NEWEST;
+        Some(Command::RaiseLevel { level })
+    }),
+    ("checkpoint", |_, _| Some(Command::Checkpoint)),
     ("tick-too-long", |_, _| {
         let elapsed_ms = MAX_TICK_MS + 1;
         Some(Command::Tick { elapsed_ms })

@@ -1,0 +1,173 @@
+//! `annulus cluster upgrade`.
+
+use std::io::{self, Write};
+
+use annulus_proto::v1;
+use serde::Serialize;
+
+use crate::{
+    args::{Global, UpgradeCommand},
+    connect::Admin,
+    exit::Result,
+    render::{self, Render, Wide},
+};
+
+pub async fn run(global: &Global, command: UpgradeCommand) -> Result {
+    let admin = Admin::new(global)?;
+    match command {
+        UpgradeCommand::Status => {
+            let status = admin.explained(admin.client.upgrade_status().await).await?;
+            render::print(global.output, &Status::from(status))
+        }
+        UpgradeCommand::Finalize => {
+            let response = admin
+                .explained(admin.client.finalize_upgrade().await)
+                .await?;
+            render::print(
+                global.output,
+                &Finalized {
+                    feature_level: response.feature_level,
+                },
+            )
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Finalized {
+    feature_level: u32,
+}
+
+impl Render for Finalized {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(
+            out,
+            "the cluster is at feature level {}",
+            self.feature_level
+        )
+    }
+}
+
+#[derive(Serialize)]
+struct Status {
+    feature_level: u32,
+    target_level: u32,
+    servers: Vec<Server>,
+    agents: Vec<Agent>,
+    blockers: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Server {
+    id: Wide,
+    endpoint: String,
+    #[serde(flatten)]
+    build: Build,
+    divergence: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Agent {
+    ring: String,
+    node: String,
+    #[serde(flatten)]
+    build: Build,
+}
+
+/// Both fields are null for a process that is not connected.
+#[derive(Serialize)]
+struct Build {
+    version: Option<String>,
+    max_feature_level: Option<u32>,
+}
+
+impl From<Option<v1::Build>> for Build {
+    fn from(build: Option<v1::Build>) -> Self {
+        let (version, max_feature_level) = build
+            .map(|build| (build.version, build.max_feature_level))
+            .unzip();
+        Self {
+            version,
+            max_feature_level,
+        }
+    }
+}
+
+impl Build {
+    fn row(&self, first: &impl ToString, second: &str) -> [String; 4] {
+        [
+            first.to_string(),
+            second.to_owned(),
+            self.version.as_deref().unwrap_or("unknown").to_owned(),
+            self.max_feature_level
+                .map_or("-".to_owned(), |level| level.to_string()),
+        ]
+    }
+}
+
+impl From<v1::UpgradeStatus> for Status {
+    fn from(status: v1::UpgradeStatus) -> Self {
+        let servers = status.servers.into_iter().map(|server| Server {
+            id: server.id.into(),
+            endpoint: server.endpoint,
+            build: server.build.into(),
+            divergence: server.divergence,
+        });
+        let agents = status.agents.into_iter().map(|agent| Agent {
+            ring: agent.ring,
+            node: agent.node,
+            build: agent.build.into(),
+        });
+        Self {
+            feature_level: status.feature_level,
+            target_level: status.target_level,
+            servers: servers.collect(),
+            agents: agents.collect(),
+            blockers: status.blockers,
+        }
+    }
+}
+
+impl Render for Status {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(out, "feature level {}\n", self.feature_level)?;
+        let mut servers = render::columns(&["SERVER", "ENDPOINT", "VERSION", "MAX LEVEL"]);
+        servers.add_rows(
+            self.servers
+                .iter()
+                .map(|server| server.build.row(&server.id, &server.endpoint)),
+        );
+        render::write_table(out, &servers)?;
+        if !self.agents.is_empty() {
+            let mut agents = render::columns(&["RING", "NODE", "VERSION", "MAX LEVEL"]);
+            agents.add_rows(
+                self.agents
+                    .iter()
+                    .map(|agent| agent.build.row(&agent.ring, &agent.node)),
+            );
+            writeln!(out)?;
+            render::write_table(out, &agents)?;
+        }
+        writeln!(out)?;
+        for server in &self.servers {
+            if let Some(reason) = &server.divergence {
+                writeln!(out, "WARNING: server {} has diverged: {reason}", server.id)?;
+            }
+        }
+        let target = self.target_level;
+        if target == self.feature_level {
+            writeln!(out, "nothing to finalize")
+        } else if self.blockers.is_empty() {
+            writeln!(
+                out,
+                "ready for level {target}: run `annulus cluster upgrade finalize`"
+            )
+        } else {
+            writeln!(
+                out,
+                "not ready for level {target}:\n  {}",
+                self.blockers.join("\n  ")
+            )
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! `annulus cluster verify`.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+};
+
+use serde::Serialize;
+
+use crate::{
+    args::Global,
+    connect::Admin,
+    exit::{Failure, Result},
+    render::{self, Render, Wide},
+};
+
+pub async fn run(global: &Global) -> Result {
+    let admin = Admin::new(global)?;
+    let response = admin.explained(admin.client.verify_state().await).await?;
+    let servers = response.servers.iter().map(|server| Server {
+        id: server.id.into(),
+        state_hash: (!server.state_hash.is_empty()).then(|| hex::encode(&server.state_hash)),
+    });
+    let view = Hashes {
+        index: response.index.into(),
+        servers: servers.collect(),
+    };
+    render::print(global.output, &view)?;
+    let next = "`annulus cluster status` shows the cause";
+    let distinct: BTreeSet<_> = view
+        .servers
+        .iter()
+        .flat_map(|server| &server.state_hash)
+        .collect();
+    if distinct.len() > 1 {
+        return Err(Failure::failed("the servers' state hashes differ", next));
+    }
+    if let Some(server) = view
+        .servers
+        .iter()
+        .find(|server| server.state_hash.is_none())
+    {
+        return Err(Failure::unavailable(
+            format!("server {} reported no state hash", server.id),
+            next,
+        ));
+    }
+    eprintln!("all servers hold the same state");
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Hashes {
+    index: Wide,
+    servers: Vec<Server>,
+}
+
+#[derive(Serialize)]
+struct Server {
+    id: Wide,
+    state_hash: Option<String>,
+}
+
+impl Render for Hashes {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut table = render::columns(&["SERVER", "LOG INDEX", "STATE HASH"]);
+        for server in &self.servers {
+            table.add_row([
+                &server.id.to_string(),
+                &self.index.to_string(),
+                server.state_hash.as_deref().unwrap_or("-"),
+            ]);
+        }
+        render::write_table(out, &table)
+    }
+}

@@ -1,0 +1,36 @@
+//! Rolling upgrades and state verification.
+
+use annulus_proto::v1;
+
+use super::{AdminClient, AdminError, wire};
+
+impl AdminClient {
+    /// The feature level, and the version of every server and agent.
+    ///
+    /// # Errors
+    /// As [`Self::cluster_status`]. At least one server must be newer than 0.1.0.
+    pub async fn upgrade_status(&self) -> Result<v1::UpgradeStatus, AdminError> {
+        self.read(v1::UpgradeStatusRequest {}, wire::get_upgrade_status)
+            .await
+    }
+
+    /// Raises the feature level, which rules out a rollback. Safe to repeat.
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`] with the name `UpgradeBlocked` while a server or agent is too old,
+    /// disconnected or diverged; otherwise as [`Self::create_ring`].
+    pub async fn finalize_upgrade(&self) -> Result<v1::FinalizeUpgradeResponse, AdminError> {
+        self.mutate(v1::FinalizeUpgradeRequest {}, wire::finalize_upgrade)
+            .await
+    }
+
+    /// Every server's state hash at one new log index. Costs a log entry and O(state) per server.
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`] with the name `FeatureLevelTooLow` at level 1; otherwise as
+    /// [`Self::cluster_status`].
+    pub async fn verify_state(&self) -> Result<v1::VerifyStateResponse, AdminError> {
+        self.read(v1::VerifyStateRequest {}, wire::verify_state)
+            .await
+    }
+}

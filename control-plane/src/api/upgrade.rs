@@ -1,0 +1,199 @@
+//! Rolling upgrades: which versions run, and raising the feature level.
+
+use annulus_membership::{Command, Request};
+use annulus_proto::v1::{
+    self,
+    upgrade_status::{Agent, Server},
+};
+use annulus_ring::FeatureLevel;
+
+use super::{
+    admin::answer,
+    pass_on::{Call, Place, admin_of, explain, passed},
+    status::ApiError,
+};
+use crate::{
+    context::Context,
+    raft::inspect::{Reports, hash_at},
+};
+
+/// Longest version string of an agent, in bytes.
+const MAX_VERSION: usize = 64;
+/// Blockers quoted in an error, which must fit in gRPC trailers.
+const QUOTED: usize = 3;
+
+/// Whether an agent may connect to a cluster at `level`.
+pub(super) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), ApiError> {
+    if build.version.len() > MAX_VERSION
+        || !build.version.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        let reason =
+            format!("expected at most {MAX_VERSION} printable ASCII characters, without spaces");
+        return Err(ApiError::field("build.version", reason));
+    }
+    let supported = build.level();
+    if supported < level {
+        return Err(ApiError::AgentTooOld { level, supported });
+    }
+    Ok(())
+}
+
+/// Asks the leader, because agents connect to it. Answers here if the leader is too old for that.
+pub(super) async fn status(context: &Context, call: Call) -> Result<v1::UpgradeStatus, ApiError> {
+    if let Place::Leader(leader) = call.place(context).await? {
+        let mut client = admin_of(context, &leader.endpoint)?;
+        let reply = client.get_upgrade_status(call.pass_on(v1::UpgradeStatusRequest {}));
+        match passed(call, &leader, false, reply).await {
+            Err(ApiError::LeaderTooOld(_)) => {}
+            reply => return reply,
+        }
+    }
+    Ok(survey(context).await)
+}
+
+pub(super) async fn finalize(
+    context: &Context,
+    call: Call,
+) -> Result<v1::FinalizeUpgradeResponse, ApiError> {
+    let status = status(context, call).await?;
+    if !status.blockers.is_empty() {
+        let (quoted, rest) = status.blockers.split_at(status.blockers.len().min(QUOTED));
+        let mut text = quoted.join("; ");
+        if !rest.is_empty() {
+            text += &format!("; and {} more", rest.len());
+        }
+        return Err(ApiError::UpgradeBlocked(text));
+    }
+    if status.target_level > status.feature_level {
+        let level = FeatureLevel(status.target_level);
+        commit(context, call, "raise_level", Command::RaiseLevel { level }).await?;
+        tracing::info!(%level, "raised the feature level");
+    }
+    Ok(v1::FinalizeUpgradeResponse {
+        feature_level: status.target_level,
+    })
+}
+
+/// Commits a command that is safe to repeat, and so needs no request ID.
+pub(super) async fn commit(
+    context: &Context,
+    call: Call,
+    kind: &'static str,
+    command: Command,
+) -> Result<(), ApiError> {
+    let request = Request {
+        request_id: None,
+        command,
+    };
+    let outcome = context.node.propose(request, call.work()).await;
+    context.metrics.proposed(kind, &outcome);
+    match outcome {
+        Ok(outcome) => answer(outcome).map(drop),
+        Err(error) => Err(explain(context, error.into()).await),
+    }
+}
+
+async fn survey(context: &Context) -> v1::UpgradeStatus {
+    let reports = context.node.inspect_all().await;
+    let standing = context.node.standing();
+    let servers: Vec<Server> = standing
+        .servers
+        .iter()
+        .map(|(id, server)| {
+            let report = reports.get(id).cloned().unwrap_or_default();
+            Server {
+                id: *id,
+                endpoint: server.endpoint.clone(),
+                build: report.build,
+                divergence: report.divergence,
+            }
+        })
+        .collect();
+    let agents = agents(context);
+    let level = context.node.shared().level();
+    let target = servers
+        .iter()
+        .flat_map(|server| &server.build)
+        .map(v1::Build::level)
+        .fold(level, Ord::max);
+    let mut blockers = Vec::new();
+    if target > level {
+        for server in &servers {
+            let diverged = server
+                .divergence
+                .as_ref()
+                .map(|_| "has diverged".to_owned());
+            let problem = diverged.or_else(|| problem(server.build.as_ref(), target));
+            blockers.extend(problem.map(|problem| format!("server {} {problem}", server.id)));
+        }
+        if hashes_differ(&reports) {
+            blockers.push("the servers' state hashes differ".to_owned());
+        }
+        if standing.is_leader() {
+            blockers.extend(agents.iter().filter_map(|Agent { ring, node, build }| {
+                Some(format!(
+                    "node {node} of ring {ring} {}",
+                    problem(build.as_ref(), target)?
+                ))
+            }));
+        } else {
+            blockers.push(
+                "agent versions are unknown until an upgraded server is the leader".to_owned(),
+            );
+        }
+    }
+    v1::UpgradeStatus {
+        feature_level: level.0,
+        target_level: target.0,
+        servers,
+        agents,
+        blockers,
+    }
+}
+
+/// Connected agents, and members that are expected to come back.
+fn agents(context: &Context) -> Vec<Agent> {
+    let mut agents = Vec::new();
+    context.node.shared().read(|state, _| {
+        for (name, ring) in &state.rings {
+            for node in ring.roster.keys() {
+                let build = context.links.build(name, node);
+                let is_member = ring
+                    .members
+                    .get(node)
+                    .is_some_and(|member| member.state != annulus_ring::MemberState::Removed);
+                if build.is_some() || (is_member && !ring.buried(node)) {
+                    agents.push(Agent {
+                        ring: name.to_string(),
+                        node: node.to_string(),
+                        build,
+                    });
+                }
+            }
+        }
+    });
+    agents
+}
+
+fn problem(build: Option<&v1::Build>, target: FeatureLevel) -> Option<String> {
+    let Some(build) = build else {
+        return Some("is not connected".to_owned());
+    };
+    (build.level() < target).then(|| {
+        format!(
+            "runs version {}, which does not support level {target}",
+            build.version
+        )
+    })
+}
+
+/// Covers the seconds before a diverged server's own comparison notices.
+fn hashes_differ(reports: &Reports) -> bool {
+    let mut newest = reports.values().filter_map(|report| report.hashes.last());
+    newest.any(|hash| {
+        reports
+            .values()
+            .filter_map(|report| hash_at(report, hash.index))
+            .any(|other| *other != hash.sha256)
+    })
+}

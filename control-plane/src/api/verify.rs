@@ -1,0 +1,58 @@
+//! Compares the servers' state on demand.
+
+use std::time::Duration;
+
+use annulus_membership::Command;
+use annulus_proto::v1::{self, verify_state_response::Server};
+use tokio::time::Instant;
+
+use super::{
+    pass_on::{Call, explain},
+    status::ApiError,
+    upgrade::commit,
+};
+use crate::{context::Context, raft::inspect::hash_at};
+
+/// How long followers get to apply the checkpoint.
+const CATCH_UP: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(100);
+
+/// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
+pub(super) async fn verify(
+    context: &Context,
+    call: Call,
+) -> Result<v1::VerifyStateResponse, ApiError> {
+    let before = match context.node.linearize(call.patience()).await {
+        Ok(index) => index,
+        Err(error) => return Err(explain(context, error.into()).await),
+    };
+    commit(context, call, "checkpoint", Command::Checkpoint).await?;
+    let deadline = Instant::now() + call.work().min(CATCH_UP);
+    loop {
+        let reports = context.node.inspect_all().await;
+        let index = reports
+            .values()
+            .flat_map(|report| &report.hashes)
+            .map(|hash| hash.index)
+            .filter(|index| *index > before)
+            .max_by_key(|index| {
+                reports
+                    .values()
+                    .filter_map(|report| hash_at(report, *index))
+                    .count()
+            })
+            .unwrap_or(before + 1);
+        let hash_of = |id| hash_at(reports.get(&id)?, index).cloned();
+        if reports.keys().all(|id| hash_of(*id).is_some()) || Instant::now() >= deadline {
+            let ids = context.node.standing().servers.into_keys();
+            let servers = ids
+                .map(|id| Server {
+                    id,
+                    state_hash: hash_of(id).unwrap_or_default(),
+                })
+                .collect();
+            return Ok(v1::VerifyStateResponse { index, servers });
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

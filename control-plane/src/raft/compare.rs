@@ -1,0 +1,175 @@
+//! Each server regularly compares its state hash with the others' and checks its own state.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::divergence::{Attestation, Published};
+use super::inspect::{Reports, hash_at};
+use super::{Divergence, Node, Standing};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The result of a comparison, with its log index.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Agrees(u64),
+    Differs(u64),
+}
+
+/// Runs until it is dropped.
+pub(crate) async fn run(node: Node) {
+    loop {
+        let reports = node.inspect_all().await;
+        let standing = node.standing();
+        if let Some(verdict) = verdict(&standing, &reports) {
+            record(&node, verdict).await;
+        }
+        let is_wrong = node.shared().wrong_at().is_some();
+        node.raft().runtime_config().elect(!is_wrong);
+        if is_wrong && standing.is_leader() {
+            let healthy = reports.iter().find(|(id, report)| {
+                **id != standing.server_id
+                    && is_voter(&standing, **id)
+                    && report.divergence.is_none()
+            });
+            if let Some((id, _)) = healthy {
+                // The next round tries again.
+                let _ = node.transfer_leader(*id).await;
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn record(node: &Node, verdict: Verdict) {
+    let shared = node.shared();
+    match (verdict, shared.wrong_at()) {
+        (Verdict::Differs(index), None) => {
+            shared.diverge(Divergence::Hash { index });
+            node.log().attest(Attestation::Diverged { index }).await;
+        }
+        (Verdict::Agrees(index), Some(wrong_at)) if index >= wrong_at => {
+            shared.recover();
+            let published = shared.read_indexed(Published::of);
+            node.log().attest(Attestation::Published(published)).await;
+        }
+        _ => {}
+    }
+}
+
+fn is_voter(standing: &Standing, id: u64) -> bool {
+    standing.servers.get(&id).is_some_and(|server| server.voter)
+}
+
+/// Decides at the newest index that allows it. A majority of the voters is right. Without one,
+/// the leader is right, so that clients are never served two histories.
+fn verdict(standing: &Standing, reports: &Reports) -> Option<Verdict> {
+    let own_id = standing.server_id;
+    let quorum = standing
+        .servers
+        .values()
+        .filter(|server| server.voter)
+        .count()
+        / 2
+        + 1;
+    let peers: Vec<_> = reports
+        .iter()
+        .filter(|(id, report)| {
+            **id != own_id
+                && is_voter(standing, **id)
+                && !report.replay_failed
+                && !report.hashes.is_empty()
+        })
+        .collect();
+    let leader = standing
+        .leader
+        .as_ref()
+        .and_then(|leader| reports.get(&leader.id));
+    let leader = leader.filter(|report| report.divergence.is_none());
+    reports.get(&own_id)?.hashes.iter().rev().find_map(|own| {
+        let theirs: Vec<&Bytes> = peers
+            .iter()
+            .filter_map(|(_, report)| hash_at(report, own.index))
+            .collect();
+        let votes = |hash: &Bytes| theirs.iter().filter(|other| **other == hash).count();
+        let agreeing = votes(&own.sha256);
+        if agreeing > 0 && agreeing + usize::from(is_voter(standing, own_id)) >= quorum {
+            return Some(Verdict::Agrees(own.index));
+        }
+        let outvoted = theirs.iter().any(|hash| votes(hash) >= quorum);
+        let loses_tie = theirs.len() == peers.len()
+            && leader
+                .and_then(|report| hash_at(report, own.index))
+                .is_some_and(|hash| *hash != own.sha256);
+        (outvoted || loses_tie).then_some(Verdict::Differs(own.index))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1;
+
+    use super::Verdict::{Agrees, Differs};
+    use super::*;
+    use crate::raft::{Leader, Voter};
+
+    /// Server 1's verdict. A letter is a hash at the index of its position; `!` is a failed replay.
+    fn verdict_of(leader: u64, servers: &[&str]) -> Option<Verdict> {
+        let mut standing = Standing {
+            server_id: 1,
+            leader: Some(Leader {
+                id: leader,
+                endpoint: String::new(),
+            }),
+            ..Standing::default()
+        };
+        let mut reports = Reports::new();
+        for (id, text) in (1..).zip(servers) {
+            standing.servers.insert(
+                id,
+                Voter {
+                    endpoint: String::new(),
+                    voter: true,
+                    matched: None,
+                },
+            );
+            let hashes = (0..).zip(text.trim_end_matches('!').bytes());
+            let replay_failed = text.ends_with('!');
+            let report = v1::InspectResponse {
+                build: None,
+                hashes: hashes
+                    .map(|(index, hash)| v1::StateHash {
+                        index,
+                        sha256: vec![hash].into(),
+                    })
+                    .collect(),
+                divergence: replay_failed.then(String::new),
+                replay_failed,
+            };
+            reports.insert(id, report);
+        }
+        verdict(&standing, &reports)
+    }
+
+    #[test]
+    fn the_majority_is_right_even_against_the_leader() {
+        assert_eq!(verdict_of(1, &["ax", "ab", "ab"]), Some(Differs(1)));
+        assert_eq!(verdict_of(2, &["ab", "ax", "ab"]), Some(Agrees(1)));
+    }
+
+    #[test]
+    fn the_leader_wins_a_tie_unless_a_lagging_server_can_still_break_it() {
+        assert_eq!(verdict_of(2, &["ab", "ax", ""]), Some(Differs(1)));
+        assert_eq!(verdict_of(1, &["b", "x", ""]), None);
+        assert_eq!(verdict_of(2, &["ab", "ax", "a"]), Some(Agrees(0)));
+    }
+
+    #[test]
+    fn servers_that_failed_replay_confirm_nothing() {
+        assert_eq!(verdict_of(2, &["x!", "x!", "x!"]), None);
+        assert_eq!(verdict_of(2, &["a", "x!", "x!"]), None);
+        assert_eq!(verdict_of(1, &["x!"]), None);
+        assert_eq!(verdict_of(2, &["a!", "a", ""]), Some(Agrees(0)));
+    }
+}

@@ -1,0 +1,120 @@
+//! What 0.1.0 stored reads and rewrites unchanged; what a newer version stored is refused whole.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::Path;
+
+use annulus_ring::FeatureLevel;
+use bytes::Bytes;
+
+use super::codec::CodecError;
+use super::fatal::FatalBell;
+use super::log_store::{Change, Writer, open_directory};
+use super::shared::Inner;
+use super::types::{LogEntry, Vote, log_id};
+use super::{StartError, log_snapshot, machine, state_hash};
+
+fn recorded(name: &str) -> String {
+    let dir =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/compatibility/fixtures/format-1");
+    let mut text = String::new();
+    let file = File::open(dir.join(name)).unwrap();
+    flate2::read::GzDecoder::new(file)
+        .read_to_string(&mut text)
+        .unwrap();
+    text
+}
+
+fn decode(json: &str) -> Result<LogEntry, CodecError> {
+    LogEntry::from_json(json.to_owned().into())
+}
+
+/// Fails on a renamed field or variant, and on a level-1 rule that was edited.
+#[test]
+fn released_entries_keep_their_bytes_and_their_decisions() {
+    let mut replayed = Inner::default();
+    for line in recorded("commands.jsonl.gz").lines() {
+        let logged = decode(line).unwrap();
+        assert_eq!(logged.entry().command.level(), FeatureLevel::FIRST);
+        assert_eq!(serde_json::to_string(logged.entry()).unwrap(), line);
+        machine::apply(&mut replayed, logged.entry());
+    }
+    let released = log_snapshot::decode(recorded("commands.snapshot.gz").as_bytes()).unwrap();
+    assert!(!released.state.rings.is_empty());
+    for ring in released.state.rings.keys() {
+        assert_eq!(
+            replayed.shelf.epochs(ring),
+            released.shelf.epochs(ring),
+            "{ring}"
+        );
+    }
+    assert_eq!(
+        state_hash::hash(replayed.state),
+        state_hash::hash(released.state)
+    );
+}
+
+#[test]
+fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
+    let text = recorded("commands.snapshot.gz");
+    let content = log_snapshot::decode(text.as_bytes()).unwrap();
+    let written = log_snapshot::encode(&content.meta, &content.state, &content.shelf).unwrap();
+    assert!(written == text, "0.1.0 could not be put back");
+}
+
+#[test]
+fn an_unknown_field_at_any_depth_of_any_entry_is_newer() {
+    for line in recorded("commands.jsonl.gz").lines() {
+        for (at, _) in line.match_indices("{\"") {
+            let json = format!("{}\"added\":1,{}", &line[..=at], &line[at + 1..]);
+            assert!(matches!(decode(&json), Err(CodecError::Newer(_))), "{json}");
+        }
+    }
+}
+
+#[test]
+fn a_log_snapshot_of_a_higher_level_is_newer() {
+    let error = log_snapshot::decode(b"annulus log snapshot 99\nany layout").unwrap_err();
+    assert!(matches!(error, CodecError::Newer(_)), "{error}");
+}
+
+fn assert_newer(dir: &Path, cause: &str) {
+    let error = open_directory(dir, 1).map(drop).unwrap_err();
+    assert!(matches!(error, StartError::Newer { .. }), "{error}");
+    assert!(error.to_string().contains(cause), "{error}");
+}
+
+#[tokio::test]
+async fn a_stored_entry_of_a_newer_version_stops_the_start_and_is_not_called_damage() {
+    for (command, cause) in [
+        (
+            r#"{"Ring":{"ring":"r","command":{"Pause":{"why":"x"}}}}"#,
+            "why",
+        ),
+        (r#"{"Ring":{"ring":"r","command":"EndSoak"}}"#, "EndSoak"),
+        (r#"{"RaiseLevel":{"level":99}}"#, "feature level 99"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_directory(dir.path(), 1).unwrap();
+        let writer = Writer::spawn(store, FatalBell::new()).unwrap();
+        let payload = Bytes::from(format!("\x01{{\"wall_ms\":0,\"command\":{command}}}"));
+        let put = Change::Put {
+            log_id: log_id(1, 0),
+            payload,
+        };
+        writer
+            .durable(vec![Change::Vote(Vote::new(1, 1)), put])
+            .await
+            .unwrap();
+        writer.close().await;
+        assert_newer(dir.path(), cause);
+    }
+}
+
+#[test]
+fn a_newer_directory_is_refused_before_its_store_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("identity"), r#"{"format":99,"added":1}"#).unwrap();
+    assert_newer(dir.path(), "feature level 99");
+    assert!(!dir.path().join("store").exists());
+}

@@ -1,0 +1,72 @@
+//! Asks servers for their version and state hashes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use futures::future::join_all;
+use tonic::Code;
+
+use super::network::Lane;
+use super::{Divergence, Node};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Reports by server ID. A server that did not answer is absent.
+pub(crate) type Reports = BTreeMap<u64, v1::InspectResponse>;
+
+/// A server's state hash at `index`, if it has one.
+pub(crate) fn hash_at(report: &v1::InspectResponse, index: u64) -> Option<&bytes::Bytes> {
+    report
+        .hashes
+        .iter()
+        .find(|hash| hash.index == index)
+        .map(|hash| &hash.sha256)
+}
+
+impl Node {
+    /// Asks every server of the group, including this one, concurrently.
+    pub(crate) async fn inspect_all(&self) -> Reports {
+        let servers = self.standing().servers;
+        let calls = servers.iter().map(|(id, server)| async {
+            Some((*id, self.inspect(*id, &server.endpoint).await.ok()?))
+        });
+        join_all(calls).await.into_iter().flatten().collect()
+    }
+
+    pub(super) async fn inspect(
+        &self,
+        id: u64,
+        endpoint: &str,
+    ) -> Result<v1::InspectResponse, String> {
+        if id == self.server_id() {
+            return Ok(self.report().await);
+        }
+        let mut client = self
+            .peers()
+            .client(endpoint, Lane::Request)
+            .map_err(|error| error.to_string())?;
+        let request = self.peers().addressed(id, TIMEOUT, v1::InspectRequest {});
+        match tokio::time::timeout(TIMEOUT, client.inspect(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(v1::InspectResponse {
+                build: Some(v1::Build::unreported()),
+                ..v1::InspectResponse::default()
+            }),
+            Ok(Err(status)) => Err(status.message().to_owned()),
+            Err(_) => Err("it does not answer".to_owned()),
+        }
+    }
+
+    pub(super) async fn report(&self) -> v1::InspectResponse {
+        let shared = self.shared();
+        let hashes = shared.hashes.recent(shared).await;
+        let divergence = shared.divergence();
+        v1::InspectResponse {
+            build: Some(v1::Build::current()),
+            hashes,
+            replay_failed: matches!(divergence, Some(Divergence::Replay { .. })),
+            divergence: divergence.map(|divergence| divergence.to_string()),
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! A server whose state is wrong or falls behind notices it and stops serving.
+
+use annulus_control_plane::raft::{Divergence, Node, testing};
+use annulus_control_plane::{Config, Server};
+use annulus_proto::v1::{self, raft_client::RaftClient, watch_event::Event};
+use tonic::{Code, Request};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use crate::servers::write_ticks;
+use crate::support::{Cluster, cause, channel, next, next_full, until, within};
+
+/// Gives one server three epochs that its log does not produce.
+async fn add_phantom_epochs(node: &Node) {
+    node.linearize(crate::support::DEADLINE).await.unwrap();
+    testing::alter_state(node, |state| {
+        state.rings.values_mut().for_each(|ring| ring.epoch.0 += 3)
+    });
+    write_ticks(node, 1).await;
+}
+
+async fn restart(cluster: &mut Cluster, id: usize) {
+    let address = cluster.server(id).local_addr();
+    cluster.stop(id).await;
+    let dir = cluster.dirs.path().join(id.to_string());
+    let config = Config::new((id as u64).try_into().unwrap(), address, dir);
+    cluster.servers[id - 1] = Some(Server::start(config).await.unwrap());
+}
+
+async fn assert_out_of_service(cluster: &Cluster, id: usize) -> Divergence {
+    let server = cluster.server(id);
+    let divergence = until("divergence", || async {
+        server.node().shared().divergence()
+    })
+    .await;
+    let status = cluster.watch(id, None).await.unwrap_err();
+    assert_eq!(cause(&status), ("Diverged".to_owned(), Code::Unavailable));
+    assert!(server.metrics().contains("\nannulus_diverged 1\n"));
+    until("readiness to fail", || async {
+        let mut health = HealthClient::new(channel(&cluster.endpoint(id)));
+        let answer = health.check(HealthCheckRequest::default()).await.ok()?;
+        (answer.get_ref().status() == ServingStatus::NotServing).then_some(())
+    })
+    .await;
+    divergence
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_with_a_different_state_steps_down_and_recovers_by_replay() {
+    let mut cluster = Cluster::three().await;
+    cluster.create(1).await;
+    let id = cluster.leader().await;
+    let mut stream = cluster.watch(id, None).await.unwrap();
+    let (_, checksum) = next_full(&mut stream).await;
+    add_phantom_epochs(cluster.server(id).node()).await;
+
+    assert!(matches!(
+        assert_out_of_service(&cluster, id).await,
+        Divergence::Hash { .. }
+    ));
+    within("the open watch to end", async {
+        while !matches!(next(&mut stream).await.unwrap(), Event::Bye(_)) {}
+    })
+    .await;
+    let status = until("status from another leader", || async {
+        let request = v1::ClusterStatusRequest {
+            mode: v1::ReadMode::Linearizable.into(),
+        };
+        let status = cluster
+            .admin(id)
+            .get_cluster_status(request)
+            .await
+            .ok()?
+            .into_inner();
+        status.servers[id - 1].diverged.then_some(status)
+    })
+    .await;
+    assert_ne!(status.leader_id, id as u64);
+    assert_eq!(
+        status
+            .servers
+            .iter()
+            .filter(|server| server.diverged)
+            .count(),
+        1
+    );
+
+    restart(&mut cluster, id).await;
+    let mut stream = until("watches to resume", || async {
+        cluster.watch(id, None).await.ok()
+    })
+    .await;
+    assert_eq!(next_full(&mut stream).await.1, checksum);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_does_not_clear_a_divergence_that_no_peer_can_disprove() {
+    let mut cluster = Cluster::three().await;
+    cluster.create(1).await;
+    add_phantom_epochs(cluster.server(3).node()).await;
+    assert_out_of_service(&cluster, 3).await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    restart(&mut cluster, 3).await;
+    assert!(matches!(
+        assert_out_of_service(&cluster, 3).await,
+        Divergence::Hash { .. }
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_replays_to_a_lower_epoch_never_serves_it() {
+    let mut cluster = Cluster::start(1, |_| {}).await;
+    cluster.init().await;
+    cluster.create(1).await;
+    add_phantom_epochs(cluster.server(1).node()).await;
+    // An entry is attested after its response, and before the next entry is applied.
+    write_ticks(cluster.server(1).node(), 1).await;
+    for _ in 0..2 {
+        restart(&mut cluster, 1).await;
+        cluster.watch(1, None).await.unwrap_err();
+        let divergence = assert_out_of_service(&cluster, 1).await;
+        assert!(
+            matches!(
+                divergence,
+                Divergence::Replay {
+                    published: 4,
+                    replayed: 1,
+                    ..
+                }
+            ),
+            "{divergence}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_receives_an_unknown_field_or_variant_refuses_it_and_stops_serving() {
+    for command in [r#"{"Pause":{"why":"x"}}"#, r#""EndSoak""#] {
+        let cluster = Cluster::start(1, |_| {}).await;
+        cluster.init_at(1).await;
+        cluster.create(1).await;
+        let before = cluster.server(1).node().log_range();
+        let (term, index) = (cluster.server(1).node().standing().term, before.1.unwrap());
+        let json =
+            format!(r#"{{"wall_ms":0,"command":{{"Ring":{{"ring":"r","command":{command}}}}}}}"#);
+        let log_id = |term, index| {
+            Some(v1::LogId {
+                term,
+                node_id: 0,
+                index,
+            })
+        };
+        let mut request = Request::new(v1::AppendRequest {
+            vote: Some(v1::RaftVote {
+                term: term + 1,
+                node_id: 2,
+                committed: true,
+            }),
+            prev: log_id(term, index),
+            entries: vec![v1::RaftEntry {
+                log_id: log_id(term + 1, index + 1),
+                payload: Some(v1::raft_entry::Payload::Normal(json.into())),
+            }],
+            leader_commit: None,
+        });
+        request.metadata_mut().insert("annulus-to", 1.into());
+        let status = RaftClient::new(channel(&cluster.endpoint(1)))
+            .append(request)
+            .await
+            .unwrap_err();
+        assert!(status.message().contains("newer version"), "{status}");
+        assert_eq!(cluster.server(1).node().log_range(), before);
+        assert!(matches!(
+            assert_out_of_service(&cluster, 1).await,
+            Divergence::Newer { .. }
+        ));
+    }
+}

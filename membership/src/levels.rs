@@ -1,0 +1,167 @@
+//! Everything that differs between feature levels. **Old rules live here and nowhere else.**
+//!
+//! Every server decides each log entry again on replay, so a released rule can never be edited.
+//!
+//! - To change a rule, add a field to [`Rules`] and keep the old value (or function) in the rows
+//!   of released levels. `decide` and `evolve` read [`State::rules`]; they never compare levels.
+//! - To add a command or a command field, give its level in [`Command::level`].
+//! - A new state or snapshot field must be omitted while it has its default value, and only a
+//!   command or rule of the new level may set it.
+
+use annulus_ring::{ASSIGNER_VERSION, FeatureLevel};
+
+use crate::{Change, Command, Event, HandOver, Rejection, RingCommand, State, decide::Decision};
+
+/// The behavior of the state machine at one level.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rules {
+    /// The format number in published snapshots.
+    pub(crate) snapshot_format: u32,
+    /// The placement version in published snapshots.
+    pub(crate) placement_version: u32,
+}
+
+/// Released in 0.1.0. Do not edit.
+const LEVEL_1: Rules = Rules {
+    snapshot_format: 1,
+    placement_version: 1,
+};
+const LEVEL_2: Rules = LEVEL_1;
+const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2];
+
+const _: () = assert!(
+    RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,
+    "a new assigner version needs a new feature level"
+);
+
+impl State {
+    /// The rules of the committed level.
+    pub(crate) fn rules(&self) -> Rules {
+        RULES[self.feature_level.0 as usize - 1]
+    }
+
+    /// Refuses a command that the committed level does not allow.
+    ///
+    /// # Errors
+    /// [`Rejection::FeatureLevelTooLow`].
+    pub fn check_level(&self, command: &Command) -> Result<(), Rejection> {
+        let (needed, current) = (command.level(), self.feature_level);
+        if needed > current && !matches!(command, Command::RaiseLevel { .. }) {
+            return Err(Rejection::FeatureLevelTooLow { needed, current });
+        }
+        Ok(())
+    }
+
+    /// A level at or below the current one changes nothing, so the command can be repeated.
+    pub(crate) fn raise_level(&self, level: FeatureLevel) -> Decision {
+        let raised = (level > self.feature_level).then_some(Event::LevelRaised { level });
+        Vec::from_iter(raised).into()
+    }
+}
+
+impl Command {
+    /// The level that a binary must support to read and apply this command.
+    #[must_use]
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Init { .. } | Self::Tick { .. } => FeatureLevel::FIRST,
+            Self::Ring { command, .. } => command.level(),
+            Self::Checkpoint => FeatureLevel(2),
+            Self::RaiseLevel { level } => FeatureLevel(2).max(*level),
+        }
+    }
+}
+
+impl RingCommand {
+    /// No wildcard arm: a new command does not compile until it has a level.
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
+            Self::StorePlan { changes, .. } => {
+                changes.iter().map(Change::level).max().unwrap_or_default()
+            }
+            Self::HandOver(
+                HandOver::Begin { .. }
+                | HandOver::Commit { .. }
+                | HandOver::Abort { .. }
+                | HandOver::Intend { .. }
+                | HandOver::Succeed { .. },
+            )
+            | Self::Register(_)
+            | Self::Settle
+            | Self::Create { .. }
+            | Self::Found { .. }
+            | Self::SetEndpoint { .. }
+            | Self::Convert { .. }
+            | Self::FinishConversion { .. }
+            | Self::AbortConversion { .. }
+            | Self::Start { .. }
+            | Self::Advance { .. }
+            | Self::Abort { .. }
+            | Self::Replan { .. }
+            | Self::Availability { .. }
+            | Self::Maintain { .. }
+            | Self::Pause { .. }
+            | Self::Hold { .. }
+            | Self::AutoRemove { .. }
+            | Self::DiscardRetained { .. }
+            | Self::Permit { .. }
+            | Self::WindowRanOut { .. }
+            | Self::BeginEmpty { .. }
+            | Self::Released { .. }
+            | Self::CommitPlan { .. }
+            | Self::DropPlan { .. } => FeatureLevel::FIRST,
+        }
+    }
+}
+
+impl Change {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Join { .. }
+            | Self::Drain { .. }
+            | Self::Weight { .. }
+            | Self::Replace { .. }
+            | Self::Remove { .. }
+            | Self::Pin { .. }
+            | Self::Unpin { .. }
+            | Self::Zone { .. }
+            | Self::Replication { .. }
+            | Self::DrainZone { .. } => FeatureLevel::FIRST,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Entry, Outcome};
+
+    fn apply(state: &mut State, command: Command) -> Outcome {
+        state
+            .apply(&Entry {
+                wall_ms: 0,
+                request_id: None,
+                command,
+            })
+            .outcome
+    }
+
+    #[test]
+    fn a_command_is_allowed_from_its_level_on_and_the_level_never_falls() {
+        let mut state = State::new();
+        let (current, needed) = (FeatureLevel(1), FeatureLevel(2));
+        assert_eq!(
+            apply(&mut state, Command::Checkpoint),
+            Outcome::Rejected(Rejection::FeatureLevelTooLow { needed, current })
+        );
+        for level in [needed, current] {
+            apply(&mut state, Command::RaiseLevel { level });
+            assert_eq!(state.feature_level, needed);
+            assert!(matches!(
+                apply(&mut state, Command::Checkpoint),
+                Outcome::Applied(_)
+            ));
+        }
+    }
+}

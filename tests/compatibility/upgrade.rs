@@ -1,0 +1,345 @@
+//! The procedure of `docs/operations/upgrade.md`, on real processes.
+
+use std::path::{Path, PathBuf};
+
+use annulus_ring::{FeatureLevel, Step};
+use annulus_tests::{
+    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup, wide},
+    command::{self, Ran},
+    files::copy_dir,
+    history::servers_agree,
+    load::{Load, Plan},
+    process::Process,
+    timeline::Timeline,
+    wait::{until, until_true},
+};
+use tokio::process::Command;
+
+use crate::{BINARY, fixture::Fixture};
+
+const RING: &str = "users";
+const NODES: [(&str, &str); 6] = [
+    ("n1", "z1"),
+    ("n2", "z2"),
+    ("n3", "z3"),
+    ("n4", "z1"),
+    ("n5", "z2"),
+    ("n6", "z3"),
+];
+const FINALIZE: &[&str] = &["cluster", "upgrade", "finalize"];
+const STATUS: &[&str] = &["cluster", "upgrade", "status", "-o", "json"];
+const VERIFY: &[&str] = &["cluster", "verify"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_cluster_gets_new_features_only_after_finalize() {
+    let mut fixture = Fixture::start("cluster").await;
+    let _ = fixture
+        .annulus(&["ring", "pause", fixture.ring(), "--reason", "test"])
+        .await
+        .done();
+    fixture
+        .annulus(VERIFY)
+        .await
+        .refused(&["`annulus cluster upgrade finalize`"]);
+    fixture
+        .annulus(FINALIZE)
+        .await
+        .refused(&["node n1", "not connected"]);
+    for name in fixture.node_names() {
+        fixture.start_node(fixture.node("kv", &name));
+    }
+    fixture.wait_for_nodes().await;
+    let status = fixture.annulus(STATUS).await.json();
+    assert_eq!(status["feature_level"], 1);
+    assert_eq!(status["agents"][0]["version"], env!("CARGO_PKG_VERSION"));
+
+    for _ in 0..2 {
+        let _ = fixture.annulus(FINALIZE).await.done();
+    }
+    wait_until_marked(&fixture.dir.path().join("n1")).await;
+    fixture.server.kill().await;
+    fixture.server.start();
+    assert_eq!(
+        fixture.query(&["status"]).await["feature_level"],
+        FeatureLevel::NEWEST.0
+    );
+    let _ = fixture.annulus(VERIFY).await.done();
+    fixture.assert_checksums().await;
+}
+
+/// Waits until an agent has stored the newest level in its directory.
+async fn wait_until_marked(data_dir: &Path) {
+    let mark = format!("\"format\":{}", FeatureLevel::NEWEST);
+    until_true(SOON, "the agent to mark its directory", || {
+        let identity = std::fs::read(data_dir.join("agent/identity")).unwrap();
+        String::from_utf8_lossy(&identity).contains(&mark)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "nightly: needs a build of the last release"]
+async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
+    let release = PathBuf::from(
+        std::env::var_os("ANNULUS_RELEASE").expect("run `cargo x nightly --only upgrade`"),
+    );
+    let old = &release.join("target/release/annulus");
+    let new = Path::new(BINARY);
+    // Frequent log snapshots, so that each version has to open those of the other.
+    let setup = Setup {
+        config: "[log]\nsnapshot_every = 5\n".to_owned(),
+        ..Setup::default()
+    };
+    // `cluster.annulus` is the old CLI throughout.
+    let mut cluster = Cluster::start_with(old.to_str().unwrap(), setup).await;
+    // The soak keeps the join open until the test ends it.
+    let ring = RingPlan {
+        name: RING,
+        slot_bits: 14,
+        soak: "1h",
+        grace: "24h",
+    };
+    cluster.founded_ring(ring, &NODES).await;
+    let timeline = Timeline::watch(&cluster, RING, 3).await;
+    let load = Load::start(
+        cluster.client(RING).await,
+        Plan {
+            writers: 12,
+            keys: 200,
+            writes_per_s: 200,
+            ..Plan::default()
+        },
+    );
+    load.acknowledges(CHANGE, 2_000, "before the upgrade", |_| true)
+        .await;
+    cluster.add_node(&NodePlan {
+        ring: RING,
+        name: "n7",
+        zone: "z1",
+        throttle: Some(2_000),
+        ..NodePlan::default()
+    });
+    cluster.registered(RING, &["n7"]).await;
+    let join = cluster.change("join", RING, "n7").await;
+    timeline.at_step(CHANGE, Step::Copying).await;
+
+    for name in ["s1", "s2", "s3", "n1", "n2", "n3", "n4", "n5", "n6", "n7"] {
+        if name != "s1" {
+            new_cli(&cluster, FINALIZE)
+                .await
+                .refused(&["UpgradeBlocked"]);
+        }
+        replace(&mut cluster, &load, name, new).await;
+    }
+    for name in ["s2", "n2"] {
+        replace(&mut cluster, &load, name, old).await;
+        new_cli(&cluster, FINALIZE)
+            .await
+            .refused(&["runs version 0.1.0"]);
+        assert!(process(&mut cluster, name).stop().await.success());
+        copy_dir(
+            &data_dir(&cluster, name),
+            &cluster.dir().join(format!("{name}-copy")),
+        );
+        replace(&mut cluster, &load, name, new).await;
+    }
+    new_cli(&cluster, VERIFY)
+        .await
+        .refused(&["FeatureLevelTooLow"]);
+    let _ = new_cli(&cluster, FINALIZE).await.done();
+    assert_eq!(
+        new_cli(&cluster, STATUS).await.json()["feature_level"],
+        FeatureLevel::NEWEST.0
+    );
+    assert!(
+        timeline.snapshot().transition.is_some(),
+        "the join ended early"
+    );
+
+    timeline.at_step(CHANGE, Step::Switched).await;
+    let _ = cluster.annulus(&["node", "settle", RING]).await.done();
+    cluster.change_is(RING, join, "done").await;
+    old_binary_is_refused(&mut cluster, &load, old).await;
+
+    let outcome = load.stop().await;
+    let keys = outcome.read_everything_back().await;
+    let _ = cluster
+        .annulus(&["ring", "pause", RING, "--reason", "test"])
+        .await
+        .done();
+    let epochs = servers_agree(&cluster.endpoints, RING).await;
+    timeline.compare_with(&cluster.endpoints, RING).await;
+    timeline.rose();
+    let _ = new_cli(&cluster, VERIFY).await.done();
+    old_clients_work(&cluster, &release).await;
+    cluster.nobody_panicked();
+    println!(
+        "{}; {keys} keys read back; {epochs} epochs equal on all servers",
+        outcome.figures()
+    );
+}
+
+async fn new_cli(cluster: &Cluster, args: &[&str]) -> Ran {
+    command::run(Path::new(BINARY), &cluster.endpoints, args).await
+}
+
+fn process<'a>(cluster: &'a mut Cluster, name: &str) -> &'a mut Process {
+    match cluster.nodes.get_mut(name) {
+        Some(node) => &mut node.process,
+        None => cluster
+            .servers
+            .iter_mut()
+            .find(|server| server.name == name)
+            .unwrap(),
+    }
+}
+
+fn data_dir(cluster: &Cluster, name: &str) -> PathBuf {
+    cluster
+        .nodes
+        .get(name)
+        .map_or_else(|| cluster.dir().join(name), |node| node.data_dir.clone())
+}
+
+async fn restart(process: &mut Process, binary: &Path) {
+    if process.is_running() {
+        assert!(process.stop().await.success());
+    }
+    process.set_binary(binary);
+    process.start();
+}
+
+/// Restarts one process with `binary`, and waits until the whole cluster makes progress again.
+async fn replace(cluster: &mut Cluster, load: &Load, name: &str, binary: &Path) {
+    restart(process(cluster, name), binary).await;
+    for command in [&["ring", "auto-remove", RING, "--after", "999h"]; 2] {
+        let _ = cluster.annulus(command).await.done();
+    }
+    for endpoint in cluster.endpoints.chunks(1) {
+        until(SOON, "a linearizable read from each server", || async {
+            let ran = cluster
+                .annulus_at(endpoint, &["ring", "epochs", RING])
+                .await;
+            if ran.code == 0 {
+                Ok(())
+            } else {
+                Err(ran.stderr)
+            }
+        })
+        .await;
+    }
+    let nodes: Vec<&str> = cluster.nodes.keys().map(String::as_str).collect();
+    cluster.registered(RING, &nodes).await;
+    load.acknowledges(CHANGE, 200, "after a restart", |_| true)
+        .await;
+    println!(
+        "restarted {name} at step {}",
+        cluster.show(RING).await["transition"]["step"]
+    );
+}
+
+/// The old binary refuses a finalized directory, and cannot rejoin with an earlier copy.
+async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path) {
+    wait_until_marked(&data_dir(cluster, "n2")).await;
+    for name in ["s2", "n2"] {
+        let (own, copy) = (
+            data_dir(cluster, name),
+            cluster.dir().join(format!("{name}-copy")),
+        );
+        let refused = process(cluster, name);
+        restart(refused, old).await;
+        assert!(!refused.ends(SOON).await.success());
+        assert!(refused.tail().contains("format 2"), "{}", refused.tail());
+
+        refused.set_option("--data-dir", copy.to_str().unwrap());
+        refused.start();
+        if name == "n2" {
+            until_true(SOON, "the old agent to be refused", || {
+                refused.log().contains("AgentTooOld")
+            })
+            .await;
+        } else {
+            until(SOON, "the old server to hear no leader", || async {
+                let ran = cluster
+                    .annulus_at(
+                        &cluster.endpoints[1..2],
+                        &["status", "--local", "-o", "json"],
+                    )
+                    .await;
+                let isolated = ran.code == 0 && wide(&ran.json()["freshness"]["age_ms"]) > 3_000;
+                if isolated { Ok(()) } else { Err(ran.stderr) }
+            })
+            .await;
+            let status = cluster.annulus(&["cluster", "status"]).await.done();
+            assert!(
+                status.stdout.contains("does not support feature level"),
+                "{status:?}"
+            );
+        }
+        process(cluster, name).set_option("--data-dir", own.to_str().unwrap());
+        replace(cluster, load, name, Path::new(BINARY)).await;
+    }
+}
+
+const PYTHON_LOOKUP: &str = "
+import sys
+from annulus import Client
+with Client(sys.argv[2:], 'users') as ring:
+    ring.wait_for(int(sys.argv[1]), timeout=30)
+    print(*sorted(node.node_id for node in ring.lookup(b'greeting').nodes))
+";
+const NODE_LOOKUP: &str = "
+import { Client } from './src/index.js';
+const ring = new Client(process.argv.slice(2), 'users');
+await ring.waitFor(Number(process.argv[1]), 30000);
+console.log(...ring.lookup(Buffer.from('greeting')).nodes.map((node) => node.nodeId).sort());
+await ring.close();
+";
+
+async fn old_clients_work(cluster: &Cluster, release: &Path) {
+    // The old `kv` commands watch and route with the old Rust client library.
+    let _ = cluster
+        .annulus(&["kv", "put", RING, "greeting", "hello"])
+        .await
+        .done();
+    assert_eq!(
+        cluster
+            .annulus(&["kv", "get", RING, "greeting"])
+            .await
+            .done()
+            .stdout
+            .trim(),
+        "hello"
+    );
+    cluster
+        .annulus(&["node", "join", RING, "n9"])
+        .await
+        .refused(&["NotRegistered"]);
+
+    let client = cluster.client(RING).await;
+    let route = client.lookup(b"greeting").unwrap();
+    let mut replicas: Vec<_> = route
+        .members()
+        .map(|member| member.node_id.as_str())
+        .collect();
+    replicas.sort_unstable();
+    for (folder, line) in [
+        ("python", &["python3", "-c", PYTHON_LOOKUP][..]),
+        ("node", &["node", "--input-type=module", "-e", NODE_LOOKUP]),
+    ] {
+        let output = Command::new(line[0])
+            .args(&line[1..])
+            .arg(route.epoch().to_string())
+            .args(&cluster.endpoints)
+            .current_dir(release.join("clients").join(folder))
+            .output()
+            .await
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout).trim(),
+            replicas.join(" "),
+            "{folder}"
+        );
+    }
+}
