@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use annulus_ring::{Endpoint, Epoch, Incarnation, Slot};
+use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
@@ -72,16 +73,24 @@ impl Agent {
         let (directives, new_directives) = watch::channel(None);
         let (orders, new_orders) = mpsc::channel(4);
         let tasks = TaskTracker::new();
-        tasks.spawn(Adopter::new(shared.clone()).run(new_views, new_directives, new_orders));
-        tasks.spawn(Link::new(shared.clone(), views, directives, orders).run());
-        tasks.spawn(work::tend(shared.clone()));
-        tasks.spawn(work::release(shared.clone()));
-        tasks.spawn(work::weigh(shared.clone()));
-        tasks.spawn(throttle::ease_off(shared.clone()));
-        tasks.spawn(terms::notice_isolation(shared.clone()));
-        tasks.spawn(terms::tell_hits(shared.clone()));
+        tasks.spawn(
+            Adopter::new(shared.clone())
+                .run(new_views, new_directives, new_orders)
+                .boxed(),
+        );
+        tasks.spawn(
+            Link::new(shared.clone(), views, directives, orders)
+                .run()
+                .boxed(),
+        );
+        tasks.spawn(work::tend(shared.clone()).boxed());
+        tasks.spawn(work::release(shared.clone()).boxed());
+        tasks.spawn(work::weigh(shared.clone()).boxed());
+        tasks.spawn(throttle::ease_off(shared.clone()).boxed());
+        tasks.spawn(terms::notice_isolation(shared.clone()).boxed());
+        tasks.spawn(terms::tell_hits(shared.clone()).boxed());
         let (shadow, reads) = Shadow::new(shared.clone());
-        tasks.spawn(shadow::ask(shared.clone(), reads));
+        tasks.spawn(shadow::ask(shared.clone(), reads).boxed());
         tasks.close();
         Ok(Self {
             shared,

@@ -343,7 +343,7 @@ impl Link {
         let format = known.format.max(welcome.feature_level);
         if registers || format > known.format {
             let shared = self.shared.clone();
-            let synced = simulated::spawn_blocking(move || {
+            let synced = simulated::blocking(move || {
                 shared.identity.update(|known| {
                     known.incarnation = incarnation;
                     known.cluster_id = Some(found);

@@ -266,7 +266,7 @@ impl StoreHandle {
             let _running = running;
             call(&*store)
         };
-        answer(simulated::spawn_blocking(call).await)
+        answer(simulated::blocking(call).await)
     }
 
     /// The same, while no other call runs.
@@ -279,7 +279,7 @@ impl StoreHandle {
             let _alone = alone;
             call(&*store)
         };
-        answer(simulated::spawn_blocking(call).await)
+        answer(simulated::blocking(call).await)
     }
 
     /// For calls that name no slot.

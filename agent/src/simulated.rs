@@ -5,13 +5,17 @@
 //! does.
 
 use std::{
+    any::Any,
     cell::Cell,
     future::Future,
     time::{Duration, Instant},
 };
 
 use futures::FutureExt as _;
-use tokio::{runtime::Handle, task::JoinHandle};
+use tokio::{
+    runtime::Handle,
+    task::{JoinError, JoinHandle},
+};
 
 thread_local! {
     /// Since when this thread is simulated.
@@ -41,6 +45,16 @@ pub fn spawn_blocking<T: Send + 'static>(
     } else {
         tokio::task::spawn_blocking(work)
     }
+}
+
+/// [`spawn_blocking`] with the types erased. tokio compiles its task machinery several times for
+/// each closure type, and the agent has dozens of them.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
+    let output = spawn_blocking(work).await?;
+    Ok(*output.downcast().expect("the closure above boxed a T"))
 }
 
 /// Waits within blocking work. None: under simulation, where the thread that would have to bring

@@ -36,6 +36,14 @@ const LOADS: [(&str, u8); 2] = [("250 writes/s", 1), ("2,000 writes/s", 4)];
 /// The name under which this program is a server, a node or a command of the cluster it measures.
 pub const ANNULUS: &str = "annulus";
 
+/// The binary that `ANNULUS_BIN` names, to compare builds; by default this program.
+pub fn measured_binary() -> std::path::PathBuf {
+    let named = std::env::var_os("ANNULUS_BIN");
+    named
+        .map_or_else(std::env::current_exe, std::fs::canonicalize)
+        .expect("the binary exists")
+}
+
 /// Runs this program as `annulus`; its exit code.
 pub fn as_annulus() -> i32 {
     let code = annulus_cli::run();
@@ -47,7 +55,7 @@ pub fn measure(report: &mut Report, quick: bool) {
     runtime.block_on(async {
         let names = tempfile::tempdir().expect("a directory");
         let binary = names.path().join(ANNULUS);
-        let this = std::env::current_exe().expect("this program");
+        let this = measured_binary();
         std::os::unix::fs::symlink(this, &binary).expect("another name for it");
         for (load, slot_bits) in LOADS {
             let mut cluster = Cluster::start(binary.to_str().expect("a path of text")).await;

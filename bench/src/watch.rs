@@ -190,7 +190,7 @@ async fn pushes(report: &mut Report, readers: usize, size: Size, whole: bool) ->
 async fn push(readers: usize, size: Size, whole: bool) -> Pushed {
     let names = tempfile::tempdir().expect("a directory");
     let binary = names.path().join(ANNULUS);
-    let this = std::env::current_exe().expect("this program");
+    let this = crate::moving::measured_binary();
     std::os::unix::fs::symlink(this, &binary).expect("another name for it");
     let setup = Setup {
         // The next step of the join is another measurement's.

@@ -17,7 +17,6 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    future::Future,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -29,7 +28,7 @@ use annulus_proto::{
 };
 use annulus_ring::{ClusterId, Endpoint, Epoch, FeatureLevel, NodeId, RingName, Snapshot};
 use bytes::Bytes;
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, transport::Channel};
 
 use crate::{
     chance::Chance,
@@ -46,7 +45,7 @@ mod upgrade;
 
 pub use error::AdminError;
 
-use failover::Manner;
+use failover::{Manner, Method};
 
 type Wire = v1::admin_client::AdminClient<Channel>;
 
@@ -585,21 +584,19 @@ impl AdminClient {
         }
     }
 
-    async fn read<Q, A, F, Fut>(&self, request: Q, call: F) -> Result<A, AdminError>
-    where
-        Q: Clone,
-        F: Fn(Wire, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<A>, Status>>,
-    {
+    async fn read<Q: Clone + Send + Sync, A: Send + 'static>(
+        &self,
+        request: Q,
+        call: Method<Q, A>,
+    ) -> Result<A, AdminError> {
         Ok(self.ask(Manner::Read, request, call).await?.1)
     }
 
-    async fn mutate<Q, A, F, Fut>(&self, request: Q, call: F) -> Result<A, AdminError>
-    where
-        Q: Clone,
-        F: Fn(Wire, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<A>, Status>>,
-    {
+    async fn mutate<Q: Clone + Send + Sync, A: Send + 'static>(
+        &self,
+        request: Q,
+        call: Method<Q, A>,
+    ) -> Result<A, AdminError> {
         Ok(self.ask(Manner::Mutation, request, call).await?.1)
     }
 
@@ -623,15 +620,16 @@ impl AdminClient {
 
 /// The generated calls, each owning its connection, so that several can be under way at once.
 mod wire {
-    use super::{Request, Response, Status, Wire, v1};
+    use super::{Request, Response, Wire, failover::Pending, v1};
 
     macro_rules! calls {
         ($($name:ident: $request:ident -> $answer:ident),* $(,)?) => {
-            $(pub(super) async fn $name(
+            // Inline: a program compiles only the calls that it makes.
+            $(#[inline] pub(super) fn $name(
                 mut wire: Wire,
                 request: Request<v1::$request>,
-            ) -> Result<Response<v1::$answer>, Status> {
-                wire.$name(request).await
+            ) -> Pending<Response<v1::$answer>> {
+                Box::pin(async move { wire.$name(request).await })
             })*
         };
     }

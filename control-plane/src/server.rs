@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Connected;
+use tonic::transport::server::{Connected, Router};
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
@@ -38,6 +38,12 @@ const LIVES: Duration = Duration::from_secs(5);
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// How long open calls may take to end once the server stops.
 const GOODBYE: Duration = Duration::from_secs(3);
+
+/// Serves the given services on some source of connections, until the token is cancelled.
+type Transport = Box<
+    dyn FnOnce(Router, CancellationToken) -> BoxFuture<'static, Result<(), tonic::transport::Error>>
+        + Send,
+>;
 
 /// What a server is given from outside, so that a simulation can give its own.
 #[derive(Clone, Debug)]
@@ -117,7 +123,8 @@ impl Server {
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let incoming = annulus_publish::incoming(listener).map_err(listen)?;
-        Self::start_with(config, Wiring::default(), incoming, local_addr).await
+        let transport = Box::new(|router, stop| annulus_publish::serve(router, incoming, stop));
+        Self::start_on(config, Wiring::default(), transport, local_addr).await
     }
 
     /// Starts a server on connections that come from elsewhere, such as a simulated network.
@@ -135,6 +142,31 @@ impl Server {
         I: Stream<Item = io::Result<IO>> + Send + 'static,
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
+        let transport: Transport = Box::new(|router, stop| {
+            router
+                .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
+                .boxed()
+        });
+        Self::start_on(config, wiring, transport, local_addr).await
+    }
+
+    /// Boxed, so that callers of the generic [`Self::start_with`] do not compile the server again.
+    #[inline(never)]
+    fn start_on(
+        config: Config,
+        wiring: Wiring,
+        transport: Transport,
+        local_addr: SocketAddr,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::assemble(config, wiring, transport, local_addr).boxed()
+    }
+
+    async fn assemble(
+        config: Config,
+        wiring: Wiring,
+        transport: Transport,
+        local_addr: SocketAddr,
+    ) -> Result<Self, StartError> {
         config.validate()?;
         let endpoint = config.endpoint(local_addr)?;
         let storage = wiring
@@ -182,7 +214,7 @@ impl Server {
         tasks.push(tokio::spawn(serve(
             Arc::clone(&context),
             health_service,
-            incoming,
+            transport,
             Arc::clone(&ending),
         )));
         tasks.push(tokio::spawn(publish::run(Arc::clone(&context))));
@@ -304,15 +336,12 @@ impl Drop for Server {
 }
 
 /// Serves every gRPC service until the server stops.
-async fn serve<I, IO>(
+async fn serve(
     context: Arc<Context>,
     health: HealthServer<impl tonic_health::pb::health_server::Health>,
-    incoming: I,
+    transport: Transport,
     ending: Arc<watch::Sender<Option<Ended>>>,
-) where
-    I: Stream<Item = io::Result<IO>> + Send + 'static,
-    IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-{
+) {
     macro_rules! bounded {
         ($service:expr) => {
             $service
@@ -320,7 +349,7 @@ async fn serve<I, IO>(
                 .max_encoding_message_size(MAX_MESSAGE_BYTES)
         };
     }
-    let served = tonic::transport::Server::builder()
+    let router = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(context.config.limits.streams_per_connection.get())
@@ -332,10 +361,8 @@ async fn serve<I, IO>(
         .add_service(bounded!(LinkServer::new(Link {
             context: Arc::clone(&context)
         })))
-        .add_service(context.node.service())
-        .serve_with_incoming_shutdown(incoming, context.stop.clone().cancelled_owned())
-        .await;
-    if let Err(error) = served {
+        .add_service(context.node.service());
+    if let Err(error) = transport(router, context.stop.clone()).await {
         fail(&context, &ending, format!("the listener failed: {error}"));
     }
 }

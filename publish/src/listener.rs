@@ -2,9 +2,11 @@
 
 use std::{io, time::Duration};
 
+use futures::future::BoxFuture;
 use socket2::SockRef;
 use tokio::net::TcpListener;
-use tonic::transport::server::TcpIncoming;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::server::{Router, TcpIncoming};
 
 /// A connection that carries nothing is asked whether it lives after so long. Streams have signs of life in
 /// between, which [`UNANSWERED`] watches over; pings as often would be most of the work of a server with
@@ -24,6 +26,17 @@ pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
     #[cfg(target_os = "linux")]
     SockRef::from(&listener).set_tcp_user_timeout(Some(UNANSWERED))?;
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
+}
+
+/// Serves `router` until `stop`. Not generic, so that servers and relays share one fully
+/// optimized copy of the HTTP/2 stack.
+#[inline(never)]
+pub fn serve(
+    router: Router,
+    incoming: TcpIncoming,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+    Box::pin(router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
 }
 
 #[cfg(all(test, target_os = "linux"))]

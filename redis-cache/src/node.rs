@@ -1,6 +1,6 @@
 //! The process beside one server: an agent, and the service that other nodes copy from.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc};
 
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, CopyLimits};
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
@@ -85,6 +85,18 @@ impl RedisNode {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: RedisNodeConfig) -> Result<Self, StartError> {
+        Self::start_boxed(config).await
+    }
+
+    /// Boxed, so that the server is compiled and optimized here rather than in each caller.
+    #[inline(never)]
+    fn start_boxed(
+        config: RedisNodeConfig,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
+        Box::pin(Self::listen(config))
+    }
+
+    async fn listen(config: RedisNodeConfig) -> Result<Self, StartError> {
         let listen = |source| StartError::Listen {
             address: config.listen,
             source,

@@ -18,6 +18,7 @@ use std::{
     io,
     net::SocketAddr,
     path::PathBuf,
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -141,6 +142,18 @@ impl Relay {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_boxed(config).await
+    }
+
+    /// Boxed, so that the server is compiled and optimized here rather than in each caller.
+    #[inline(never)]
+    fn start_boxed(
+        config: Config,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
+        Box::pin(Self::listen(config))
+    }
+
+    async fn listen(config: Config) -> Result<Self, StartError> {
         let address = config.listen;
         let listen = |source| StartError::Listen { address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
@@ -163,15 +176,14 @@ impl Relay {
             let served = metrics_page::serve(address, move || read.metrics(), stop).await;
             let _bound = served.map_err(|source| StartError::Listen { address, source })?;
         }
-        let stop = inner.publisher.stop.clone().cancelled_owned();
-        let served = tonic::transport::Server::builder()
+        let router = tonic::transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_PER_CONNECTION)
             .add_service(annulus_publish::service(Arc::new(Copies(Arc::clone(
                 &inner,
-            )))))
-            .serve_with_incoming_shutdown(incoming, stop);
+            )))));
+        let served = annulus_publish::serve(router, incoming, inner.publisher.stop.clone());
         let serving = tokio::spawn(async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "the relay serves no more");

@@ -214,7 +214,7 @@ impl Adopter {
         change: impl FnOnce(&mut crate::identity::Identity) + Send + 'static,
     ) -> Result<crate::identity::Identity, StepError> {
         let shared = self.shared.clone();
-        Ok(simulated::spawn_blocking(move || shared.identity.update(change)).await??)
+        Ok(simulated::blocking(move || shared.identity.update(change)).await??)
     }
 
     async fn order(&mut self, order: Order) -> Result<(), StepError> {
@@ -538,7 +538,7 @@ impl Adopter {
         let held = self.held().await?;
         self.shared.board.retained(held.retained);
         let store = self.shared.store.inner();
-        let free = simulated::spawn_blocking(move || store.free_bytes()).await?;
+        let free = simulated::blocking(move || store.free_bytes()).await?;
         self.shared.board.free_bytes(free);
         Ok(())
     }

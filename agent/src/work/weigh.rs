@@ -11,7 +11,7 @@ const EVERY: Duration = Duration::from_secs(5);
 pub(crate) async fn weigh(shared: Arc<Shared>) {
     loop {
         let store = shared.store.inner();
-        let look = simulated::spawn_blocking(move || (store.held(), store.free_bytes()));
+        let look = simulated::blocking(move || (store.held(), store.free_bytes()));
         // A store that panics says so itself.
         if let Ok((held, free_bytes)) = look.await {
             shared.board.weighed(held, free_bytes);

@@ -1,13 +1,15 @@
 //! One call over several servers: overlapping tries, pauses, and what is known at the end.
 
 use std::{
+    any::Any,
     collections::{BTreeMap, BTreeSet, VecDeque},
-    future::Future,
     time::Duration,
 };
 
 use annulus_ring::Endpoint;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{
+    FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
+};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
@@ -16,6 +18,12 @@ use super::{
     error::{NOT_INITIALISED, Verdict, judge},
 };
 use crate::{backoff::Backoff, deadline::Deadline};
+
+/// One RPC of the generated client.
+pub(super) type Method<Q, A> = fn(Wire, Request<Q>) -> Pending<Response<A>>;
+pub(super) type Pending<T> = BoxFuture<'static, Result<T, Status>>;
+type AnyResponse = Box<dyn Any + Send>;
+type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
 
 /// How a call may be spread and repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,18 +97,32 @@ impl Tried {
 }
 
 impl AdminClient {
-    /// Asks until somebody answers; says who did.
-    pub(super) async fn ask<Q, A, F, Fut>(
+    /// Calls servers until one answers, and returns its endpoint with the response.
+    pub(super) async fn ask<Q: Clone + Send + Sync, A: Send + 'static>(
         &self,
         manner: Manner,
         request: Q,
-        call: F,
-    ) -> Result<(Endpoint, A), AdminError>
-    where
-        Q: Clone,
-        F: Fn(Wire, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<A>, Status>>,
-    {
+        method: Method<Q, A>,
+    ) -> Result<(Endpoint, A), AdminError> {
+        let call = move |wire, envelope: Request<()>| {
+            let response = method(wire, envelope.map(|()| request.clone()));
+            response
+                .map_ok(|response| Box::new(response.into_inner()) as AnyResponse)
+                .boxed()
+        };
+        let (endpoint, response) = self.ask_any(manner, &call).await?;
+        Ok((
+            endpoint,
+            *response.downcast().expect("the call above boxed an A"),
+        ))
+    }
+
+    /// Not generic, so that it is compiled once instead of once per RPC.
+    async fn ask_any(
+        &self,
+        manner: Manner,
+        call: &Call<'_>,
+    ) -> Result<(Endpoint, AnyResponse), AdminError> {
         let deadline = Deadline::from(self.config.deadline);
         let mut backoff = Backoff::new(self.config.pause.0, self.config.pause.1);
         let mut tried = Tried::default();
@@ -156,7 +178,7 @@ impl AdminClient {
                     }
                     if let Some(endpoint) = queue.pop_front() {
                         busy.push(endpoint.clone());
-                        under_way.push(self.attempt(endpoint, request.clone(), &call, deadline));
+                        under_way.push(self.attempt(endpoint, call, deadline));
                     }
                     // `Once` must not have two servers at it.
                     let overlap = manner != Manner::Once && !queue.is_empty();
@@ -175,17 +197,12 @@ impl AdminClient {
     }
 
     /// One try at one server.
-    async fn attempt<Q, A, F, Fut>(
+    async fn attempt(
         &self,
         endpoint: Endpoint,
-        request: Q,
-        call: &F,
+        call: &Call<'_>,
         deadline: Deadline,
-    ) -> (Endpoint, Result<A, Verdict>)
-    where
-        F: Fn(Wire, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<A>, Status>>,
-    {
+    ) -> (Endpoint, Result<AnyResponse, Verdict>) {
         let wire = match self.wire(&endpoint) {
             Ok(wire) => wire,
             Err(error) => return (endpoint, Err(Verdict::NotDone(error.to_string()))),
@@ -193,12 +210,12 @@ impl AdminClient {
         let until = deadline.within(self.config.try_timeout);
         // The server ends what it does in time to say what it knows: an answer that comes after we
         // stopped listening is an unknown outcome.
-        let mut request = Request::new(request);
+        let mut request = Request::new(());
         request.set_timeout(until.saturating_duration_since(Instant::now()) + AFTER_OURS);
         let made = match timeout_at(until, call(wire, request)).await {
             Ok(Ok(answer)) => {
                 self.endpoints.note_good(&endpoint);
-                Ok(answer.into_inner())
+                Ok(answer)
             }
             Ok(Err(status)) => {
                 let verdict = judge(&status);
