@@ -11,6 +11,7 @@ use servers::{Cluster, PATIENCE, ring_time, tick};
 
 /// C25, starting alone: near-idle, says so, fails in bounded time, recovers by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c25_a_server_alone_waits_quietly_and_recovers() {
     let mut cluster = Cluster::new(3).await;
     cluster.found().await;

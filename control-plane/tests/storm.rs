@@ -25,6 +25,7 @@ fn length() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_storm_with_a_follower_beyond_the_purge() {
     let mut cluster = Cluster::new(3).await;
     cluster.snapshot_every = 2_000;

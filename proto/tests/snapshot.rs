@@ -333,7 +333,7 @@ fn a_format_from_the_future_is_named() {
     let error = decode(&encode(&snapshot).message()).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "snapshot format 2 is not known here, expected 1; upgrade this program"
+        "snapshot format 2 needs a newer version of Annulus, this one reads format 1; upgrade this program"
     );
 }
 

@@ -30,20 +30,15 @@ fn step(file: &Path, seconds: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and faketime"]
 async fn smoke_a_stepped_wall_clock_decides_nothing() {
-    let test = "smoke_a_stepped_wall_clock_decides_nothing";
-    let Some(library) = library() else {
-        eprintln!("{test}: SKIPPED, faketime is not installed here");
-        return;
-    };
+    let library = library().expect("this test needs faketime");
     // Copies that a transition leaves are kept for an hour: of nobody's wall clock.
     let ring = RingPlan {
         grace: "1h",
         ..RingPlan::small(RING)
     };
-    let Some(mut scene) = Scene::set_up(test, "", ring).await else {
-        return;
-    };
+    let mut scene = Scene::set_up("", ring).await;
     let file = scene.cluster.dir().join("clock");
     step(&file, 0);
     let words = [

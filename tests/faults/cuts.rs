@@ -26,10 +26,9 @@ const MOVES_ON: Duration = Duration::from_secs(20);
 /// First a data node hears no server, though all that it says arrives; then it hears one of its peers no
 /// more. A change that needs it waits, and goes on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_cut_one_way() {
-    let Some(mut scene) = Scene::start("smoke_cut_one_way").await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     scene.guest().await;
     for server in ["s1", "s2", "s3"] {
         scene.cluster.network().cut(server, "n1");
@@ -54,11 +53,9 @@ async fn smoke_cut_one_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
-    let test = "c31_one_broken_link_between_servers_costs_an_election_at_most";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     let network = |scene: &Scene, way: &str, leader: &str, other: &str| {
         let network = scene.cluster.network();
         match way {
@@ -152,11 +149,9 @@ fn heal(scene: &Scene, leader: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
-    let test = "c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     scene.guest().await;
     let leader = scene.cluster.leader().await;
     let old = [scene.cluster.endpoints[leader].clone()];
@@ -243,11 +238,9 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn c37_a_watch_at_a_server_that_lost_its_majority_moves_on_or_shows_its_age() {
-    let test = "c37_a_watch_at_a_server_that_lost_its_majority_moves_on_or_shows_its_age";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     scene.guest().await;
     let leader = scene.cluster.leader().await;
     let endpoint = scene.cluster.endpoints[leader].clone();

@@ -72,11 +72,9 @@ async fn server_is_full(scene: &mut Scene, at: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_c29_a_full_disk_stops_one_process_and_nobody_else() {
-    let test = "smoke_c29_a_full_disk_stops_one_process_and_nobody_else";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     let leader = scene.cluster.leader().await;
     server_is_full(&mut scene, (leader + 1) % 3).await;
     let leader = scene.cluster.leader().await;

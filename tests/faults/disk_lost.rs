@@ -145,11 +145,9 @@ async fn is_damaged(scene: &mut Scene, name: &str, damage: Damage, in_order: boo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_c27_a_damaged_directory_is_refused_by_name_or_harmless() {
-    let test = "smoke_c27_a_damaged_directory_is_refused_by_name_or_harmless";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     for _ in 0..by_night(1, 10) {
         for damage in [
             Damage::Flipped(40),
@@ -171,11 +169,9 @@ async fn smoke_c27_a_damaged_directory_is_refused_by_name_or_harmless() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named() {
-    let test = "smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     // A server without its past could vote twice: it takes part in nothing any more.
     let gone = (scene.cluster.leader().await + 1) % 3;
     let folder = scene.folder(&Scene::server(gone));

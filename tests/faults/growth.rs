@@ -42,6 +42,7 @@ fn bytes(dir: &Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c28_disk_and_restart_level_off_whoever_is_down() {
     let setup = Setup {
         config: CONFIG.to_owned(),

@@ -44,10 +44,9 @@ async fn hears_of_a_change(scene: &Scene, client: &Client, kind: &str, what: &st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn c40_a_half_open_watch_is_noticed() {
-    let Some(mut scene) = Scene::start("c40_a_half_open_watch_is_noticed").await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     scene.guest().await;
     // A follower's: the change itself must not wait for the cable.
     let server = (scene.cluster.leader().await + 1) % 3;

@@ -2,7 +2,7 @@
 //! machine can have, and under a load that is judged: nothing acknowledged is lost, nothing deleted
 //! comes back, no range has two owners.
 //!
-//! Needs root, for network namespaces; elsewhere each test says by name that it is skipped. `smoke_`
+//! Needs root, for network namespaces; run them with `-- --ignored`. `smoke_`
 //! is what a push must survive; a case of the design's list has its number in front.
 
 mod clock;

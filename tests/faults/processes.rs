@@ -10,10 +10,9 @@ use crate::scene::{Scene, lasts, owned};
 const FROZEN: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(150));
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_killed_without_a_word() {
-    let Some(mut scene) = Scene::start("smoke_killed_without_a_word").await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     for round in 0..by_night(2, 20) {
         let name = ["n1", "n2", "n3", "n4"][round % 4];
         let leader = scene.cluster.leader().await;
@@ -35,10 +34,9 @@ async fn smoke_killed_without_a_word() {
 
 /// A leader, and an owner that goes on as if nothing had happened when others own its ranges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_frozen_for_longer_than_any_window() {
-    let Some(mut scene) = Scene::start("smoke_frozen_for_longer_than_any_window").await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     let leader = scene.cluster.leader().await;
     assert!(owned(&scene.timeline.snapshot(), "n2") > 0);
     scene.cluster.servers[leader].pause();

@@ -13,11 +13,9 @@ const PACED: &str = "[limits]\nepoch_interval_ms = 1000\n";
 const SLOWLY: u64 = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_the_leader_is_killed_at_each_step_of_a_transition() {
-    let test = "smoke_the_leader_is_killed_at_each_step_of_a_transition";
-    let Some(mut scene) = Scene::set_up(test, PACED, RingPlan::small(RING)).await else {
-        return;
-    };
+    let mut scene = Scene::set_up(PACED, RingPlan::small(RING)).await;
     scene.guest().await;
     let mut killed_at = BTreeSet::new();
     for kind in ["join", "drain"] {
@@ -59,11 +57,9 @@ async fn smoke_the_leader_is_killed_at_each_step_of_a_transition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn smoke_everybody_is_restarted_in_turn_during_a_join() {
-    let test = "smoke_everybody_is_restarted_in_turn_during_a_join";
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    let mut scene = Scene::start().await;
     scene.guest_that_copies(Some(SLOWLY)).await;
     let change = scene.cluster.change("join", RING, GUEST).await;
     scene.timeline.at_step(CHANGE, Step::Copying).await;

@@ -11,7 +11,6 @@ use annulus_tests::{
     command,
     history::servers_agree,
     load::{Load, Plan},
-    machine,
     network::Network,
     process::Process,
     timeline::Timeline,
@@ -38,29 +37,14 @@ pub struct Scene {
     began: Instant,
 }
 
-/// Why this test cannot run here, said aloud.
-pub fn is_skipped(test: &str) -> bool {
-    match machine::why_not() {
-        Some(why) => {
-            eprintln!("{test}: SKIPPED, {why}");
-            true
-        }
-        None => false,
-    }
-}
-
 impl Scene {
-    /// None, said aloud, where no machines can be made.
-    pub async fn start(test: &str) -> Option<Self> {
-        Self::set_up(test, "", RingPlan::small(RING)).await
+    /// A cluster under load, with each process in its own namespaces.
+    pub async fn start() -> Self {
+        Self::set_up("", RingPlan::small(RING)).await
     }
 
     /// [`Self::start`] with this configuration of the servers, and this ring.
-    pub async fn set_up(test: &str, config: &str, ring: RingPlan<'_>) -> Option<Self> {
-        if is_skipped(test) {
-            return None;
-        }
-        println!("---- {test}");
+    pub async fn set_up(config: &str, ring: RingPlan<'_>) -> Self {
         let began = Instant::now();
         let setup = Setup {
             config: config.to_owned(),
@@ -85,7 +69,7 @@ impl Scene {
             began,
         };
         scene.note("under load");
-        Some(scene)
+        scene
     }
 
     /// The process of a data node.

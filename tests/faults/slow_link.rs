@@ -28,6 +28,7 @@ const PLANS: (usize, usize) = (6, 30);
 const RINGS: (usize, usize) = (1, 4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
     let setup = Setup {
         config: CONFIG.to_owned(),

@@ -19,15 +19,13 @@ fn failing(nth: u32) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root and strace"]
 async fn smoke_a_failed_sync_ends_the_process_and_loses_nothing() {
-    let test = "smoke_a_failed_sync_ends_the_process_and_loses_nothing";
-    if let Err(error) = Command::new("strace").arg("--version").output() {
-        eprintln!("{test}: SKIPPED, strace: {error}");
-        return;
-    }
-    let Some(mut scene) = Scene::start(test).await else {
-        return;
-    };
+    Command::new("strace")
+        .arg("--version")
+        .output()
+        .expect("this test needs strace");
+    let mut scene = Scene::start().await;
     for nth in by_night(NTH.0, NTH.1) {
         let words = failing(*nth);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();

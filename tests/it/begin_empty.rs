@@ -83,6 +83,7 @@ async fn remove(cluster: &Cluster, node: &str) -> (u64, BTreeMap<&'static str, S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn ranges_without_survivors_begin_anew_and_the_dead_bring_nothing_back() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;

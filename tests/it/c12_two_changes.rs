@@ -79,6 +79,7 @@ const SCENES: [Scene; 4] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c12_two_changes_at_once_are_both_answered_and_what_is_accepted_ends_though_the_leader_dies()
  {
     let mut cluster = Cluster::start(crate::BINARY).await;

@@ -50,6 +50,7 @@ fn lists_are_whole(snapshot: &Snapshot, without: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;
@@ -158,6 +159,7 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
 /// Two drained nodes keep their copies for a day: one dies, of the other an operator gives them up. What
 /// either still holds is told before and after it is removed (C50, step 4).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_up() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let plan = RingPlan {

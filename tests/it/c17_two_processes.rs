@@ -59,6 +59,7 @@ fn start_again(cluster: &mut Cluster, data_dir: PathBuf) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_not_the_node() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;

@@ -104,6 +104,7 @@ async fn facts_change(cluster: &mut Cluster, timeline: &Timeline, load: &Load, n
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c18_another_address_is_an_epoch_and_another_zone_or_weight_is_refused() {
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     let nodes = [("n2", "z2"), ("n3", "z3")];

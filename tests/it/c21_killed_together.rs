@@ -23,6 +23,7 @@ use serde_json::Value;
 const RINGS: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c21_no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_moment() {
     let rounds = by_night(10, 200);
     let mut cluster = Cluster::start(crate::BINARY).await;

@@ -18,6 +18,7 @@ const LINES_PER_MINUTE: f64 = 60.0;
 const BOUNDED: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c25_a_server_alone_is_idle_and_says_so_and_the_second_one_makes_a_leader() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];

@@ -64,6 +64,7 @@ async fn term(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c41_two_thousand_clients_come_back_without_a_second_outage() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let plan = RingPlan {

@@ -8,7 +8,6 @@ use annulus_tests::{
     cluster::{CHANGE, Cluster, NodePlan, RingPlan, Setup, wide},
     history::servers_agree,
     load::{Load, Plan},
-    machine,
     network::Network,
     timeline::Timeline,
     wait::until,
@@ -143,6 +142,7 @@ fn serves(snapshot: &Snapshot, node: &str) -> bool {
 /// Step 1: the owner of some of the ranges is gone for good. Another complete member becomes
 /// owner, and so the source; the dead one leaves by the operator's word.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c51_a_source_that_dies_for_good_is_replaced_and_the_join_ends() {
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n5", "z2")];
     let mut scene = Scene::start(&nodes, THROTTLE).await;
@@ -185,6 +185,7 @@ async fn c51_a_source_that_dies_for_good_is_replaced_and_the_join_ends() {
 /// Steps 2 and 4: the target comes back with its disk and goes on; and once more after the leader
 /// died with it, so that what it reported last and what it was answered are lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c51_a_target_that_restarts_goes_on_also_under_another_leader() {
     let mut scene = Scene::start(&[("n1", "z1"), ("n2", "z2"), ("n3", "z3")], THROTTLE).await;
     let join = scene.half_copied().await;
@@ -213,6 +214,7 @@ async fn c51_a_target_that_restarts_goes_on_also_under_another_leader() {
 /// Steps 2 and 3: the target's disk is lost. It is not taken for holding what it had copied; the
 /// change stands still by name, is withdrawn, and the empty node joins in a life of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c51_a_target_that_lost_its_disk_is_not_believed_and_its_join_is_withdrawn() {
     let mut scene = Scene::start(&[("n1", "z1"), ("n2", "z2"), ("n3", "z3")], THROTTLE).await;
     let join = scene.half_copied().await;
@@ -263,10 +265,8 @@ async fn c51_a_target_that_lost_its_disk_is_not_believed_and_its_join_is_withdra
 
 /// Step 5: the target reaches everybody but one of the owners, and the other way round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn c51_an_owner_that_the_target_cannot_reach_is_asked_through_another_member() {
-    if let Some(why) = machine::why_not() {
-        return eprintln!("c51, step 5: SKIPPED, {why}");
-    }
     let setup = Setup {
         network: Some(Network::new(DISK_BYTES)),
         ..Setup::default()

@@ -114,6 +114,7 @@ async fn c55_a_leader_that_stands_still_makes_no_command_hang() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c55_without_a_majority_every_command_ends_and_names_who_does_not_answer() {
     let mut cluster = cluster().await;
     cluster.servers[1].kill().await;

@@ -149,6 +149,7 @@ async fn a_killed_owner_is_followed_by_another_and_comes_back_as_a_member() {
 
 /// It is frozen with writes in flight, deposed without knowing, and goes on where it was.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_frozen_owner_wakes_up_deposed_and_is_believed_by_nobody() {
     let scene = Scene::start().await;
     scene.cluster.nodes["n3"].process.pause();

@@ -267,6 +267,7 @@ async fn freeze_all(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];

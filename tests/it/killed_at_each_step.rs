@@ -284,6 +284,7 @@ fn steps() -> impl Iterator<Item = Step> {
 
 /// By day every step once and every party in turn; in a whole night all of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn whoever_is_killed_at_whichever_step_nothing_is_lost() {
     let mut scene = Scene::start().await;
     let parties = by_night(1, PARTIES.len());
@@ -297,6 +298,7 @@ async fn whoever_is_killed_at_whichever_step_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn whoever_is_frozen_at_whichever_step_nothing_is_lost() {
     let mut scene = Scene::start().await;
     if is_night() {

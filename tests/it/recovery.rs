@@ -22,6 +22,7 @@ const RING: &str = "outage";
 const EPOCH_INTERVAL: Duration = Duration::from_millis(800);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throughout() {
     let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];

@@ -40,8 +40,8 @@ fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
     }
 }
 
-/// Starts a server and an agent beside it. None, said aloud, where there is no such binary.
-async fn start(cluster: &Cluster, node: &str) -> Option<Beside> {
+/// Starts a server and an agent beside it.
+async fn start(cluster: &Cluster, node: &str) -> Beside {
     let port = ports::free().to_string();
     let server = Command::new("redis-server")
         .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
@@ -49,15 +49,8 @@ async fn start(cluster: &Cluster, node: &str) -> Option<Beside> {
         .current_dir(cluster.dir())
         .stdout(Stdio::null())
         .kill_on_drop(true)
-        .spawn();
-    let server = match server {
-        Ok(server) => server,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            eprintln!("redis: SKIPPED, redis-server is not installed here");
-            return None;
-        }
-        Err(error) => panic!("redis-server does not start: {error}"),
-    };
+        .spawn()
+        .expect("this test needs redis-server");
     let address = format!("127.0.0.1:{port}");
     until(SOON, "redis-server to answer", || async {
         match ask(&address, "PING") {
@@ -81,21 +74,20 @@ async fn start(cluster: &Cluster, node: &str) -> Option<Beside> {
     let args = args.concat().into_iter().map(str::to_owned).collect();
     let mut agent = Process::new(node, cluster.binary(), cluster.dir(), args);
     agent.start();
-    Some(Beside {
+    Beside {
         address,
         agent,
         _server: server,
-    })
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn redis_servers_go_behind_a_cache_ring_by_commands_alone() {
     let cluster = Cluster::start(crate::BINARY).await;
     let mut nodes = BTreeMap::new();
     for node in ["n1", "n2", "n3"] {
-        let Some(beside) = start(&cluster, node).await else {
-            return;
-        };
+        let beside = start(&cluster, node).await;
         nodes.insert(node.to_owned(), beside);
     }
     let create = ["ring", "create", RING, "--kind", "cache", "--rf", "1"];

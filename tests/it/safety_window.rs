@@ -97,6 +97,7 @@ async fn founded() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn an_owner_that_was_asleep_for_its_window_acknowledges_nothing() {
     let cluster = founded().await;
     let client = Frozen::at(&cluster, "n1").await;

@@ -10,9 +10,7 @@ const CHOOSER: [&str; 2] = ["ANNULUS", "_BAIT"];
 fn the_shipped_binary_cannot_be_told_to_misbehave() {
     let binary = std::fs::read(crate::BINARY).expect("cargo built it");
     let chooser = CHOOSER.concat();
-    let knows = binary
-        .windows(chooser.len())
-        .any(|window| window == chooser.as_bytes());
+    let knows = String::from_utf8_lossy(&binary).contains(&chooser);
     // Under the feature it must know it, or this test would be looking for the wrong thing.
     assert_eq!(knows, cfg!(feature = "bait"), "{chooser} in the binary");
 }

@@ -286,6 +286,7 @@ async fn a_drained_node_is_told_once_that_it_can_be_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dev_that_serves_ends_well_when_it_is_told_to_end() {
     let home = tempfile::tempdir().expect("a directory");
     let mut dev = Command::new(crate::BINARY)

@@ -188,6 +188,7 @@ async fn a_join_is_withdrawn_at_every_step_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_holds() {
     let scene = Scene::start().await;
     let cluster = &scene.cluster;

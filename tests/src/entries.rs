@@ -5,7 +5,7 @@ use annulus_membership::{Command, Request, RingCommand};
 use annulus_proto::v1::{
     AutoRemoveRequest, ProposeRequest, admin_client::AdminClient, raft_client::RaftClient,
 };
-use annulus_ring::{Endpoint as Address, Member, RingName};
+use annulus_ring::{Endpoint as Address, FeatureLevel, Member, RingName};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::transport::Endpoint;
 
@@ -69,6 +69,8 @@ pub async fn publish(leader: (u64, &str), ring: &str, member: &Member, count: us
         });
         let to = id.to_string().parse().expect("digits");
         call.metadata_mut().insert("annulus-to", to);
+        call.metadata_mut()
+            .insert("annulus-max-level", FeatureLevel::NEWEST.0.into());
         if let Err(status) = raft.propose(call).await {
             println!("{endpoint} takes no more epochs: {status}");
             return;

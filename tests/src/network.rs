@@ -75,6 +75,9 @@ impl Network {
     #[must_use]
     pub fn new(disk_bytes: u64) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
+        if let Some(reason) = crate::machine::why_not() {
+            panic!("this test cannot run here: {reason}");
+        }
         let switch = Machine::start(None);
         let made = MADE.fetch_add(1, Ordering::Relaxed);
         // An interface's name may have 15 letters, and a process's number up to 7.

@@ -20,7 +20,7 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Look, do not touch: format, clippy with warnings denied, who may depend on sled, licences
+    /// Look, do not touch: format, clippy with warnings denied, who may depend on sled
     Check,
     /// Format and take clippy's suggestions
     Fix,
@@ -110,18 +110,7 @@ fn check() -> Result<()> {
         ])
         .run()
     })?;
-    step("only control-plane uses sled", only_control_plane_uses_sled)?;
-    if Cargo::new(["deny", "--version"])
-        .output()
-        .is_ok_and(|output| output.success)
-    {
-        step("licences, bans, sources", || {
-            Cargo::new(["deny", "check", "licenses", "bans", "sources"]).run()
-        })?;
-    } else {
-        eprintln!("-- cargo-deny is not installed: licences, bans and sources are not checked");
-    }
-    Ok(())
+    step("only control-plane uses sled", only_control_plane_uses_sled)
 }
 
 /// The ban of deny.toml once more, for machines without cargo-deny: whoever calls sled without

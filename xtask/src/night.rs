@@ -42,6 +42,14 @@ enum Part {
     Build,
     /// `annulus dev`, to its end
     Dev,
+    /// A rolling upgrade from the last release
+    Upgrade,
+    /// cargo-semver-checks against the last release
+    Api,
+    /// cargo-deny
+    Dependencies,
+    /// The snapshot decoder's fuzz target
+    Fuzz,
     /// The model of the state machine
     Model,
     /// Simulated clusters
@@ -93,6 +101,9 @@ pub fn run(night: &Night) -> Result<()> {
             is_green: result.is_ok(),
             seconds: start.elapsed().as_secs_f64(),
         });
+        if !night.only.is_empty() {
+            continue;
+        }
         // Each time: who ends the night early has what there is.
         let table = table(&rows, began.elapsed());
         let about = format!("{}, at {} percent", now()?, night.percent);
@@ -147,7 +158,9 @@ impl Night {
             fs::remove_dir_all(histories)
                 .with_context(|| format!("empty {}", histories.display()))?;
         }
-        let test = Cargo::new(["test", "--workspace", "--no-fail-fast"])
+        check("system")?;
+        let test = Cargo::new(["test", "--workspace", "--tests", "--no-fail-fast"])
+            .args(["--", "--include-ignored", "--skip", "nightly_"])
             .env("ANNULUS_HISTORIES", &histories.to_string_lossy())
             .env("ANNULUS_NIGHT_PERCENT", &self.percent.to_string());
         let unset = |(name, ..): &&(&str, u64, u64)| std::env::var_os(name).is_none();
@@ -167,6 +180,10 @@ impl Part {
         match self {
             Self::Build => "build",
             Self::Dev => "annulus dev",
+            Self::Upgrade => "rolling upgrade",
+            Self::Api => "library APIs",
+            Self::Dependencies => "dependencies",
+            Self::Fuzz => "fuzzing",
             Self::Model => "model",
             Self::Seeds => "simulated clusters",
             Self::Tests => "all tests, long forms",
@@ -181,6 +198,10 @@ impl Part {
             Self::Dev => Cargo::program(&built("annulus-under-test")?)
                 .arg("dev")
                 .run(),
+            Self::Upgrade => check("upgrade"),
+            Self::Api => check("api"),
+            Self::Dependencies => check("dependencies"),
+            Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;
                 crate::model(crate::MODEL_STEPS, seed, true)
@@ -202,6 +223,12 @@ impl Part {
             Self::Baits => bait::run(night.filter.as_deref(), night.filter.is_none()),
         }
     }
+}
+
+/// Runs a check that installs its own tools.
+fn check(name: &str) -> Result<()> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/check");
+    Cargo::program(&script).arg(name).run()
 }
 
 /// Since 1970.

@@ -405,7 +405,10 @@ async fn c55_a_port_of_something_else_is_passed_and_named() {
     let short = client(&[&other], 0).with_deadline(Duration::from_millis(300));
     let error = short.join_node(join()).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
-    assert!(error.to_string().contains("something else"), "{error}");
+    assert!(
+        error.to_string().contains("not a control-plane server"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

@@ -35,6 +35,7 @@ fn rings(node: &Node) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
     let mut cluster = Cluster::new(5).await;
     let cables = Arc::new(Cables::default());

@@ -143,6 +143,7 @@ fn is_growing(snapshot: &Snapshot) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn c39_the_largest_ring_is_founded_and_grows_and_reaches_a_new_server() {
     let cluster = Cluster::three().await;
     let leader = cluster.leader().await;

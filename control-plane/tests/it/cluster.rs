@@ -368,6 +368,10 @@ async fn c60_a_peer_that_lies_about_a_log_snapshot_is_cut_off() {
         });
         let mut request = tonic::Request::new(futures::stream::iter(stream));
         request.metadata_mut().insert("annulus-to", to.into());
+        request.metadata_mut().insert(
+            "annulus-max-level",
+            annulus_ring::FeatureLevel::NEWEST.0.into(),
+        );
         async move { client.install_snapshot(request).await.unwrap_err() }
     };
     // Claims 1,000 bytes and goes on for ever, as far as the peer is concerned.

@@ -213,7 +213,7 @@ async fn c27_a_damaged_identity_is_refused_by_name() {
     for (text, part) in [
         ("", "identity"),
         ("{\"format\":1,", "identity"),
-        ("{\"format\":9,\"server_id\":1}", "format 9"),
+        ("{\"format\":9,\"server_id\":1}", "newer version"),
         ("{\"format\":1,\"server_id\":2}", "server 2"),
     ] {
         fs::File::create(&path)

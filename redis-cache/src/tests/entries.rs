@@ -10,11 +10,9 @@ use crate::server::Restored;
 const TTL: Duration = Duration::from_secs(600);
 
 #[test]
+#[ignore = "needs redis-server"]
 fn an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing() {
-    let name = "an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing";
-    let Some((one, other)) = Redis::start(name).zip(Redis::start(name)) else {
-        return;
-    };
+    let (one, other) = (Redis::start(), Redis::start());
     let (from, to) = (one.server(), other.server());
     from.set(b"short", b"v", Some(TTL)).unwrap();
     from.set(b"long", b"w", None).unwrap();
@@ -46,11 +44,9 @@ fn an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_deleted_key_is_not_brought_back_by_an_entry_under_way() {
-    let name = "a_deleted_key_is_not_brought_back_by_an_entry_under_way";
-    let Some((one, other)) = Redis::start(name).zip(Redis::start(name)) else {
-        return;
-    };
+    let (one, other) = (Redis::start(), Redis::start());
     let (from, to) = (one.server(), other.server());
     let keys = [b"k".as_slice(), b"kept"].map(Bytes::copy_from_slice);
     for key in &keys {
@@ -79,11 +75,9 @@ fn a_deleted_key_is_not_brought_back_by_an_entry_under_way() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn an_entry_that_a_server_cannot_read_is_a_miss() {
-    let name = "an_entry_that_a_server_cannot_read_is_a_miss";
-    let Some(redis) = Redis::start(name) else {
-        return;
-    };
+    let redis = Redis::start();
     let server = redis.server();
     let dump = Bytes::from_static(b"written by a version to come");
     let entry = crate::entry::Entry { ttl_ms: 0, dump };

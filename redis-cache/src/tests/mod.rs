@@ -1,5 +1,4 @@
-//! Against real servers: Debian's `redis-server`, started here. Where that binary is missing a test
-//! says that it is skipped, by name; CI has it.
+//! Against real servers: Debian's `redis-server`, started here. Run them with `-- --ignored`.
 
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 
@@ -33,29 +32,22 @@ impl Drop for Redis {
 }
 
 impl Redis {
-    /// Starts one and waits until it answers. None, said aloud, where there is no such binary.
-    fn start(test: &str) -> Option<Self> {
+    /// Starts one and waits until it answers.
+    fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()
             .unwrap()
             .port();
-        let started = Command::new("redis-server")
+        let process = Command::new("redis-server")
             .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
             .args(["--port", &port.to_string()])
             .arg("--dir")
             .arg(dir.path())
             .stdout(Stdio::null())
-            .spawn();
-        let process = match started {
-            Ok(process) => process,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("{test}: SKIPPED, redis-server is not installed here");
-                return None;
-            }
-            Err(error) => panic!("redis-server does not start: {error}"),
-        };
+            .spawn()
+            .expect("this test needs redis-server");
         let redis = Self {
             process,
             address: format!("127.0.0.1:{port}"),
@@ -63,7 +55,7 @@ impl Redis {
         };
         let server = redis.server();
         wait_for("redis-server to answer", || server.lookups().is_ok());
-        Some(redis)
+        redis
     }
 
     fn server(&self) -> Server {

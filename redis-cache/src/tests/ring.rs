@@ -182,12 +182,9 @@ async fn an_address_that_names_no_machine_is_not_told_to_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn entries_follow_the_ring_through_a_join_and_a_drain() {
-    let name = "entries_follow_the_ring_through_a_join_and_a_drain";
-    let servers: Vec<Redis> = (0..3).map_while(|_| Redis::start(name)).collect();
-    let Ok([one, two, three]) = <[Redis; 3]>::try_from(servers) else {
-        return;
-    };
+    let [one, two, three] = std::array::from_fn(|_| Redis::start());
     let mut fleet = Fleet::start().await;
     let create = v1::CreateRingRequest {
         ring: RING.to_owned(),

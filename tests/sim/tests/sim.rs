@@ -1,8 +1,7 @@
 //! Simulated clusters, judged.
 //!
 //! `ANNULUS_SIM_SEEDS` says how many seeds must count, `ANNULUS_SIM_SEED` runs one and prints all of it
-//! (`cargo x sim SEED`), with `RUST_LOG=info` also what its servers and nodes log. `ANNULUS_SIM_SECONDS` bounds
-//! for how long new ones are begun: a slow machine runs fewer, and says so.
+//! (`cargo x sim SEED`), with `RUST_LOG=info` also what its servers and nodes log.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -28,7 +27,9 @@ use tracing_subscriber::{
 /// Simulations at once: each has one thread.
 const AT_ONCE: usize = 2;
 /// Seeds that must count, unless `ANNULUS_SIM_SEEDS` says otherwise.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 6;
+/// From this many seeds on, every kind of fault must have occurred.
+const FULL_COVERAGE: u64 = 60;
 /// Of faults, as [`annulus_sim::faults::Fault::kind`] names them.
 const KINDS: usize = 15;
 /// Of so many lines the last ones are printed when a promise is broken.
@@ -99,13 +100,12 @@ fn every_promise_holds() {
     let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = told("ANNULUS_FIRST_SEED").unwrap_or(1);
     let began = Instant::now();
-    let limit = told("ANNULUS_SIM_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let next = AtomicU64::new(first);
     let sum = Mutex::new(Sum::default());
     std::thread::scope(|scope| {
         for _ in 0..AT_ONCE {
             scope.spawn(|| {
-                while sum.lock().unwrap().counted < wanted && began.elapsed() < limit {
+                while sum.lock().unwrap().counted < wanted {
                     let run = alone(next.fetch_add(1, Ordering::Relaxed), Record::default());
                     let mut sum = sum.lock().unwrap();
                     sum.counted += u64::from(run.counts());
@@ -129,11 +129,8 @@ fn every_promise_holds() {
     });
     let sum = sum.into_inner().unwrap();
     let kinds = tell(&sum, began.elapsed());
-    if sum.counted < wanted {
-        println!("fewer than the {wanted} that were wanted: {limit:?} were over");
-    }
     assert!(sum.counted > 0, "nothing was tried");
-    if sum.counted >= SEEDS {
+    if sum.counted >= FULL_COVERAGE {
         let overlaps: usize = sum.runs.iter().map(|run| run.overlaps).sum();
         assert!(
             kinds == KINDS && overlaps > 0,
@@ -185,6 +182,7 @@ fn tell(sum: &Sum, took: Duration) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_hour_without_servers_fails_no_lookup() {
     let seen = std::thread::spawn(|| annulus_sim::outage::an_hour(1));
     let seen = seen.join().unwrap();
@@ -203,6 +201,7 @@ const SEEDS_OF_LIES: u64 = 30;
 /// What this cannot see nobody needs to run. On disks that keep what they synced the same clusters break no promise,
 /// so that any broken one tells: a write that is lost, or a version that an owner gave twice since it forgot the first.
 #[test]
+#[ignore = "slow"]
 fn disks_that_lie_are_found_out() {
     let found = (1..=SEEDS_OF_LIES).find_map(|seed| {
         let run = std::thread::spawn(move || run_with(seed, Record::default(), true));

@@ -136,7 +136,7 @@ impl Built {
         command
             .current_dir(root.join(folder))
             .env("ANNULUS_MODEL_STEPS", MODEL_STEPS)
-            .arg("--exact")
+            .args(["--exact", "--include-ignored"])
             .args(tests);
         match bait {
             Some(name) => command.env("ANNULUS_BAIT", name),
