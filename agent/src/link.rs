@@ -355,6 +355,12 @@ impl Link {
                 .map_err(StepError::from)?
                 .map_err(StepError::from)?;
         }
+        if format > known.format {
+            info!(
+                level = format,
+                "recorded the cluster's feature level; older versions now refuse this directory"
+            );
+        }
         if registers {
             self.shared
                 .status

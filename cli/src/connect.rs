@@ -652,6 +652,10 @@ impl Admin {
                 message,
                 "correct the command; `annulus help` shows its form",
             ),
+            error if error.is_unsupported() => Failure::unavailable(
+                error,
+                "include an upgraded control-plane server in --endpoints",
+            ),
             AdminError::Unavailable { .. } => self.survey().await.failure(&error),
             AdminError::Unknown { .. } => Failure::unknown(
                 self.survey().await.sentence(&error),

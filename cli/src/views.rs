@@ -1,7 +1,7 @@
 //! What the control plane says of itself, in the forms that are printed.
 //!
 //! The fields and their names are what programs read from `-o json`: they are added, never
-//! renamed. See [`crate::render`] for why wide numbers are strings.
+//! renamed. See `crate::render` for why wide numbers are strings.
 
 use std::{
     collections::BTreeMap,

@@ -202,7 +202,7 @@ impl AdminClient {
     /// servers support. A lower level admits older agents.
     ///
     /// # Errors
-    /// As [`Self::init_cluster`].
+    /// As [`Self::init_cluster`]; `FeatureLevelDiffers` if the cluster runs at another level.
     pub async fn init_cluster_at(
         &self,
         servers: impl IntoIterator<Item = (u64, Endpoint)>,
@@ -219,6 +219,15 @@ impl AdminClient {
             feature_level: level.map_or(0, |level| level.0),
         };
         let (endpoint, answer) = self.ask(Manner::Once, request, wire::init_cluster).await?;
+        let found = FeatureLevel::from_wire(answer.feature_level);
+        if let Some(wanted) = level.filter(|wanted| *wanted != found) {
+            return Err(AdminError::Refused {
+                name: "FeatureLevelDiffers".to_owned(),
+                message: format!(
+                    "the cluster is running at feature level {found}, not {wanted}: it already existed, or a server is too old. A level cannot be lowered; `annulus cluster upgrade finalize` raises it"
+                ),
+            });
+        }
         annulus_proto::convert::cluster_id("cluster_id", &answer.cluster_id).map_err(|error| {
             AdminError::Broken {
                 endpoint,

@@ -19,7 +19,7 @@ pub enum Rejection {
     AlreadyInitialised,
     /// The command belongs to a level that the cluster has not reached.
     #[error(
-        "this needs feature level {needed}, and the cluster is at level {current}; upgrade every server and agent, then run `annulus cluster upgrade finalize`"
+        "this command needs feature level {needed}, and the cluster is at level {current}; upgrade every server and agent, then run `annulus cluster upgrade finalize`"
     )]
     FeatureLevelTooLow {
         /// The command's level.

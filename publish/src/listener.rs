@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::{Router, TcpIncoming};
 
 /// A connection that carries nothing is asked whether it lives after so long. Streams have signs of life in
-/// between, which [`UNANSWERED`] watches over; pings as often would be most of the work of a server with
+/// between, which `UNANSWERED` watches over; pings as often would be most of the work of a server with
 /// ten thousand quiet readers.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The answer must come within this.

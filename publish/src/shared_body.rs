@@ -75,7 +75,7 @@ impl http_body::Body for Sending {
     }
 }
 
-/// A generated service whose handlers may leave a [`SharedBody`].
+/// A generated service whose handlers may leave a `SharedBody`.
 #[derive(Clone, Debug)]
 pub struct Shared<S>(S);
 

@@ -73,7 +73,7 @@ pub struct Adoption {
     pub watchers: u32,
     /// Of these, how many act by it.
     pub adopted: u32,
-    /// From when it was published here until each of [`SHARES`] had reported it.
+    /// From when it was published here until each of `SHARES` had reported it.
     pub after: [Option<Duration>; SHARES.len()],
 }
 

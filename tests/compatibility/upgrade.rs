@@ -67,6 +67,15 @@ async fn a_released_cluster_gets_new_features_only_after_finalize() {
     fixture.assert_checksums().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_does_not_pretend_to_lower_the_level_of_an_existing_cluster() {
+    let cluster = Cluster::start(BINARY).await;
+    cluster
+        .annulus(&["cluster", "init", "--feature-level", "1"])
+        .await
+        .refused(&["FeatureLevelDiffers"]);
+}
+
 /// Waits until an agent has stored the newest level in its directory.
 async fn wait_until_marked(data_dir: &Path) {
     let mark = format!("\"format\":{}", FeatureLevel::NEWEST);

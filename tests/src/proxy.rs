@@ -37,7 +37,7 @@ pub struct Link {
     pub bytes_per_s: u64,
     /// From one end to the other.
     pub delay: Duration,
-    /// One piece in so many is lost; 0 = none. TCP sends it again: it comes [`SENT_AGAIN`] later, what
+    /// One piece in so many is lost; 0 = none. TCP sends it again: it comes `SENT_AGAIN` later, what
     /// follows it on its connection waits behind it, and other connections overtake both.
     pub loses_one_in: u64,
 }

@@ -27,6 +27,7 @@ pub async fn run(global: &Global, command: UpgradeCommand) -> Result {
                 global.output,
                 &Finalized {
                     feature_level: response.feature_level,
+                    previous_level: response.previous_level,
                 },
             )
         }
@@ -35,16 +36,18 @@ pub async fn run(global: &Global, command: UpgradeCommand) -> Result {
 
 #[derive(Serialize)]
 struct Finalized {
+    previous_level: u32,
     feature_level: u32,
 }
 
 impl Render for Finalized {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(
-            out,
-            "the cluster is at feature level {}",
-            self.feature_level
-        )
+        let (from, to) = (self.previous_level, self.feature_level);
+        if from == to {
+            writeln!(out, "the cluster is already at feature level {to}")
+        } else {
+            writeln!(out, "raised the feature level from {from} to {to}")
+        }
     }
 }
 
@@ -63,6 +66,7 @@ struct Server {
     endpoint: String,
     #[serde(flatten)]
     build: Build,
+    diverged: bool,
     divergence: Option<String>,
 }
 
@@ -111,6 +115,7 @@ impl From<v1::UpgradeStatus> for Status {
             id: server.id.into(),
             endpoint: server.endpoint,
             build: server.build.into(),
+            diverged: server.divergence.is_some(),
             divergence: server.divergence,
         });
         let agents = status.agents.into_iter().map(|agent| Agent {
@@ -147,6 +152,17 @@ impl Render for Status {
             );
             writeln!(out)?;
             render::write_table(out, &agents)?;
+            let ready = self
+                .agents
+                .iter()
+                .filter(|agent| agent.build.max_feature_level >= Some(self.target_level));
+            writeln!(
+                out,
+                "\n{} of {} agents support level {}",
+                ready.count(),
+                self.agents.len(),
+                self.target_level
+            )?;
         }
         writeln!(out)?;
         for server in &self.servers {
@@ -156,6 +172,9 @@ impl Render for Status {
         }
         let target = self.target_level;
         if target == self.feature_level {
+            for problem in &self.blockers {
+                writeln!(out, "WARNING: {problem}")?;
+            }
             writeln!(out, "nothing to finalize")
         } else if self.blockers.is_empty() {
             writeln!(

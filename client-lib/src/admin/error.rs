@@ -69,6 +69,17 @@ fn list(tried: &[(Endpoint, String)]) -> String {
     each.collect::<Vec<_>>().join("; ")
 }
 
+const UNSUPPORTED: &str =
+    "does not support this call (an older version, or not a control-plane server)";
+
+impl AdminError {
+    /// Whether every endpoint answered that it does not implement the call.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Unavailable { tried } if !tried.is_empty() && tried.iter().all(|(_, reason)| reason == UNSUPPORTED))
+    }
+}
+
 /// The name of the refusal that counts only when every server says so.
 pub(super) const NOT_INITIALISED: &str = "NotInitialised";
 
@@ -130,10 +141,7 @@ pub(super) fn judge(status: &Status) -> Verdict {
             let name = format!("{:?}", status.code());
             Verdict::Final(AdminError::Refused { name, message })
         }
-        (Code::Unimplemented, None) => Verdict::NotDone(
-            "it lacks this call: it runs an older version, or is not a control-plane server"
-                .to_owned(),
-        ),
+        (Code::Unimplemented, None) => Verdict::NotDone(UNSUPPORTED.to_owned()),
         (
             Code::Ok
             | Code::Cancelled

@@ -84,6 +84,7 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::InitClusterResponse> {
         self.mutate(bytes::Bytes::new())?;
         Ok(Response::new(v1::InitClusterResponse {
+            feature_level: 0,
             cluster_id: vec![7; 16].into(),
         }))
     }
@@ -405,10 +406,7 @@ async fn c55_a_port_of_something_else_is_passed_and_named() {
     let short = client(&[&other], 0).with_deadline(Duration::from_millis(300));
     let error = short.join_node(join()).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
-    assert!(
-        error.to_string().contains("not a control-plane server"),
-        "{error}"
-    );
+    assert!(error.is_unsupported(), "{error}");
 }
 
 #[tokio::test]

@@ -231,6 +231,7 @@ impl Admin {
         // A server that is gone meanwhile does not hold up the answer.
         let _ = tokio::time::timeout(call.patience(), all_know).await;
         Ok(v1::InitClusterResponse {
+            feature_level: self.context.node.shared().level().0,
             cluster_id: convert::id128_bytes(cluster_id.0),
         })
     }

@@ -56,7 +56,8 @@ pub(super) async fn finalize(
     call: Call,
 ) -> Result<v1::FinalizeUpgradeResponse, ApiError> {
     let status = status(context, call).await?;
-    if !status.blockers.is_empty() {
+    let raises = status.target_level > status.feature_level;
+    if raises && !status.blockers.is_empty() {
         let (quoted, rest) = status.blockers.split_at(status.blockers.len().min(QUOTED));
         let mut text = quoted.join("; ");
         if !rest.is_empty() {
@@ -64,13 +65,14 @@ pub(super) async fn finalize(
         }
         return Err(ApiError::UpgradeBlocked(text));
     }
-    if status.target_level > status.feature_level {
+    if raises {
         let level = FeatureLevel(status.target_level);
         commit(context, call, "raise_level", Command::RaiseLevel { level }).await?;
         tracing::info!(%level, "raised the feature level");
     }
     Ok(v1::FinalizeUpgradeResponse {
         feature_level: status.target_level,
+        previous_level: status.feature_level,
     })
 }
 
@@ -117,30 +119,27 @@ async fn survey(context: &Context) -> v1::UpgradeStatus {
         .map(v1::Build::level)
         .fold(level, Ord::max);
     let mut blockers = Vec::new();
-    if target > level {
-        for server in &servers {
-            let diverged = server
-                .divergence
-                .as_ref()
-                .map(|_| "has diverged".to_owned());
-            let problem = diverged.or_else(|| problem(server.build.as_ref(), target));
-            blockers.extend(problem.map(|problem| format!("server {} {problem}", server.id)));
-        }
-        if hashes_differ(&reports) {
-            blockers.push("the servers' state hashes differ".to_owned());
-        }
-        if standing.is_leader() {
-            blockers.extend(agents.iter().filter_map(|Agent { ring, node, build }| {
-                Some(format!(
-                    "node {node} of ring {ring} {}",
-                    problem(build.as_ref(), target)?
-                ))
-            }));
-        } else {
-            blockers.push(
-                "agent versions are unknown until an upgraded server is the leader".to_owned(),
-            );
-        }
+    for server in &servers {
+        let diverged = server
+            .divergence
+            .as_ref()
+            .map(|_| "has diverged".to_owned());
+        let problem = diverged.or_else(|| problem(server.build.as_ref(), target));
+        blockers.extend(problem.map(|problem| format!("server {} {problem}", server.id)));
+    }
+    if hashes_differ(&reports) {
+        blockers.push("the servers' state hashes differ".to_owned());
+    }
+    if standing.is_leader() {
+        blockers.extend(agents.iter().filter_map(|Agent { ring, node, build }| {
+            Some(format!(
+                "node {node} of ring {ring} {}",
+                problem(build.as_ref(), target)?
+            ))
+        }));
+    } else {
+        blockers
+            .push("agent versions are unknown until an upgraded server is the leader".to_owned());
     }
     v1::UpgradeStatus {
         feature_level: level.0,

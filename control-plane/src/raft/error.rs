@@ -76,7 +76,7 @@ pub enum InitError {
     #[error("this server belongs to a cluster already; nothing was changed")]
     AlreadyInitialised,
     /// The list is empty, or names an id or an endpoint twice, or id 0, or not this server.
-    #[error("the list of servers does not do: {reason}")]
+    #[error("cannot create a cluster from these servers: {reason}")]
     BadServers {
         /// What is wrong with it.
         reason: String,
