@@ -10,13 +10,13 @@ use crate::route::Route;
 
 fn cases(name: &str) -> Vec<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../vectors")
+        .join("../proto/vectors")
         .join(name);
     let text = std::fs::read_to_string(path).unwrap();
     let mut file: Value = serde_json::from_str(&text).unwrap();
     match file["cases"].take() {
         Value::Array(cases) if !cases.is_empty() => cases,
-        other => panic!("vectors/{name}: {other}"),
+        other => panic!("proto/vectors/{name}: {other}"),
     }
 }
 

@@ -13,7 +13,7 @@ const ROOT = new URL('../../../', import.meta.url);
 
 /** The cases of a vector file. */
 export function cases(name) {
-  const found = JSON.parse(readFileSync(new URL(`vectors/${name}`, ROOT), 'utf8')).cases;
+  const found = JSON.parse(readFileSync(new URL(`proto/vectors/${name}`, ROOT), 'utf8')).cases;
   assert.ok(found.length > 0, name);
   return found;
 }

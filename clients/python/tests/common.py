@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def cases(name):
-    with open(ROOT / "vectors" / name) as file:
+    with open(ROOT / "proto/vectors" / name) as file:
         return json.load(file)["cases"]
 
 

@@ -1,4 +1,4 @@
-//! The language-neutral vectors of snapshots, deltas and refusals in `vectors/`: made anew in
+//! The language-neutral vectors of snapshots, deltas and refusals in `proto/vectors/`: made anew in
 //! memory and compared byte for byte, and every case answered as written.
 //!
 //! `cargo x vectors` writes them. A changed byte is a changed protocol.
@@ -92,7 +92,7 @@ fn refusal_cases(rings: &Rings) -> String {
 }
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../vectors")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("vectors")
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
     for (name, made) in all() {
         assert!(
             made.len() < MOST_BYTES,
-            "vectors/{name}: {} bytes",
+            "proto/vectors/{name}: {} bytes",
             made.len()
         );
         let path = folder().join(name);
@@ -116,7 +116,7 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
                 |line: Option<&str>| line.map(|line| line.chars().take(200).collect::<String>());
             assert!(
                 stored == made,
-                "vectors/{name}:{line}: a changed protocol, or `cargo x vectors`\n{:?}\n{:?}",
+                "proto/vectors/{name}:{line}: a changed protocol, or `cargo x vectors`\n{:?}\n{:?}",
                 shown(stored),
                 shown(made)
             );
@@ -124,7 +124,7 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
                 break;
             }
         }
-        assert_eq!(stored, made, "vectors/{name} differs in its line ends");
+        assert_eq!(stored, made, "proto/vectors/{name} differs in its line ends");
     }
 }
 

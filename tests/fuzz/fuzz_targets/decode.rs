@@ -18,7 +18,7 @@ use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
 #[allow(dead_code, reason = "shared with the client's tests, which use all of it")]
-#[path = "../../client-lib/tests/it/rings.rs"]
+#[path = "../../../client-lib/tests/it/rings.rs"]
 mod rings;
 
 struct Base {

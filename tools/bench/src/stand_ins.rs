@@ -1,7 +1,7 @@
 //! Data nodes that speak the link's protocol and hold nothing: the same that tests of the control
 //! plane have.
 
-#[path = "../../control-plane/tests/it/support/mod.rs"]
+#[path = "../../../control-plane/tests/it/support/mod.rs"]
 mod support;
 
 use annulus_proto::v1;

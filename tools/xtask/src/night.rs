@@ -227,7 +227,7 @@ impl Part {
 
 /// Runs a check that installs its own tools.
 fn check(name: &str) -> Result<()> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.ci/check");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.ci/check");
     Cargo::program(&script).arg(name).run()
 }
 

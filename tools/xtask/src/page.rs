@@ -10,7 +10,7 @@ use std::{fs, path::PathBuf};
 use anyhow::{Context, Result, ensure};
 
 fn path() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reliability.md")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/reliability.md")
 }
 
 /// Puts `text` into the section `name` of the page.
@@ -39,7 +39,7 @@ fn replaced(page: &str, name: &str, text: &str) -> Result<String> {
 
 /// What the model has found: the words above each scenario that is kept.
 pub fn found() -> Result<String> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../membership/tests/model/found");
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../crates/membership/tests/model/found");
     let mut files: Vec<PathBuf> = fs::read_dir(&folder)?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;

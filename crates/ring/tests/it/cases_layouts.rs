@@ -169,7 +169,7 @@ fn c06_uneven_zones_get_one_replica_each() {
 }
 
 /// C07: a key is its bytes: nothing is trimmed or normalised, and no length is special. (Values
-/// are in `vectors/`, answered again in Python.)
+/// are in `proto/vectors/`, answered again in Python.)
 #[test]
 fn c07_keys_are_byte_strings() {
     let long = vec![b'x'; 1 << 20];

@@ -1,4 +1,4 @@
-//! The language-neutral vectors in `vectors/`: made anew in memory and compared byte for byte.
+//! The language-neutral vectors in `proto/vectors/`: made anew in memory and compared byte for byte.
 //!
 //! `cargo x vectors` writes them. A changed byte is a changed protocol: keys would move, or
 //! clients in other languages would disagree.
@@ -749,7 +749,7 @@ fn all() -> BTreeMap<&'static str, String> {
 }
 
 fn folder() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../vectors")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../proto/vectors")
 }
 
 /// The files are what this build makes, to the bit; C07 rests on them.
@@ -766,13 +766,13 @@ fn c07_vectors_are_what_this_build_makes() {
             let (stored, made) = (stored_lines.next(), made_lines.next());
             assert_eq!(
                 stored, made,
-                "vectors/{name}:{line}: a changed protocol, or `cargo x vectors`"
+                "proto/vectors/{name}:{line}: a changed protocol, or `cargo x vectors`"
             );
             if made.is_none() {
                 break;
             }
         }
-        assert_eq!(stored, made, "vectors/{name} differs in its line ends");
+        assert_eq!(stored, made, "proto/vectors/{name} differs in its line ends");
     }
 }
 
@@ -791,7 +791,7 @@ fn every_vector_file_is_checked() {
             known.contains_key(name.as_str())
                 || MADE_BY_PROTO.contains(&name.as_str())
                 || !name.ends_with(".json"),
-            "vectors/{name} is made by nothing"
+            "proto/vectors/{name} is made by nothing"
         );
         bytes += entry.metadata().unwrap().len();
     }
