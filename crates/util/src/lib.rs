@@ -1,0 +1,9 @@
+//! Helpers that both servers and clients need. Internal: this crate has no stable API.
+
+mod backoff;
+mod file;
+mod suggest;
+
+pub use backoff::Backoff;
+pub use file::{sync_directory, write_atomically};
+pub use suggest::nearest_key;
