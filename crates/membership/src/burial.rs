@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot};
 
 use crate::{
-    Burial, Change, Rejection, RingState, Spans, bait, decide::checked_reason, expected::Expected,
+    Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected,
     fold,
 };
 
@@ -29,9 +29,6 @@ pub(crate) fn leaver<'a>(
     expected: &Expected,
     node: &NodeId,
 ) -> Option<&'a Member> {
-    if bait::on("dead-leaver-stays") {
-        return None;
-    }
     let leaves = !expected.members.contains_key(node) && !ring.buried(node);
     let member = ring.members.get(node).filter(|_| leaves);
     member.filter(|_| drained(ring, node).is_none())
@@ -171,8 +168,7 @@ pub(crate) fn living(ring: &RingState) -> Vec<Candidate> {
 }
 
 fn up(ring: &RingState) -> BTreeSet<Handle> {
-    let members = ring.members.values();
-    members
+    ring.members.values()
         .filter(|member| member.availability == Availability::Up)
         .map(|member| member.handle)
         .collect()
@@ -190,7 +186,7 @@ fn unfenced(ring: &RingState, dead: &Member) -> Vec<Slot> {
     let short = |slot: &Slot| {
         let list = ring.slots.list(*slot);
         let left = list.iter().filter(|handle| !gone.contains(handle)).count();
-        let is_short = left + r <= list.len() && !bait::on("reads-of-the-dead");
+        let is_short = left + r <= list.len();
         list.contains(&dead.handle) && is_short
     };
     ring.slots.slots().filter(short).collect()

@@ -9,7 +9,7 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, Slot, Step};
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest as _, Sha256};
 
-use crate::{CopyEvidence, RingState, Root, TransitionState, bait};
+use crate::{CopyEvidence, RingState, Root, TransitionState};
 
 /// Whom the end of a step waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,10 +72,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         };
         // A failover voids what both sides said before it (story F3): their word must be of the
         // reign that runs, also where the same node owns again.
-        let of_reign = match bait::on("evidence-of-any-reign") {
-            true => since,
-            false => since.max(ring.reigns[slot.index()]),
-        };
+        let of_reign = since.max(ring.reigns[slot.index()]);
         let must_say = |nodes: &mut BTreeMap<Handle, Epoch>, node| {
             let epoch = nodes.entry(node).or_insert(of_reign);
             *epoch = of_reign.max(*epoch);
@@ -100,9 +97,8 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         holders.extend(sets.new.iter().map(|holder| (*holder, since)));
     }
     let id = |handle| Some(ring.by_handle(handle)?.node_id.clone());
-    let named = |nodes: BTreeMap<Handle, Epoch>| -> BTreeMap<NodeId, Epoch> {
-        let named = nodes.into_iter();
-        named
+    |nodes: BTreeMap<Handle, Epoch>| -> BTreeMap<NodeId, Epoch> {
+        let named = nodes.into_iter()
             .filter_map(|(node, epoch)| Some((id(node)?, epoch)))
             .collect()
     };
@@ -118,7 +114,6 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
             copies,
             proof: Proof::Staged,
         },
-        Step::Writing if bait::on("copying-before-owners-drained") => Barrier::default(),
         Step::Writing => Barrier {
             nodes: named(owners),
             ..Barrier::default()
@@ -142,7 +137,6 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
                 proof: Proof::Joint,
             }
         }
-        Step::FlippingBack if bait::on("abort-before-gainers-know") => Barrier::default(),
         // Their own small soak: until all have it, one of them may answer a read of before.
         // With other quorums any member of N may have answered by them.
         Step::FlippingBack => {
@@ -155,9 +149,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
             }
         }
         Step::Switched => {
-            if !bait::on("end-without-losers") {
-                holders.extend(losers);
-            }
+            holders.extend(losers);
             Barrier {
                 nodes: without_the_dead(ring, transition, named(holders)),
                 ..Barrier::default()
@@ -193,7 +185,7 @@ fn without_the_dead(
                 _ => sets.old,
             };
             let left = read.iter().filter(|handle| !dead.contains(handle)).count();
-            let is_fenced = left + r > read.len() || bait::on("dead-passed-by");
+            let is_fenced = left + r > read.len();
             !read.contains(&node) || is_fenced
         })
     };

@@ -11,7 +11,7 @@ use crate::{
     ANSWER_AGE_MS, Afterwards, Applied, Brake, ChangeId, ChangePhase, ChangeRecord, Command,
     Conversion, Event, KnownBirth, MAX_ANSWERS, MAX_BIRTHS, MAX_ENDED_CHANGES, MAX_FORMER,
     Maintenance, Members, Outcome, Pins, Plan, PlanId, Registered, RequestId, RetainedCopies,
-    RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId, bait,
+    RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
@@ -224,9 +224,7 @@ impl RingState {
             }
             Event::FailoverBegun { wave } => {
                 for slot in &wave.slots {
-                    if !bait::on("intent-changes-nothing") {
-                        self.last_changes[slot.index()] = self.epoch;
-                    }
+                    self.last_changes[slot.index()] = self.epoch;
                 }
                 self.last_wave = wave.id;
                 self.wave = Some(Wave {

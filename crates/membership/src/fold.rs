@@ -12,7 +12,7 @@ use annulus_ring::{
 
 use crate::{
     Afterwards, Change, ChangeId, ChangePhase, ChangeRecord, MAX_MEMBERS, Registered, Rejection,
-    Requorum, RingState, TransitionState, bait, burial, expected::Expected, preflight as rules,
+    Requorum, RingState, TransitionState, burial, expected::Expected, preflight as rules,
     view,
 };
 
@@ -266,8 +266,7 @@ impl Fold {
     /// them, which can be done before or after.
     #[must_use]
     pub fn pins_yield(&self) -> bool {
-        let alone = self.afterwards.pins.is_none() || self.accepted.len() == 1;
-        alone && !bait::on("pins-never-give-way")
+        self.afterwards.pins.is_none() || self.accepted.len() == 1
     }
 
     /// What lies between the lists and `table`; every slot, where the quorums of all change.
@@ -362,11 +361,7 @@ fn emptied<'a>(ring: &RingState, leaving: impl Iterator<Item = &'a NodeId>) -> O
 /// Members for registered `nodes`, each with the lowest handle that is free, in order of id.
 #[must_use]
 pub fn new_members(ring: &RingState, nodes: &BTreeSet<NodeId>, state: MemberState) -> Vec<Member> {
-    let keeps = |member: &&Member| {
-        member.state != MemberState::Draining || !bait::on("handle-given-again-at-once")
-    };
-    let keeping = ring.members.values().filter(keeps);
-    let taken: BTreeSet<Handle> = keeping.map(|member| member.handle).collect();
+    let taken: BTreeSet<Handle> = ring.members.values().map(|member| member.handle).collect();
     // One walk for all of them: 10,000 may come at once.
     let mut free = (0..Handle::NONE.0)
         .map(Handle)
@@ -394,8 +389,7 @@ pub fn new_members(ring: &RingState, nodes: &BTreeSet<NodeId>, state: MemberStat
 /// The transition that flips back: nothing of what it was to bring comes.
 fn undone(ring: &RingState) -> Option<&TransitionState> {
     let transition = ring.transition.as_ref();
-    let flips_back = |one: &&TransitionState| one.step == Step::FlippingBack;
-    transition.filter(|one| flips_back(one) && !bait::on("flip-back-taken-for-done"))
+    transition.filter(|one| one.step == Step::FlippingBack)
 }
 
 /// The ring as it will be when the running transition is done, or undone.
@@ -558,7 +552,6 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
     // withdrawn. It will be refused by itself; until then it must not keep anybody from removing the dead.
     pinned(&after).or_else(|rejection| match pinned(expected) {
         Ok(()) => Err(rejection),
-        Err(_) if bait::on("dead-behind-what-fails") => Err(rejection),
         Err(_) => Ok(()),
     })
 }
@@ -597,7 +590,7 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             if expected.members.len() >= MAX_MEMBERS {
                 return Err(Rejection::TooManyMembers { limit: MAX_MEMBERS });
             }
-            if *accept || !ring.founded || bait::on("first-of-a-zone-unasked") {
+            if *accept || !ring.founded {
                 return Ok(());
             }
             rules::opens_a_zone(expected, node, registered)
@@ -747,7 +740,7 @@ fn vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     let weighty = |other: &&(Zone, Weight)| other.1.get() > 0;
     let now = members.values().filter(weighty).count();
     // Lists are as long as min(rf, nodes with weight): one node fewer shortens them only below rf.
-    if now - 1 < usize::from(rf) && !bait::on("drain-below-rf") {
+    if now - 1 < usize::from(rf) {
         return Err(Rejection::ShortensLists {
             node: node.clone(),
             left: now - 1,

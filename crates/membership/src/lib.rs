@@ -48,8 +48,6 @@ pub mod view;
 pub mod wanted;
 mod window;
 
-use annulus_ring::bait;
-
 pub use cache::WarmUp;
 pub use command::*;
 pub use conversion::{CONVERSION_BUDGET_MS, Conversion, Coordinates};

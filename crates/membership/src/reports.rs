@@ -11,7 +11,7 @@ use std::{
 use annulus_ring::{Availability, Epoch, Incarnation, Member, NodeId, Position, SessionId, Slot};
 
 use crate::{
-    ChangeId, RingState, State, WaveId, bait,
+    ChangeId, RingState, State, WaveId,
     chores::Chores,
     due::{WAVE_PAUSE_MS, current},
     restart,
@@ -390,7 +390,7 @@ impl Reports {
         }
         // A late one does not know of copies that became retained since: they would be taken for
         // deleted.
-        if !is_late || bait::on("late-word-of-copies") {
+        if !is_late {
             known.retained = Some(report.retained.into_iter().collect());
         }
         known.copied_bytes = report.copied_bytes;
@@ -448,7 +448,7 @@ impl Reports {
         // Whoever was stopped before it had handed over is missed: its ranges take no writes.
         let maintained = ring.maintenance.keys();
         for node in maintained
-            .filter(|node| restart::may_stop(ring, node) || bait::on("maintenance-excuses-owners"))
+            .filter(|node| restart::may_stop(ring, node))
         {
             self.excused.insert(node.clone(), now_ms);
         }
@@ -646,8 +646,7 @@ fn set_aside(ring: &RingState) -> Vec<Aside> {
     let is_aside = |member: &&Member| {
         member.availability == Availability::Down || ring.maintenance.contains_key(&member.node_id)
     };
-    let aside = ring.members.values().filter(is_aside);
-    aside
+    ring.members.values().filter(is_aside)
         .map(|member| (member.node_id.clone(), member.availability))
         .collect()
 }

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use annulus_ring::{NodeId, Replication, ReplicationError};
 
 use crate::{
-    ChangeId, Event, Rejection, Reports, RingCommand, RingConfig, RingState, bait, decide::Decision,
+    ChangeId, Event, Rejection, Reports, RingCommand, RingConfig, RingState, decide::Decision,
 };
 
 /// The bounds of a ring's safety window, in ms. A shorter one would end at every election.
@@ -60,10 +60,7 @@ pub(crate) fn awaited<'a>(
 ) -> impl Iterator<Item = (ChangeId, &'a NodeId, u64)> {
     let window_ms = ring.config.safety_window_ms;
     ring.changes.iter().filter_map(move |(change, record)| {
-        let mut run_out_ms = run_out_ms(window_ms?);
-        if bait::on("window-not-waited-for") {
-            run_out_ms = 0;
-        }
+        let run_out_ms = run_out_ms(window_ms?);
         let (node, _) = record.burial()?;
         if ring.silenced(node) {
             return None;

@@ -4,7 +4,7 @@
 use annulus_ring::Step;
 
 use super::Decision;
-use crate::{ChangeId, ChangePhase, Event, Rejection, RingState, bait};
+use crate::{ChangeId, ChangePhase, Event, Rejection, RingState};
 
 pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
     let record = ring
@@ -14,7 +14,7 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
         (ChangePhase::Running(_), Some(transition))
-            if transition.step < Step::Switched || bait::on("abort-without-flip-back") =>
+            if transition.step < Step::Switched =>
         {
             let mut events = Vec::new();
             if let Some(wave) = &ring.wave {

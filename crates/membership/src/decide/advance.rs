@@ -7,7 +7,7 @@ use annulus_ring::{Handle, NodeId, SessionId, Step, TransitionId};
 use super::Decision;
 use crate::{
     ChangePhase, ChangeRecord, Event, Evidence, EvidenceFault, Rejection, RingState,
-    TransitionState, bait, cache,
+    TransitionState, cache,
     evidence::{self, Barrier, Proof},
 };
 
@@ -37,13 +37,13 @@ pub(super) fn decide(
     }
     if from_step == Step::Prepared {
         let ranges = leaving_owners(ring, transition);
-        if ranges > 0 && !bait::on("step-before-hand-over") {
+        if ranges > 0 {
             return Err(Rejection::OwnersLeave { ranges });
         }
     }
     if from_step == Step::Switched {
         let left_ms = soak_left_ms(ring, transition, now_ms);
-        if left_ms > 0 && !bait::on("end-before-soak") {
+        if left_ms > 0 {
             return Err(Rejection::Soaking { left_ms });
         }
     }
@@ -88,7 +88,7 @@ pub(super) fn decide(
 fn overtaken(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
     let waits = move |record: &ChangeRecord| {
         let buries = record.change.buries().is_some_and(|(dead, _)| dead == node);
-        buries && record.phase == ChangePhase::Queued && !bait::on("removal-outlives-drain")
+        buries && record.phase == ChangePhase::Queued
     };
     let waiting = ring.changes.iter().filter(move |(_, record)| waits(record));
     waiting.map(|(id, _)| Event::ChangeDone { id: *id })
@@ -142,14 +142,14 @@ fn check(
             .members
             .get(&node.node)
             .map(|member| member.incarnation);
-        if current != Some(node.incarnation) && !bait::on("evidence-of-any-life") {
+        if current != Some(node.incarnation) {
             return Err(EvidenceFault::Incarnation(node.node.clone()));
         }
-        if node.session != session && !bait::on("evidence-of-any-session") {
+        if node.session != session {
             return Err(EvidenceFault::Session(node.node.clone()));
         }
         let wanted = barrier.nodes[&node.node];
-        if node.acked_epoch < wanted && !bait::on("evidence-of-any-epoch") {
+        if node.acked_epoch < wanted {
             return Err(EvidenceFault::Epoch {
                 node: node.node.clone(),
                 found: node.acked_epoch,
@@ -173,7 +173,7 @@ fn check(
             Proof::Copied => said.source_root.is_none(),
             Proof::Digests | Proof::Joint => said.source_root == Some(said.gainer_root),
         };
-        if !agree && !bait::on("evidence-of-unequal-roots") {
+        if !agree {
             return Err(EvidenceFault::Roots(said.gainer.clone()));
         }
     }

@@ -4,7 +4,7 @@ use annulus_ring::{Epoch, NodeId, Weight};
 
 use super::Decision;
 use crate::{
-    Change, ChangeId, Event, MAX_QUEUE, MAX_ROW, Rejection, RingState, bait,
+    Change, ChangeId, Event, MAX_QUEUE, MAX_ROW, Rejection, RingState,
     burial::{drained, is_true, quotes_no_survivor},
     fold,
 };
@@ -28,7 +28,6 @@ pub(crate) fn decide(
     }
     if let Change::Remove { node, burial } = change
         && let Some(member) = drained(ring, node)
-        && !bait::on("drained-dead-stays")
     {
         is_true(ring, member, burial)?;
         return Ok(removed(ring, change, node));

@@ -4,8 +4,7 @@ use annulus_ring::{Epoch, HashName, RingName};
 
 use super::{Decision, brake};
 use crate::{
-    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingState, SLOT_BITS,
-    bait, conversion,
+    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingState, SLOT_BITS, conversion,
 };
 
 /// The kind of layout that every ring of the log has.
@@ -98,7 +97,7 @@ pub(super) fn finish(
 /// Every member, in the life that the ring knows, serves nobody since `begun`.
 fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<(), EvidenceFault> {
     let named = evidence.iter().map(|one| &one.node);
-    if !named.eq(ring.members.keys()) && !bait::on("conversion-without-everyone") {
+    if !named.eq(ring.members.keys()) {
         return Err(EvidenceFault::Nodes);
     }
     for one in evidence {
@@ -106,7 +105,7 @@ fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<()
         if member.is_none_or(|member| member.incarnation != one.incarnation) {
             return Err(EvidenceFault::Incarnation(one.node.clone()));
         }
-        if one.acked_epoch < begun && !bait::on("conversion-before-acks") {
+        if one.acked_epoch < begun {
             let node = one.node.clone();
             return Err(EvidenceFault::Epoch {
                 node,

@@ -8,7 +8,7 @@ use super::{
     hand_over::{handle, in_order, reordered},
 };
 use crate::{
-    Burial, Event, MAX_FAILOVER, NodeEvidence, Rejection, RingState, Wave, WaveFault, WaveId, bait,
+    Burial, Event, MAX_FAILOVER, NodeEvidence, Rejection, RingState, Wave, WaveFault, WaveId,
     burial,
 };
 
@@ -27,9 +27,6 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     };
     let list = ring.slots.list(slot);
     let left = list.iter().filter(up).count().clamp(1, quorum);
-    if bait::on("succession-beside-others") {
-        return left;
-    }
     left.max(quorum.saturating_sub(burial::silent(ring, list)))
 }
 
@@ -37,8 +34,7 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
 /// range moves, of the new one too.
 pub(crate) fn successors(ring: &RingState, slot: Slot) -> impl Iterator<Item = Handle> {
     let sets = ring.sets(slot);
-    let any = bait::on("successor-of-one-list");
-    let stays = move |handle: &Handle| sets.step.is_none() || sets.new.contains(handle) || any;
+    let stays = move |handle: &Handle| sets.step.is_none() || sets.new.contains(handle);
     sets.old.iter().skip(1).copied().filter(stays)
 }
 
@@ -113,9 +109,8 @@ pub(super) fn succeed(
             return fault(first, WaveFault::Incarnation);
         }
         let told = member.handle == successor
-            || read.contains(&node.node)
-            || bait::on("succession-without-tails");
-        let since = node.acked_epoch >= intent || bait::on("refusals-of-any-reign");
+            || read.contains(&node.node);
+        let since = node.acked_epoch >= intent;
         if since && told {
             counted.push(member.handle);
         }
@@ -137,11 +132,6 @@ pub(super) fn succeed(
             .iter()
             .filter(|handle| counted.contains(handle))
             .count();
-        let found = if bait::on("refusals-of-any-list") {
-            counted.len()
-        } else {
-            found
-        };
         let needed = needed(ring, w, *slot);
         if found < needed {
             return fault(*slot, quorum(found, needed));

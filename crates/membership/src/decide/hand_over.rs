@@ -3,7 +3,7 @@
 use annulus_ring::{Handle, Incarnation, List, NodeId, Position, Slot, Step};
 
 use super::{Decision, failover};
-use crate::{Event, HandOver, MAX_WAVE, Rejection, RingState, Wave, WaveFault, bait};
+use crate::{Event, HandOver, MAX_WAVE, Rejection, RingState, Wave, WaveFault};
 
 pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision, Rejection> {
     match hand_over {
@@ -61,7 +61,6 @@ fn begin(
 ) -> Result<Decision, Rejection> {
     super::brake::moves(ring)?;
     if let Some(wave) = &ring.wave
-        && !bait::on("wave-over-a-wave")
     {
         return Err(Rejection::WaveRuns { wave: wave.id });
     }
@@ -171,8 +170,8 @@ fn commit(
     for (at, slot) in wave.slots.iter().enumerate() {
         // F belongs to the present reign: a seal of an older one proves nothing (story F3).
         let of_reign =
-            sealed[at].reign == ring.reigns[slot.index()] || bait::on("hand-over-of-any-reign");
-        let held = sealed[at] == confirmed[at] || bait::on("hand-over-not-held");
+            sealed[at].reign == ring.reigns[slot.index()];
+        let held = sealed[at] == confirmed[at];
         if !of_reign || !held {
             return Err(Rejection::BadWave {
                 slot: *slot,

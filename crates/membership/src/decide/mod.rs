@@ -32,7 +32,7 @@ use annulus_ring::{Checksum, Epoch, RingName};
 
 use crate::{
     Applied, Command, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection, Request,
-    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, bait, window,
+    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, window,
 };
 
 /// Events, and what the caller should be told.
@@ -67,7 +67,6 @@ impl State {
     pub fn apply(&mut self, entry: &Entry) -> Effect {
         self.wall_ms = self.wall_ms.max(entry.wall_ms);
         if let Some(known) = entry.request_id.and_then(|id| self.answer(id))
-            && !bait::on("request-done-again")
         {
             return Effect {
                 outcome: known.clone(),
@@ -81,9 +80,7 @@ impl State {
             }
             Err(rejection) => (Outcome::Rejected(rejection), None),
         };
-        let is_kept =
-            matches!(outcome, Outcome::Applied(_)) || !bait::on("refusals-not-remembered");
-        if let Some(id) = entry.request_id.filter(|_| is_kept) {
+        if let Some(id) = entry.request_id {
             self.remember(id, outcome.clone());
         }
         Effect { outcome, published }

@@ -6,7 +6,7 @@ use annulus_ring::{NodeId, Slot, Zone};
 
 use super::Decision;
 use crate::{
-    CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence, bait,
+    CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence,
 };
 
 fn kept<'a>(ring: &'a RingState, copies: &CopySet) -> Option<&'a RetainedCopies> {
@@ -54,7 +54,7 @@ pub(super) fn permit(
     let known = kept(ring, copies).ok_or_else(|| no_such(copies, first))?;
     let not = |slot, reason| Err(Rejection::NotPermitted { slot, reason });
     let left_ms = known.grace_left_ms(ring.config.grace_ms, now_ms);
-    if left_ms > 0 && !bait::on("permit-in-grace") {
+    if left_ms > 0 {
         return not(first, PermitFault::Grace(left_ms));
     }
     if ring.config.is_cache() {
@@ -114,12 +114,12 @@ fn deletable(
             .members
             .get(&said.node)
             .map(|member| member.incarnation);
-        let young = said.acked_epoch >= known.since_epoch || bait::on("permit-on-old-proof");
+        let young = said.acked_epoch >= known.since_epoch;
         if current != Some(said.incarnation) || !young {
             return Err(PermitFault::Unverified);
         }
     }
-    if room.is_used(ring, proof.slot) || bait::on("permit-of-the-last") {
+    if room.is_used(ring, proof.slot) {
         Ok(())
     } else {
         Err(PermitFault::TooFew)

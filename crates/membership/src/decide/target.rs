@@ -8,7 +8,7 @@ use annulus_ring::{
     place::{Rules, ZonesOf},
 };
 
-use crate::{Rejection, RingState, TargetFault, bait};
+use crate::{Rejection, RingState, TargetFault};
 
 /// What a new list must be like, whatever was before: as long and as spread as candidates allow.
 pub(super) struct Whole {
@@ -143,7 +143,7 @@ pub(super) fn check(
             }
             Some(_) => old.contains(&new[0]),
         };
-        if !owner_rule && !bait::on("target-led-by-anyone") {
+        if !owner_rule {
             return fault(TargetFault::Owner);
         }
     }

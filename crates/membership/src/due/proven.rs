@@ -4,7 +4,7 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, TransitionState, bait,
+    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, TransitionState,
     cache,
     evidence::{Barrier, Proof, RootBuilder, ranges_of},
 };
@@ -41,8 +41,7 @@ pub(crate) fn gather(
     let session_hits = |node: &NodeId| {
         let asked =
             transition.step == Step::Copying && ring.config.warm_up.hit_ratio_permille().is_some();
-        let report = current(ring, reports, node).filter(|_| asked)?;
-        report
+        current(ring, reports, node).filter(|_| asked)?
             .hits
             .filter(|(session, _)| *session == transition.session())
     };
@@ -160,19 +159,15 @@ fn prove(
             let standing = to.slots.get(&key)?;
             let here = standing.digest.as_ref()?;
             let there = from.source_digest(key.0, slot, gainer)?;
-            let same = (here.cut == there.cut || bait::on("digests-at-two-cuts"))
+            let same = (here.cut == there.cut)
                 && here.digest == there.digest
-                && here.records == there.records
-                || bait::on("digests-not-compared");
+                && here.records == there.records;
             // Not older than the copy, of the present reign, and without holes up to it.
-            let old = here.cut < standing.copied? && !bait::on("digest-older-than-the-copy");
+            let old = here.cut < standing.copied?;
             let good = !old && here.cut.reign == reign && standing.watermark? >= here.cut;
             (same && good).then_some((Some(here.cut), Some(here.digest)))
         }
         Proof::Joint => {
-            if bait::on("switch-not-waiting-for-joint") {
-                return Some((None, None));
-            }
             let joint = from.slots.get(&key)?.joint?;
             let gains = |handle| ring.sets(slot).gainers().any(|one: Handle| one == handle);
             let holds = if gains(ring.members.get(gainer)?.handle) {

@@ -89,12 +89,12 @@ fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
     })
 }
 
-/// Shrinks what broke a promise, and says it.
+/// Reports a violation, after shrinking it unless `ANNULUS_MODEL_NO_SHRINK` is set.
 fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violation) -> ! {
     let count = moves.len();
     assert!(
-        std::env::var_os("ANNULUS_BAIT").is_none(),
-        "seed {seed}, episode {episode}, after {count} moves: {violation}, as was to be shown"
+        std::env::var_os("ANNULUS_MODEL_NO_SHRINK").is_none(),
+        "seed {seed}, episode {episode}, after {count} moves: {violation}"
     );
     // Shrinking takes minutes where each try must wait until nothing moves any more.
     let whole = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed}-{episode}.txt"));

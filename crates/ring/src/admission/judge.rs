@@ -1,7 +1,7 @@
 //! The rules of admission, each over one view: pure.
 
 use super::{Group, Intent, NodeView, Place, Refusal, ReplicaStamp, SourceStamp, Stamp};
-use crate::{Epoch, Generation, Slot, Step, bait, copies::Copy};
+use crate::{Epoch, Generation, Slot, Step, copies::Copy};
 
 /// A refusal, and whether to wait before it is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,10 +63,10 @@ impl NodeView {
     pub fn judge_place(&self, place: Place) -> Result<(), Verdict> {
         let Place { slot, converted } = place;
         let (generation, epoch) = (self.generation(), self.epoch());
-        if converted != self.converted && !bait::on("slots-of-before") {
+        if converted != self.converted {
             return Err(Verdict::No(Refusal::Converted { epoch, slot }));
         }
-        if self.converting && !bait::on("serves-while-converting") {
+        if self.converting {
             return Err(Verdict::Later(Refusal::Converting {
                 generation,
                 epoch,
@@ -149,7 +149,7 @@ impl NodeView {
             return Err(Refusal::NoCopy { epoch, slot });
         }
         let Some(intent) = intent else { return Ok(()) };
-        if self.seals.get(&slot) == Some(&self.reign(slot)) && !bait::on("no-seal") {
+        if self.seals.get(&slot) == Some(&self.reign(slot)) {
             return Err(Refusal::Sealed { epoch, slot });
         }
         if intent == Intent::Write {
@@ -177,10 +177,7 @@ impl NodeView {
     /// [`Refusal`].
     pub fn judge_reader(&self, slot: Slot, stamp: Stamp) -> Result<(), Refusal> {
         let sets = self.sets(slot);
-        let read_set = match sets.step {
-            Some(Step::FlippingBack) if bait::on("reads-not-fenced") => sets.new,
-            _ => sets.read_set(),
-        };
+        let read_set = sets.read_set();
         if self.own.is_none_or(|own| !read_set.contains(&own)) {
             return Err(self.not_here(slot, Some(stamp)));
         }
@@ -203,8 +200,7 @@ impl NodeView {
             return Err(refusal);
         }
         // Older than a reign that this node has refused, whoever stamps it (story F1).
-        let refused = self.seals.get(&slot).is_some_and(|sealed| asked <= *sealed);
-        if refused && !bait::on("writes-not-fenced") {
+        if self.seals.get(&slot).is_some_and(|sealed| asked <= *sealed) {
             return Err(Refusal::Sealed { epoch, slot });
         }
         if asked != reign {
@@ -251,8 +247,7 @@ impl NodeView {
         let epoch = self.epoch();
         // A closed session is named before anything else: its packets are never worth a retry.
         let running = self.session();
-        let closed = stamp.session.is_some() && stamp.session != running;
-        if closed && !bait::on("sessions-never-close") {
+        if stamp.session.is_some() && stamp.session != running {
             return Err(Refusal::SessionClosed {
                 epoch,
                 asked: stamp.session,
@@ -302,9 +297,7 @@ impl NodeView {
             generation: stamp.generation,
             epoch: stamp.epoch,
         };
-        if !bait::on("copy-from-anybody") {
-            self.judge_owner(slot, Some(asked), None)?;
-        }
+        self.judge_owner(slot, Some(asked), None)?;
         let reign = self.reign(slot);
         if stamp.reign != reign {
             return Err(Refusal::Deposed {
@@ -325,11 +318,7 @@ impl NodeView {
             .ok_or(Refusal::NotMember { epoch, slot })?;
         match stamp.session {
             Some(_) => {
-                let begun = match bait::on("copy-before-barrier") {
-                    true => Step::Writing,
-                    false => Step::Copying,
-                };
-                let copying = sets.step.is_some_and(|step| step >= begun);
+                let copying = sets.step.is_some_and(|step| step >= Step::Copying);
                 if !sets.gainers().any(|gainer| gainer == asker) || (stamp.copies && !copying) {
                     return Err(closed);
                 }
@@ -359,8 +348,7 @@ impl NodeView {
             });
         }
         // Without the refusal a tail proves nothing (story F4).
-        let refuses = self.seals.get(&slot) == Some(&reign);
-        if !refuses && !bait::on("tails-before-refusal") {
+        if self.seals.get(&slot) != Some(&reign) {
             return Err(Refusal::NotOwner {
                 generation: self.generation(),
                 epoch,
@@ -406,16 +394,6 @@ impl NodeView {
             need: group.need,
         };
         let quorums = lookup.snapshot().quorums();
-        let groups: Vec<Group> = sets.groups(quorums).iter().map(group).collect();
-        let only = |at: usize| {
-            let last = groups.len().saturating_sub(1);
-            groups.get(at.min(last)).cloned().into_iter().collect()
-        };
-        match sets.step {
-            Some(Step::Joint) if bait::on("joint-after-switch") => only(0),
-            Some(Step::Switched) if bait::on("joint-until-switch") => only(1),
-            Some(Step::FlippingBack) if bait::on("joint-until-flip-back") => only(0),
-            _ => groups,
-        }
+        sets.groups(quorums).iter().map(group).collect()
     }
 }

@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use super::{order::Order, pins::Pins, quota, scatter, spread::Spread};
-use crate::{Handle, Slot, SlotTable, bait};
+use crate::{Handle, Slot, SlotTable};
 
 /// A candidate with weight. Its place among them is its index.
 pub(super) struct Node {
@@ -127,7 +127,7 @@ impl<'a> Work<'a> {
 
     /// Completes every row, with those who lack most of their quota.
     pub fn fill(&mut self) {
-        for slot in bait::in_map_order(0..self.rows.len()) {
+        for slot in 0..self.rows.len() {
             while self.rows[slot].len() < self.spread.length {
                 let Some(node) = self.best(&self.rows[slot], false) else {
                     break;
