@@ -13,40 +13,32 @@
 //!   (State, Reports) --> directive(node) --> what that data node should do
 //! ```
 //!
-//! Read on in [`command`] (what may be asked), [`state`] (what is known), `decide` (the rules),
-//! [`mod@due`] (the leader's next step), `cache` (what cache rings do without), [`conversion`] (another hash, or
-//! twice as many slots).
+//! | Source | Contents |
+//! |---|---|
+//! | `model/` | Data types: [`state`], [`command`], [`event`], [`rejection`] |
+//! | `rules/` | Shared rules: preflight checks, [`evidence`], feature levels |
+//! | `decide/`, `evolve.rs` | Validate a command, then apply its events |
+//! | `reconcile/` | The leader's next command ([`mod@due`]) and the agents' directives ([`wanted`]) |
+//! | `plan/` | Previews of changes ([`plan`]) |
+//! | `query/` | Snapshots and status ([`view`]) |
 
-pub mod burial;
-mod cache;
-mod chores;
-pub mod command;
-pub mod conversion;
 mod decide;
-pub mod due;
-pub mod event;
-pub mod evidence;
 mod evolve;
-pub mod expected;
-pub mod fold;
-pub mod greet;
-pub mod kept;
-mod levels;
-mod members;
-pub mod outcome;
-mod packed;
-pub mod pins;
+mod model;
 pub mod plan;
-mod preflight;
-pub mod rejection;
-pub mod reports;
-pub mod restart;
-pub mod spans;
-pub mod state;
-pub mod told;
-pub mod view;
-pub mod wanted;
-mod window;
+mod query;
+mod reconcile;
+mod rules;
+
+// Modules are addressed from the crate root, so the folders are not part of the API.
+pub use model::{command, event, outcome, pins, rejection, spans, state};
+pub use rules::{burial, conversion, evidence, expected, fold, restart};
+pub use reconcile::{due, greet, reports, wanted};
+pub use query::{kept, told, view};
+
+use model::{members, packed};
+use rules::{cache, levels, preflight, window};
+use reconcile::{chores};
 
 pub use cache::WarmUp;
 pub use command::*;

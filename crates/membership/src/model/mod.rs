@@ -1,0 +1,11 @@
+//! The replicated state and the commands, events and outcomes that refer to it.
+
+pub mod command;
+pub mod event;
+pub(crate) mod members;
+pub mod outcome;
+pub(crate) mod packed;
+pub mod pins;
+pub mod rejection;
+pub mod spans;
+pub mod state;

@@ -1,0 +1,7 @@
+//! The leader's side: derives the next command and each agent's directive from state and reports.
+
+pub(crate) mod chores;
+pub mod due;
+pub mod greet;
+pub mod reports;
+pub mod wanted;

@@ -1,0 +1,12 @@
+//! Rules shared by `decide`, the reconciler and the planner.
+
+pub mod burial;
+pub(crate) mod cache;
+pub mod conversion;
+pub mod evidence;
+pub mod expected;
+pub mod fold;
+pub(crate) mod levels;
+pub(crate) mod preflight;
+pub mod restart;
+pub(crate) mod window;

@@ -1,0 +1,124 @@
+//! Builds a map for each step of a plan and measures the keys against them.
+
+use super::{
+    Extras, Simulation,
+    summary::{Span, World},
+};
+use crate::{
+    InputError, cluster,
+    layout::{Layout, Map, Settings},
+    measure::{self, Stage},
+    progress::Progress,
+    scenario::Plan,
+};
+
+/// Tokens per unit of weight that are tried.
+const SWEEP_TOKENS: [u32; 9] = [1, 4, 16, 64, 100, 160, 256, 512, 1_024];
+/// k that are tried, as far as nodes need and slots suffice.
+const SWEEP_BITS: [u8; 7] = [6, 8, 10, 12, 14, 15, 16];
+
+/// Carries a plan out.
+///
+/// # Errors
+/// [`InputError`]: an event that cannot happen, a layout that cannot do it, or a bad line.
+pub fn simulate(
+    plan: &Plan,
+    extras: Extras,
+    progress: &dyn Progress,
+) -> Result<Simulation, InputError> {
+    let (stages, spans) = stages(plan, progress)?;
+    let swept = if extras.sweep {
+        sweep(plan, progress)?
+    } else {
+        Vec::new()
+    };
+    let others: Vec<Stage> = swept.into_iter().map(|(_, stage)| stage).collect();
+    let measured = measure::measure(&plan.source, &stages, &others, plan.settings.rf, progress)?;
+    let world = World {
+        plan,
+        stages: &stages,
+        others: &others,
+        measured: &measured,
+    };
+    let timing = || measure::lookup_ns(&stages[0].map, &measured.sample, 3);
+    let last = stages.len() - 1;
+    let mut balance = vec![world.evenness("before", 0)];
+    if last > 0 {
+        balance.push(world.evenness("after", last));
+    }
+    Ok(Simulation {
+        run: world.run(extras.timing.then(timing)),
+        balance,
+        events: world.events(&spans),
+        losses: world.losses(),
+        cache: world.cache(&spans),
+        sweep: world.swept(),
+        hot_key: world.hot(),
+        nodes: world.shares(),
+        zones: world.zones(),
+    })
+}
+
+/// The maps in time, and for each event the first and last step (from before to after).
+fn stages(plan: &Plan, progress: &dyn Progress) -> Result<(Vec<Stage>, Vec<Span>), InputError> {
+    progress.start("maps", Some(plan.events.len() as u64 + 1));
+    let map = Map::build(plan.settings, &plan.nodes, None)?;
+    let mut stages = vec![Stage {
+        nodes: plan.nodes.clone(),
+        map,
+    }];
+    let mut spans = Vec::new();
+    let mut next_handle = plan.nodes.len() as u16;
+    for (done, event) in (1..).zip(&plan.events) {
+        progress.at(done);
+        let before = stages.len() - 1;
+        for nodes in cluster::after(&stages[before].nodes, &mut next_handle, event)? {
+            let previous = stages.last().map(|stage| &stage.map);
+            let map = Map::build(plan.settings, &nodes, previous)?;
+            stages.push(Stage { nodes, map });
+            if stages.len() > cluster::MAX_STEPS {
+                return Err(InputError::Event {
+                    text: event.text.clone(),
+                    problem: format!("more than {} steps in all", cluster::MAX_STEPS),
+                });
+            }
+        }
+        spans.push((before, stages.len() - 1));
+    }
+    Ok((stages, spans))
+}
+
+/// Maps with more and fewer pieces over the first nodes.
+fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, InputError> {
+    let weights: u64 = plan
+        .nodes
+        .iter()
+        .map(|node| u64::from(node.weight.get()))
+        .sum();
+    let slots = SWEEP_BITS
+        .into_iter()
+        .filter(|bits| 1 << bits >= plan.nodes.len())
+        .map(|bits| Layout::Slots { bits });
+    // A sweep is a side show: it may not need more tokens than the ring that is asked about.
+    let tokens = SWEEP_TOKENS
+        .into_iter()
+        .filter(|tokens| weights * u64::from(*tokens) <= 1 << 20)
+        .map(|per_weight| Layout::Tokens { per_weight });
+    let layouts: Vec<Layout> = slots.chain(tokens).collect();
+    progress.start(
+        "more and fewer slots and tokens",
+        Some(layouts.len() as u64),
+    );
+    let mut maps = Vec::new();
+    for (done, layout) in (1..).zip(layouts) {
+        let settings = Settings {
+            layout,
+            ..plan.settings
+        };
+        let map = Map::build(settings, &plan.nodes, None)?;
+        let nodes = plan.nodes.clone();
+        maps.push((layout, Stage { nodes, map }));
+        progress.at(done);
+    }
+    Ok(maps)
+}

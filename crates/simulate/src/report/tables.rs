@@ -1,0 +1,358 @@
+//! Renders a simulation as text tables.
+
+use std::path::Path;
+
+use super::{Lost, Share, Simulation};
+use crate::{
+    InputError, chart,
+    measure::Balance,
+    table::{Report, Table},
+    text::{bytes, grouped, percent, ratio},
+};
+
+/// Shares of so many nodes are printed; JSON and CSV have all.
+const SHOWN_NODES: usize = 24;
+
+impl Report for Simulation {
+    fn tables(&self) -> Vec<Table> {
+        let mut tables = vec![self.head(), self.event_table(), self.balance_table()];
+        tables.push(self.zone_table());
+        tables.push(self.loss_table());
+        if !self.cache.is_empty() {
+            tables.push(self.cache_table());
+        }
+        if !self.sweep.is_empty() {
+            tables.push(self.sweep_table());
+        }
+        tables.push(self.hot_table());
+        tables.push(self.node_table());
+        tables
+    }
+
+    fn charts(&self, directory: &Path) -> Result<Vec<String>, InputError> {
+        chart::simulation(self, directory)
+    }
+}
+
+impl Simulation {
+    fn head(&self) -> Table {
+        let run = &self.run;
+        let totals = run.totals;
+        let mut table = Table::new(
+            format!(
+                "{}, {}, rf {}: {} nodes in {} zones",
+                run.layout, run.hash, run.rf, run.nodes, run.zones
+            ),
+            &[],
+        );
+        table.note(format!(
+            "{}: {} keys, {}, {} requests",
+            run.source,
+            grouped(totals.keys),
+            bytes(totals.bytes as f64),
+            grouped(totals.requests)
+        ));
+        if totals.repeated > 0 {
+            table.note(format!(
+                "{} lines name a key again: their requests are added, the key is counted once",
+                grouped(totals.repeated)
+            ));
+        }
+        if totals.empty_lines > 0 {
+            table.note(format!(
+                "{} empty lines are left out",
+                grouped(totals.empty_lines)
+            ));
+        }
+        if totals.repeats_unknown {
+            table.note(format!(
+                "more than {} distinct keys: repeats of later ones count as keys",
+                grouped(crate::keys::MAX_REMEMBERED as u64)
+            ));
+        }
+        let snapshot = bytes(run.snapshot_bytes_estimate as f64);
+        table.note(match run.lookup_ns {
+            Some(ns) => {
+                format!("snapshot about {snapshot} (estimated); lookup {ns:.1} ns with its hash")
+            }
+            None => format!("snapshot about {snapshot} (estimated)"),
+        });
+        if run.unspread_keys > 0 {
+            table.note(format!(
+                "{} of a million keys reach fewer zones than they could",
+                grouped(run.unspread_keys)
+            ));
+        }
+        table
+    }
+
+    fn event_table(&self) -> Table {
+        let replicas = self.run.rf > 1;
+        let mut header = vec!["EVENT", "NODES", "MOVED", "LEAST", "X LEAST", "BYTES"];
+        if replicas {
+            header.extend(["COPIES/KEY", "LEAST", "X LEAST", "COPIED"]);
+        }
+        header.extend(["DELTA", "MAX/MEAN"]);
+        let mut table = Table::new("What each event moves", &header);
+        for event in &self.events {
+            let mut cells = vec![
+                event.name.clone(),
+                event.nodes.to_string(),
+                percent(event.keys),
+                percent(event.least),
+                ratio(event.over_least),
+                bytes(event.bytes as f64),
+            ];
+            if replicas {
+                cells.extend([
+                    format!("{:.4}", event.copies),
+                    format!("{:.4}", event.least_copies),
+                    ratio(event.copies_over_least),
+                    bytes(event.copied_bytes as f64),
+                ]);
+            }
+            cells.push(bytes(event.delta_bytes_estimate as f64));
+            cells.push(format!("{:.3}", event.max_over_mean));
+            table.row(cells);
+        }
+        table.note("moved: keys with another owner; least: what fair shares by weight need; below 1 x least,");
+        table.note(
+            "newcomers got less than their share. Delta: estimated bytes that tell a client.",
+        );
+        if replicas {
+            table.note("copies: new (key, replica) pairs, against shares by weight within zones.");
+        }
+        if self
+            .events
+            .iter()
+            .any(|event| event.name.starts_with("flap"))
+        {
+            table.note("flap: as if every leaving and coming back were acted on; Annulus marks a silent node down,");
+            table.note("moves nothing for replace_after, and so a flap costs 0.");
+        }
+        table
+    }
+
+    fn balance_table(&self) -> Table {
+        let mut table = Table::new("Balance", &["BY", "WHEN", "MAX/MEAN", "MIN/MEAN", "CV"]);
+        for even in &self.balance {
+            let mut row = |by: &str, balance: &Balance| {
+                table.row([
+                    by.to_owned(),
+                    even.name.clone(),
+                    format!("{:.3}", balance.max_over_mean),
+                    format!("{:.3}", balance.min_over_mean),
+                    percent(balance.cv),
+                ]);
+            };
+            row("keys owned", &even.owned_keys);
+            row("bytes owned", &even.owned_bytes);
+            row("requests", &even.requests);
+            if let Some(held) = &even.held_keys {
+                row("keys held, within the zone", held);
+            }
+        }
+        table.note("mean: a node's fair share by weight; CV: standard deviation over mean");
+        table
+    }
+
+    fn zone_table(&self) -> Table {
+        let header = ["ZONE", "NODES", "OWNED", "REQUESTS", "REPLICAS/KEY", "FAIR"];
+        let mut table = Table::new("Zones", &header);
+        for zone in &self.zones {
+            table.row([
+                zone.name.clone(),
+                zone.nodes.to_string(),
+                percent(zone.owned_keys),
+                percent(zone.requests),
+                format!("{:.3}", zone.held),
+                format!("{:.3}", zone.fair),
+            ]);
+        }
+        table
+    }
+
+    fn loss_table(&self) -> Table {
+        let header = [
+            "LOST",
+            "REQUESTS",
+            "KEYS GONE",
+            "BYTES GONE",
+            "NO MAJORITY",
+            "BUSIEST LEFT",
+        ];
+        let mut table = Table::new("The loss of a node or a zone", &header);
+        let is_node = |loss: &&Lost| loss.name.starts_with("node");
+        let worst = |of: fn(&Lost) -> f64| {
+            let nodes = self.losses.iter().filter(is_node);
+            nodes.max_by(|a, b| of(a).total_cmp(&of(b)))
+        };
+        let mut row = |name: String, loss: &Lost| {
+            table.row([
+                name,
+                percent(loss.requests),
+                percent(loss.gone_keys),
+                bytes(loss.gone_bytes as f64),
+                percent(loss.unwritable_keys),
+                ratio(loss.busiest_survivor),
+            ]);
+        };
+        if let Some(loss) = worst(|loss| loss.requests) {
+            row(format!("{}, the worst by requests", loss.name), loss);
+        }
+        let harm = |loss: &Lost| loss.gone_keys + loss.unwritable_keys;
+        if let Some(loss) = worst(harm).filter(|loss| harm(loss) > 0.0) {
+            row(format!("{}, the worst by keys", loss.name), loss);
+        }
+        for loss in self.losses.iter().filter(|loss| !is_node(loss)) {
+            row(loss.name.clone(), loss);
+        }
+        table.note("requests: those to keys that it owns. No majority: fewer copies left than writes need.");
+        if self
+            .losses
+            .iter()
+            .any(|loss| loss.busiest_survivor.is_some())
+        {
+            table.note("busiest left: over its fair share, when the next of each list serves");
+        }
+        table
+    }
+
+    fn cache_table(&self) -> Table {
+        let Some(cache) = self.run.cache else {
+            return Table::default();
+        };
+        let title = format!(
+            "The store behind the cache: {} reads/s, {} hits, so {} reads/s reach it before",
+            grouped(cache.reads_per_second as u64),
+            percent(cache.hit_ratio),
+            grouped((cache.reads_per_second * (1.0 - cache.hit_ratio)).round() as u64)
+        );
+        let header = [
+            "EVENT",
+            "COLD READS",
+            "EXTRA MISSES/S",
+            "FACTOR",
+            "AFTER 1 MIN",
+            "15 MIN",
+            "1 H",
+        ];
+        let mut table = Table::new(title, &header);
+        for felt in &self.cache {
+            let at = |seconds: f64| {
+                let later = felt.later.iter().find(|later| later.seconds == seconds);
+                later.map_or_else(String::new, |later| format!("{:.2}", later.factor))
+            };
+            table.row([
+                felt.name.clone(),
+                percent(felt.cold_reads),
+                grouped(felt.extra_misses_per_second.round() as u64),
+                format!("{:.2}", felt.factor),
+                at(60.0),
+                at(900.0),
+                at(3_600.0),
+            ]);
+        }
+        table.note("factor: the store's reads over those before. A cold key misses once, then it is there;");
+        table.note("popular keys warm up first. Nothing is evicted in this reckoning.");
+        table
+    }
+
+    fn sweep_table(&self) -> Table {
+        let header = [
+            "PIECES",
+            "NUMBER",
+            "PER NODE",
+            "MAX/MEAN KEYS",
+            "CV KEYS",
+            "MAX/MEAN REQUESTS",
+            "SNAPSHOT",
+        ];
+        let mut table = Table::new(
+            "More slots or tokens: what they bring and what they weigh",
+            &header,
+        );
+        for swept in &self.sweep {
+            table.row([
+                swept.name.clone(),
+                grouped(swept.pieces),
+                format!("{:.1}", swept.per_node),
+                format!("{:.3}", swept.keys.max_over_mean),
+                percent(swept.keys.cv),
+                format!("{:.3}", swept.requests_max_over_mean),
+                bytes(swept.snapshot_bytes_estimate as f64),
+            ]);
+        }
+        table.note("tokens: per unit of weight. Four times the tokens halve the CV. Slots are dealt out and not");
+        table.note(
+            "drawn: once a node has some dozens, what is left is chance among the keys themselves.",
+        );
+        table
+    }
+
+    fn hot_table(&self) -> Table {
+        let hot = &self.hot_key;
+        let mut table = Table::new("The hottest key", &[]);
+        table.note(format!(
+            "{} gets {} of the requests: {:.2} x a node's fair share. Its owner {} cannot be below that,",
+            hot.key,
+            percent(hot.share),
+            hot.floor,
+            hot.owner
+        ));
+        table.note(format!(
+            "under any layout, however many slots or tokens; the busiest owner here is at {:.2} x.",
+            hot.busiest
+        ));
+        table.note(if hot.floor >= 1.0 {
+            format!(
+                "Only reading it from more places helps: from {} replicas or more, or from the clients' own memory.",
+                hot.nodes_needed
+            )
+        } else {
+            "No key alone fills a node here.".to_owned()
+        });
+        table
+    }
+
+    fn node_table(&self) -> Table {
+        let header = [
+            "NODE",
+            "ZONE",
+            "WEIGHT",
+            "X FAIR BEFORE",
+            "AFTER",
+            "OWNED",
+            "REQUESTS",
+            "BYTES OWNED",
+            "HELD",
+        ];
+        let mut table = Table::new("Shares by node", &header);
+        let mut shown: Vec<&Share> = self.nodes.iter().collect();
+        let hidden = shown.len().saturating_sub(SHOWN_NODES);
+        if hidden > 0 {
+            // The fullest and the emptiest say more than the first by name.
+            shown.sort_by(|a, b| b.before.unwrap_or(0.0).total_cmp(&a.before.unwrap_or(0.0)));
+            let tail = shown.split_off(shown.len() - SHOWN_NODES / 2);
+            shown.truncate(SHOWN_NODES / 2);
+            shown.extend(tail);
+            table.note(format!(
+                "{hidden} nodes between these are left out; -o json and -o csv have all"
+            ));
+        }
+        for share in shown {
+            table.row([
+                share.name.clone(),
+                share.zone.clone(),
+                share.weight.to_string(),
+                ratio(share.before),
+                ratio(share.after),
+                percent(share.owned_keys),
+                percent(share.requests),
+                bytes(share.owned_bytes as f64),
+                bytes(share.held_bytes as f64),
+            ]);
+        }
+        table
+    }
+}
