@@ -32,13 +32,13 @@ mod rules;
 
 // Modules are addressed from the crate root, so the folders are not part of the API.
 pub use model::{command, event, outcome, pins, rejection, spans, state};
-pub use rules::{burial, conversion, evidence, expected, fold, restart};
-pub use reconcile::{due, greet, reports, wanted};
 pub use query::{kept, told, view};
+pub use reconcile::{due, greet, reports, wanted};
+pub use rules::{burial, conversion, evidence, expected, fold, restart};
 
 use model::{members, packed};
+use reconcile::chores;
 use rules::{cache, levels, preflight, window};
-use reconcile::{chores};
 
 pub use cache::WarmUp;
 pub use command::*;

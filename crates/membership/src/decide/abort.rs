@@ -13,9 +13,7 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
         .ok_or(Rejection::UnknownChange { change: id })?;
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
-        (ChangePhase::Running(_), Some(transition))
-            if transition.step < Step::Switched =>
-        {
+        (ChangePhase::Running(_), Some(transition)) if transition.step < Step::Switched => {
             let mut events = Vec::new();
             if let Some(wave) = &ring.wave {
                 events.push(Event::WaveAborted { wave: wave.id });

@@ -4,7 +4,8 @@ use annulus_ring::{Epoch, HashName, RingName};
 
 use super::{Decision, brake};
 use crate::{
-    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingState, SLOT_BITS, conversion,
+    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingState, SLOT_BITS,
+    conversion,
 };
 
 /// The kind of layout that every ring of the log has.

@@ -108,8 +108,7 @@ pub(super) fn succeed(
         if member.incarnation != node.incarnation {
             return fault(first, WaveFault::Incarnation);
         }
-        let told = member.handle == successor
-            || read.contains(&node.node);
+        let told = member.handle == successor || read.contains(&node.node);
         let since = node.acked_epoch >= intent;
         if since && told {
             counted.push(member.handle);

@@ -60,8 +60,7 @@ fn begin(
     slots: &[Slot],
 ) -> Result<Decision, Rejection> {
     super::brake::moves(ring)?;
-    if let Some(wave) = &ring.wave
-    {
+    if let Some(wave) = &ring.wave {
         return Err(Rejection::WaveRuns { wave: wave.id });
     }
     let (old, new) = (handle(ring, owner)?, handle(ring, successor)?);
@@ -169,8 +168,7 @@ fn commit(
     }
     for (at, slot) in wave.slots.iter().enumerate() {
         // F belongs to the present reign: a seal of an older one proves nothing (story F3).
-        let of_reign =
-            sealed[at].reign == ring.reigns[slot.index()];
+        let of_reign = sealed[at].reign == ring.reigns[slot.index()];
         let held = sealed[at] == confirmed[at];
         if !of_reign || !held {
             return Err(Rejection::BadWave {

@@ -66,8 +66,7 @@ impl State {
     /// with [`State::note_checksum`] before the next entry.
     pub fn apply(&mut self, entry: &Entry) -> Effect {
         self.wall_ms = self.wall_ms.max(entry.wall_ms);
-        if let Some(known) = entry.request_id.and_then(|id| self.answer(id))
-        {
+        if let Some(known) = entry.request_id.and_then(|id| self.answer(id)) {
             return Effect {
                 outcome: known.clone(),
                 published: None,

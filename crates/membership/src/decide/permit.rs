@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use annulus_ring::{NodeId, Slot, Zone};
 
 use super::Decision;
-use crate::{
-    CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence,
-};
+use crate::{CopySet, Event, PermitFault, Rejection, RetainedCopies, RingState, SlotEvidence};
 
 fn kept<'a>(ring: &'a RingState, copies: &CopySet) -> Option<&'a RetainedCopies> {
     ring.retained.iter().find(|known| {

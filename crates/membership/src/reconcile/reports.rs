@@ -447,9 +447,7 @@ impl Reports {
             .collect();
         // Whoever was stopped before it had handed over is missed: its ranges take no writes.
         let maintained = ring.maintenance.keys();
-        for node in maintained
-            .filter(|node| restart::may_stop(ring, node))
-        {
+        for node in maintained.filter(|node| restart::may_stop(ring, node)) {
             self.excused.insert(node.clone(), now_ms);
         }
         let mut everyone_adopted = ring.epoch;
@@ -646,7 +644,8 @@ fn set_aside(ring: &RingState) -> Vec<Aside> {
     let is_aside = |member: &&Member| {
         member.availability == Availability::Down || ring.maintenance.contains_key(&member.node_id)
     };
-    ring.members.values().filter(is_aside)
+    let aside = ring.members.values().filter(is_aside);
+    aside
         .map(|member| (member.node_id.clone(), member.availability))
         .collect()
 }

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot};
 
 use crate::{
-    Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected,
-    fold,
+    Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected, fold,
 };
 
 /// The node is a member that does not leave, and what is said of it is true.
@@ -168,7 +167,8 @@ pub(crate) fn living(ring: &RingState) -> Vec<Candidate> {
 }
 
 fn up(ring: &RingState) -> BTreeSet<Handle> {
-    ring.members.values()
+    let members = ring.members.values();
+    members
         .filter(|member| member.availability == Availability::Up)
         .map(|member| member.handle)
         .collect()

@@ -97,8 +97,9 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         holders.extend(sets.new.iter().map(|holder| (*holder, since)));
     }
     let id = |handle| Some(ring.by_handle(handle)?.node_id.clone());
-    |nodes: BTreeMap<Handle, Epoch>| -> BTreeMap<NodeId, Epoch> {
-        let named = nodes.into_iter()
+    let named = |nodes: BTreeMap<Handle, Epoch>| -> BTreeMap<NodeId, Epoch> {
+        let named = nodes.into_iter();
+        named
             .filter_map(|(node, epoch)| Some((id(node)?, epoch)))
             .collect()
     };

@@ -12,8 +12,7 @@ use annulus_ring::{
 
 use crate::{
     Afterwards, Change, ChangeId, ChangePhase, ChangeRecord, MAX_MEMBERS, Registered, Rejection,
-    Requorum, RingState, TransitionState, burial, expected::Expected, preflight as rules,
-    view,
+    Requorum, RingState, TransitionState, burial, expected::Expected, preflight as rules, view,
 };
 
 /// The waiting changes, sorted into those that go on and those that no longer can.

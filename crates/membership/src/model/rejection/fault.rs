@@ -140,4 +140,3 @@ pub enum PermitFault {
     #[error("too few copies elsewhere")]
     TooFew,
 }
-

@@ -4,8 +4,7 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, TransitionState,
-    cache,
+    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, TransitionState, cache,
     evidence::{Barrier, Proof, RootBuilder, ranges_of},
 };
 
@@ -41,7 +40,8 @@ pub(crate) fn gather(
     let session_hits = |node: &NodeId| {
         let asked =
             transition.step == Step::Copying && ring.config.warm_up.hit_ratio_permille().is_some();
-        current(ring, reports, node).filter(|_| asked)?
+        let report = current(ring, reports, node).filter(|_| asked)?;
+        report
             .hits
             .filter(|(session, _)| *session == transition.session())
     };
@@ -159,7 +159,7 @@ fn prove(
             let standing = to.slots.get(&key)?;
             let here = standing.digest.as_ref()?;
             let there = from.source_digest(key.0, slot, gainer)?;
-            let same = (here.cut == there.cut)
+            let same = here.cut == there.cut
                 && here.digest == there.digest
                 && here.records == there.records;
             // Not older than the copy, of the present reign, and without holes up to it.
