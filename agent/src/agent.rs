@@ -2,24 +2,28 @@
 
 use std::sync::Arc;
 
-use annulus_ring::{Endpoint, Epoch, Incarnation, Slot};
+use annulus_ring::Slot;
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    adopt::Adopter,
-    config::{AgentConfig, ConfigError},
-    detour::PeerServer,
+    context::Shared,
+    control::{adopt::Adopter, monitor, stream::Link},
     guard::{EpochGuard, NodeView},
     identity::{IdentityError, IdentityFile},
-    link::Link,
-    metrics::Metrics,
-    peer,
-    shadow::{self, Shadow},
-    shared::Shared,
+    peer::{
+        self,
+        detour::PeerServer,
+        shadow::{self, Shadow},
+    },
     store::RangeStore,
-    terms, throttle, work,
+    transfer,
+    types::{
+        config::{AgentConfig, ConfigError},
+        metrics::Metrics,
+        status::AgentStatus,
+    },
 };
 
 /// Why an agent did not start.
@@ -31,21 +35,6 @@ pub enum AgentError {
     /// Its directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-}
-
-/// How an agent stands, for people.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentStatus {
-    /// The life of the data; 0 = not registered yet.
-    pub incarnation: Incarnation,
-    /// The epoch adopted and drained, durably.
-    pub adopted: Epoch,
-    /// Whether the view of that epoch names this incarnation as a member.
-    pub member: bool,
-    /// The leader that the link is open to.
-    pub linked_to: Option<Endpoint>,
-    /// Why the control plane refused this node at the last try, if it did.
-    pub refused: Option<String>,
 }
 
 /// A running agent. Stops when dropped; [`Agent::shutdown`] also waits.
@@ -83,12 +72,12 @@ impl Agent {
                 .run()
                 .boxed(),
         );
-        tasks.spawn(work::tend(shared.clone()).boxed());
-        tasks.spawn(work::release(shared.clone()).boxed());
-        tasks.spawn(work::weigh(shared.clone()).boxed());
-        tasks.spawn(throttle::ease_off(shared.clone()).boxed());
-        tasks.spawn(terms::notice_isolation(shared.clone()).boxed());
-        tasks.spawn(terms::tell_hits(shared.clone()).boxed());
+        tasks.spawn(transfer::tend(shared.clone()).boxed());
+        tasks.spawn(transfer::release(shared.clone()).boxed());
+        tasks.spawn(transfer::weigh(shared.clone()).boxed());
+        tasks.spawn(shared.clone().ease_off().boxed());
+        tasks.spawn(monitor::notice_isolation(shared.clone()).boxed());
+        tasks.spawn(monitor::tell_hits(shared.clone()).boxed());
         let (shadow, reads) = Shadow::new(shared.clone());
         tasks.spawn(shadow::ask(shared.clone(), reads).boxed());
         tasks.close();

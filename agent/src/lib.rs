@@ -8,8 +8,8 @@
 //!                 leader of the control plane
 //!        Hello, Renew, Report ^   | View, Directive
 //!                             |   v
-//!   +----------------------- link ------------------------------+
-//!   |  board <--- work: gain, tend, hand over, release          |      other agents
+//!   +----------------------- stream ----------------------------+
+//!   |  board <--- transfer: copy, repair, handover              |      other agents
 //!   |    ^             |         ^                              |
 //!   |    |             |         '-- fetch <--------------------|--- Pull, Tail, Digest
 //!   |  adopt --------> | RangeStore (the user's, durable) ------|--> peer service
@@ -29,51 +29,43 @@
 //! at 6 everything up to the owner's J is merged; at 7 staging becomes live *before* the guard
 //! obeys the epoch, so g never answers for what it has not got.
 //!
-//! Read on in [`store`] (what a store must offer; the feature `conformance` brings the checks that
-//! it runs against itself), [`guard`] (what it must ask), `adopt` (from a
-//! view to an ack), `work` (what runs in between).
+//! Start with [`store`] (what a store implements; the `conformance` feature adds its test suite) and
+//! [`guard`] (what a store calls for each request). Each folder imports only those listed above it:
+//!
+//! | Folder | Contents |
+//! |---|---|
+//! | `types` | configuration, status, ring policy, directives, metrics |
+//! | `store` | store trait, digests, Merkle tree, conformance suite |
+//! | `identity` | the agent's durable state |
+//! | `guard` | request admission, safety window, gRPC middleware |
+//! | `context` | state shared by the agent's tasks |
+//! | `peer` | client and server for calls between data nodes |
+//! | `transfer` | copy, catch-up, repair, handover, failover, cleanup |
+//! | `control` | control stream, epoch adoption |
 
-mod adopt;
 mod agent;
-mod bait;
-mod board;
-pub mod config;
-#[cfg(feature = "conformance")]
-pub mod conformance;
-mod detour;
-pub mod digest;
-mod fetch;
-pub mod grpc;
+mod context;
+mod control;
 pub mod guard;
 pub mod identity;
-mod link;
-mod mend;
-pub mod metrics;
 pub mod peer;
-mod shadow;
-mod shared;
-pub mod simulated;
 pub mod store;
-mod strain;
-mod terms;
-mod throttle;
-mod tree;
-mod window;
-mod wire;
-mod work;
+mod transfer;
+mod types;
 
-pub use agent::{Agent, AgentError, AgentStatus, Repairer};
+pub use agent::{Agent, AgentError, Repairer};
 pub use config::{AgentConfig, ConfigError, CopyLimits};
-pub use detour::PeerServer;
 pub use guard::{
     Admission, EpochGuard, Intent, NodeView, Peer, Place, Refusal, ReplicaAdmission, ReplicaStamp,
-    SourceStamp, Stamp,
+    SourceStamp, Stamp, grpc,
 };
 pub use identity::IdentityError;
 pub use metrics::Metrics;
-pub use peer::PeerService;
-pub use shadow::Shadow;
+pub use peer::{PeerService, detour::PeerServer, shadow::Shadow};
+#[cfg(feature = "conformance")]
+pub use store::conformance;
 pub use store::{
     Copy, Cut, DigestAt, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray, Versions,
-    Watermark,
+    Watermark, digest,
 };
+pub use types::{config, metrics, simulated, status::AgentStatus};

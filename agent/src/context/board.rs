@@ -12,7 +12,7 @@ use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::Notify;
 
 use crate::{
-    detour::Unreached,
+    context::reachability::Unreached,
     store::{DigestAt, Held},
 };
 

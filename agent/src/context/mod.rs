@@ -5,39 +5,33 @@ use std::{
     future::Future,
     num::NonZeroU64,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
 };
 
 use annulus_client::DialError;
-use annulus_proto::{MAX_MESSAGE_BYTES, v1::peer_client::PeerClient};
 use annulus_ring::{Endpoint, Slot};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::{service::interceptor::InterceptedService, transport::Channel};
+use tonic::transport::Channel;
 
 use crate::{
-    agent::AgentStatus,
-    board::Board,
-    config::AgentConfig,
-    detour::{Detours, For},
-    fetch::Source,
+    context::{board::Board, reachability::Detours, suspect::Doubts, throttle::Throttles},
     guard::EpochGuard,
     identity::IdentityFile,
-    metrics::Metrics,
-    shadow::Doubts,
-    simulated,
     store::{RangeStore, StoreError},
-    throttle::Throttles,
-    wire::Directive,
+    types::{
+        config::AgentConfig, directive::Directive, metrics::Metrics, simulated, status::AgentStatus,
+    },
 };
+
+pub(crate) mod board;
+mod reachability;
+mod suspect;
+pub(crate) mod throttle;
 
 /// Read transactions that this node keeps open for others at once.
 const SERVED_AT_ONCE: usize = 16;
 /// Copies digested at once.
 const SCANS_AT_ONCE: usize = 2;
-
-/// A client of another data node's service.
-pub(crate) type Peer = PeerClient<InterceptedService<Channel, For>>;
 
 /// The leader that the open link leads to.
 #[derive(Clone, Debug)]
@@ -118,21 +112,10 @@ impl Shared {
         }
     }
 
-    /// A client of another data node; connects at its first call.
-    pub(crate) fn peer(&self, endpoint: &Endpoint) -> Result<Peer, DialError> {
-        self.peer_for(endpoint, For::default())
-    }
-
-    /// A client of a range's owner, perhaps through another member.
-    pub(crate) fn asked(&self, source: &Source) -> Result<Peer, DialError> {
-        self.peer_for(&source.endpoint, For::of(source))
-    }
-
-    fn peer_for(&self, endpoint: &Endpoint, receiver: For) -> Result<Peer, DialError> {
-        let channel = self.channel(endpoint)?;
-        Ok(PeerClient::with_interceptor(channel, receiver)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    /// Throttles transfers while they slow down this node's requests, until the agent stops.
+    pub(crate) async fn ease_off(self: Arc<Self>) {
+        let easing = self.throttles.ease_off(&self.guard, &self.metrics);
+        self.stop.run_until_cancelled(easing).await;
     }
 
     /// A channel to another data node, kept for the next call.
@@ -291,34 +274,5 @@ impl StoreHandle {
     /// over.
     pub(crate) async fn borrow(&self) -> (Arc<dyn RangeStore>, OwnedRwLockReadGuard<()>) {
         (self.store.clone(), self.calls.clone().read_owned().await)
-    }
-}
-
-/// Pauses that double from `first` to `last`, drawn at random below that.
-#[derive(Debug)]
-pub(crate) struct Pauses {
-    first: Duration,
-    last: Duration,
-    ceiling: Duration,
-}
-
-impl Pauses {
-    pub(crate) fn new(first: Duration, last: Duration) -> Self {
-        Self {
-            first,
-            last,
-            ceiling: first,
-        }
-    }
-
-    pub(crate) fn next(&mut self) -> Duration {
-        let ceiling = self.ceiling;
-        self.ceiling = (ceiling * 2).min(self.last);
-        // Half fixed, half drawn: nobody hammers, and a crowd that failed together spreads.
-        ceiling / 2 + ceiling.mul_f64(fastrand::f64() / 2.0)
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.ceiling = self.first;
     }
 }

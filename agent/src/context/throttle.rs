@@ -15,7 +15,10 @@ use tokio::{
 };
 use tracing::info;
 
-use crate::{config::CopyLimits, shared::Shared, strain::Strain};
+use crate::{
+    guard::{EpochGuard, strain::Strain},
+    types::{config::CopyLimits, metrics::Metrics},
+};
 
 /// Easing off ends here, or a change would never end beside a node that is always slow.
 const SLOWEST: u64 = 1 << 20;
@@ -194,39 +197,34 @@ impl Throttles {
     pub(crate) async fn take_out(&self, bytes: usize) {
         self.outgoing.take(bytes).await;
     }
-}
 
-/// Has copies go slower while this node's own requests suffer from them, until the agent stops.
-pub(crate) async fn ease_off(shared: Arc<Shared>) {
-    let throttles = &shared.throttles;
-    if !throttles.limits.eases {
-        return;
-    }
-    let mut strain = Strain::default();
-    loop {
-        tokio::select! {
-            biased;
-            () = shared.stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK) => {}
+    /// Has copies go slower while this node's own requests suffer from them.
+    pub(super) async fn ease_off(&self, guard: &EpochGuard, metrics: &Metrics) {
+        if !self.limits.eases {
+            return;
         }
-        let moves = throttles.incoming.moves() || throttles.outgoing.moves();
-        let strained = strain.look(shared.guard.take_served(), moves);
-        for (way, throttle) in [("in", &throttles.incoming), ("out", &throttles.outgoing)] {
-            match throttle.ease(strained) {
-                Some(Some(bytes_per_second)) => {
-                    let usual = strain.usual();
-                    info!(
-                        way,
-                        bytes_per_second,
-                        ?usual,
-                        "copies ease off: requests here take more than twice as long as before"
-                    );
+        let mut strain = Strain::default();
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let moves = self.incoming.moves() || self.outgoing.moves();
+            let strained = strain.look(guard.take_served(), moves);
+            for (way, throttle) in [("in", &self.incoming), ("out", &self.outgoing)] {
+                match throttle.ease(strained) {
+                    Some(Some(bytes_per_second)) => {
+                        let usual = strain.usual();
+                        info!(
+                            way,
+                            bytes_per_second,
+                            ?usual,
+                            "copies ease off: requests here take more than twice as long as before"
+                        );
+                    }
+                    Some(None) => info!(way, "copies go as fast as before"),
+                    None => {}
                 }
-                Some(None) => info!(way, "copies go as fast as before"),
-                None => {}
             }
+            metrics.eased.set(i64::from(strained));
         }
-        shared.metrics.eased.set(i64::from(strained));
     }
 }
 

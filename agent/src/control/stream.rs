@@ -11,6 +11,7 @@ use annulus_proto::{
     v1::{self, from_agent, link_client::LinkClient, to_agent},
 };
 use annulus_ring::{ClusterId, Endpoint, Incarnation, copies::Held};
+use annulus_util::Backoff;
 use futures::FutureExt;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -21,11 +22,13 @@ use tonic::{Status, Streaming};
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    adopt::{Order, StepError},
-    shared::{Leader, Pauses, Shared},
-    simulated,
-    window::Moment,
-    wire::{self, Directive, View, Viewed, WireError},
+    context::{Leader, Shared},
+    control::{
+        adopt::{Order, StepError},
+        wire::{self, View, Viewed, WireError},
+    },
+    guard::window::Moment,
+    types::{directive::Directive, simulated},
 };
 
 /// Pauses between tries, when nobody leads or nobody answers.
@@ -153,8 +156,8 @@ impl Link {
         let mut turn = fastrand::usize(..self.shared.config.control.len());
         let mut hint = None;
         let mut hops = 0;
-        let mut retry = Pauses::new(RETRY.0, RETRY.1);
-        let mut refused = Pauses::new(REFUSED.0, REFUSED.1);
+        let mut retry = Backoff::new(RETRY.0, RETRY.1);
+        let mut refused = Backoff::new(REFUSED.0, REFUSED.1);
         let mut told = false;
         loop {
             let hinted = hint.take();
@@ -188,7 +191,7 @@ impl Link {
                 Ok(End::LeaderAt(_)) => {
                     hops = 0;
                     debug!(%endpoint, %epoch, "no leader is known there");
-                    retry.next()
+                    retry.next_delay()
                 }
                 Ok(End::Refused {
                     name,
@@ -202,8 +205,8 @@ impl Link {
                     let over = name == LIFE_IS_OVER;
                     let pause = match (over, last) {
                         (true, _) => OVER,
-                        (false, true) => refused.next(),
-                        (false, false) => retry.next(),
+                        (false, true) => refused.next_delay(),
+                        (false, false) => retry.next_delay(),
                     };
                     if !over {
                         warn!(%endpoint, %epoch, name, message, "the control plane refused this node");
@@ -227,7 +230,7 @@ impl Link {
                     } else {
                         debug!(%error, %endpoint, %epoch, "no link there");
                     }
-                    retry.next()
+                    retry.next_delay()
                 }
             };
             tokio::time::sleep(pause).await;

@@ -1,9 +1,6 @@
 //! Between the link's messages and what the agent works with. Nothing deeper in knows protobuf.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_proto::{
     convert::{self, ConvertError},
@@ -12,13 +9,19 @@ use annulus_proto::{
     v1,
 };
 use annulus_ring::{
-    Checksum, ClusterId, Epoch, Generation, Lookup, NodeId, Position, RingName, SessionId, Slot,
-    SnapshotError,
+    Checksum, ClusterId, Epoch, Generation, Lookup, Position, RingName, Slot, SnapshotError,
     copies::{Retained, Told},
 };
 use bytes::Bytes;
 
-use crate::{board::News, store::DigestAt, terms::Terms};
+use crate::{
+    context::board::News,
+    store::DigestAt,
+    types::{
+        directive::{Directive, Wave},
+        policy::Terms,
+    },
+};
 
 /// A view from the leader, checked and compiled.
 #[derive(Clone, Debug)]
@@ -197,37 +200,6 @@ fn epochs(
     Some(all.into())
 }
 
-/// A hand-over wave that this node takes part in.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wave {
-    pub id: u64,
-    pub owner: NodeId,
-    pub successor: NodeId,
-    /// Sorted, each once.
-    pub slots: Vec<Slot>,
-    /// F of each slot, in order; empty until the owner sealed.
-    pub sealed: Vec<Position>,
-    /// A failover: this node refuses the owner's reign in every range of it that lists it.
-    pub silent: bool,
-    /// As its successor, once enough members refuse: store the tails of these others.
-    pub tails: Option<Vec<NodeId>>,
-}
-
-/// What the leader wants of this node besides what follows from the view.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Directive {
-    /// The ring's epoch in the state it was made from.
-    pub epoch: Epoch,
-    pub everyone_adopted: Epoch,
-    pub wave: Option<Wave>,
-    pub waves_over: u64,
-    pub joint: std::collections::BTreeMap<Slot, Position>,
-    pub verify: BTreeSet<Slot>,
-    pub permits: Vec<(SessionId, Vec<Slot>)>,
-    /// Begin no copy.
-    pub paused: bool,
-}
-
 impl TryFrom<v1::Directive> for Directive {
     type Error = WireError;
 
@@ -380,7 +352,7 @@ impl From<News> for v1::Report {
 mod tests {
     use annulus_proto::snapshot::encode;
     use annulus_ring::{
-        Availability, Endpoint, Handle, HashName, Incarnation, Layout, Member, MemberState,
+        Availability, Endpoint, Handle, HashName, Incarnation, Layout, Member, MemberState, NodeId,
         Replication, SlotTable, Snapshot, Weight, Zone,
     };
 

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use annulus_ring::admission::NodeView;
 
-use crate::strain::Served;
+use crate::guard::strain::Served;
 
 type Counts = SmallVec<[(Tag, u32); 1]>;
 

@@ -24,17 +24,20 @@ use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
 use crate::{
-    bait,
-    metrics::Metrics,
+    guard::{
+        strain::Served,
+        window::{Moment, Window},
+    },
     store::Copy,
-    strain::Served,
-    terms::Terms,
-    window::{Moment, Window},
+    types::{metrics::Metrics, policy::Terms},
 };
 
 mod flight;
+pub mod grpc;
+pub(crate) mod strain;
 #[cfg(test)]
 mod tests;
+pub(crate) mod window;
 
 use flight::{Flight, Tag, Token};
 
@@ -98,9 +101,6 @@ impl Admission {
     /// # Errors
     /// [`Refusal::WindowOver`]: whether a write counts is for the next owner to say.
     pub fn may_answer(&self) -> Result<(), Refusal> {
-        if bait::on(bait::ACKNOWLEDGES_AFTER_WINDOW) {
-            return Ok(());
-        }
         let answer = self.guard.in_window(self.slot);
         answer.map_err(|refusal| self.guard.refused(refusal))
     }
@@ -108,8 +108,7 @@ impl Admission {
     /// Whether the guard's present view has changed the slot since: then `restamp`.
     #[must_use]
     pub fn outdated(&self) -> bool {
-        let outdated = self.guard.inner.view.load().last_change(self.slot) > self.epoch;
-        outdated && !bait::on(bait::NEVER_RESTAMPED)
+        self.guard.inner.view.load().last_change(self.slot) > self.epoch
     }
 
     /// The same request under the present view: same position, new sets. The old admission is

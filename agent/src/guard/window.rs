@@ -11,7 +11,7 @@ use std::{
 
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::simulated;
+use crate::types::simulated;
 
 /// A point on this machine's clock of time since boot, in ns: rounded points would be up to one
 /// unit too near to each other.

@@ -19,6 +19,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use annulus_util::write_atomically;
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"annulus2";
@@ -111,14 +112,7 @@ impl Disk {
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             bytes[offset..offset + frame.len()].copy_from_slice(&frame);
         }
-        let temporary = temporary(path);
-        let mut file = File::create(&temporary)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        if let Some(dir) = path.parent() {
-            File::open(dir)?.sync_all()?;
-        }
+        let file = write_atomically(path, &temporary(path), |file| file.write_all(&bytes))?;
         Ok(Self {
             path: path.to_owned(),
             file,

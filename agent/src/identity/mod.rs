@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use self::disk::Disk;
-use crate::{bait, simulated};
+use crate::types::simulated;
 
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
@@ -165,7 +165,7 @@ impl IdentityFile {
                 let disk = Disk::create(&path, &to_json(&identity));
                 let disk = disk.map_err(io_error("write", &path))?;
                 if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-                    sync_dir(parent)?;
+                    annulus_util::sync_directory(parent).map_err(io_error("sync", parent))?;
                 }
                 Known { identity, disk }
             }
@@ -218,11 +218,7 @@ impl IdentityFile {
         let mut next = known.identity.clone();
         change(&mut next);
         if next != known.identity {
-            let mut kept = next.clone();
-            if bait::on(bait::SEALS_NOT_DURABLE) {
-                kept.seals.clear();
-            }
-            let written = known.disk.replace(&to_json(&kept));
+            let written = known.disk.replace(&to_json(&next));
             written.map_err(io_error("write", &self.path))?;
             known.identity = next.clone();
         }
@@ -310,12 +306,6 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
 
 fn to_json(known: &Identity) -> Vec<u8> {
     serde_json::to_vec(known).expect("names and numbers always serialise")
-}
-
-fn sync_dir(dir: &Path) -> Result<(), IdentityError> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(io_error("sync", dir))
 }
 
 fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {

@@ -10,35 +10,41 @@
 //! a change and does not stop it.
 
 use std::{
-    collections::BTreeMap,
     convert::Infallible,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
-use annulus_ring::{Availability, NodeId, Slot};
+use annulus_client::DialError;
+use annulus_proto::{MAX_MESSAGE_BYTES, v1::peer_client::PeerClient};
+use annulus_ring::{Endpoint, NodeId, Slot};
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
-use tokio::time::Instant;
 use tonic::{
-    Status, body::Body, metadata::AsciiMetadataValue, server::NamedService, service::Interceptor,
+    Status,
+    body::Body,
+    metadata::AsciiMetadataValue,
+    server::NamedService,
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::Channel,
 };
 use tower::{Service, ServiceExt};
 use tracing::{info, warn};
 
 use crate::{
-    fetch::{FetchError, Source},
-    guard::NodeView,
-    peer::PeerService,
-    shared::Shared,
+    context::Shared,
+    peer::{
+        PeerService,
+        fetch::{FetchError, Source},
+    },
 };
 
 /// Names the node that a request is for, where that is not the one it is sent to.
 const FOR: &str = "annulus-for";
-/// After so long the straight way is tried again.
-const AGAIN: Duration = Duration::from_secs(60);
+
+/// A client of another data node's service.
+pub(crate) type Peer = PeerClient<InterceptedService<Channel, For>>;
 
 type Inner = annulus_proto::v1::peer_server::PeerServer<PeerService>;
 
@@ -132,82 +138,24 @@ impl Interceptor for For {
     }
 }
 
-/// Nodes that this one could not reach lately.
-#[derive(Debug, Default)]
-pub(crate) struct Detours(Mutex<BTreeMap<NodeId, Detour>>);
-
-#[derive(Debug)]
-struct Detour {
-    /// When the straight way failed.
-    since: Instant,
-    /// How many ways failed: the straight one first, then through each other member in turn.
-    failed: usize,
-    why: String,
-}
-
-/// A node that cannot be reached, for people.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Unreached {
-    pub node: NodeId,
-    pub why: String,
-}
-
-impl Detours {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Detour>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The member through which the slot's owner is to be asked; none: straight.
-    pub(crate) fn through(&self, view: &NodeView, slot: Slot, owner: &NodeId) -> Option<NodeId> {
-        let failed = {
-            let all = self.all();
-            let detour = all.get(owner).filter(|one| one.since.elapsed() < AGAIN)?;
-            detour.failed
-        };
-        let snapshot = view.lookup.as_ref()?.snapshot();
-        let others: Vec<_> = view
-            .read_set(slot)
-            .into_iter()
-            .filter(|peer| Some(peer.handle) != view.own && peer.node_id != *owner)
-            .filter(|peer| {
-                let member = snapshot.member_by_handle(peer.handle);
-                member.is_some_and(|member| member.availability == Availability::Up)
-            })
-            .collect();
-        // After all of them the straight way has its turn again.
-        let turn = failed % (others.len() + 1);
-        let at = turn.checked_sub(1)?;
-        others.into_iter().nth(at).map(|peer| peer.node_id)
-    }
-
-    fn note(&self, source: &NodeId, why: &str) {
-        let mut all = self.all();
-        let fresh = || Detour {
-            since: Instant::now(),
-            failed: 0,
-            why: String::new(),
-        };
-        let detour = all.entry(source.clone()).or_insert_with(fresh);
-        if detour.since.elapsed() >= AGAIN {
-            *detour = fresh();
-        }
-        detour.failed += 1;
-        why.clone_into(&mut detour.why);
-    }
-
-    /// Of the last time: who is asked no more is forgotten.
-    pub(crate) fn unreached(&self) -> Vec<Unreached> {
-        let mut all = self.all();
-        all.retain(|_, detour| detour.since.elapsed() < 2 * AGAIN);
-        let told = all.iter().map(|(node, detour)| Unreached {
-            node: node.clone(),
-            why: detour.why.clone(),
-        });
-        told.collect()
-    }
-}
-
 impl Shared {
+    /// A client of another data node; connects at its first call.
+    pub(crate) fn peer(&self, endpoint: &Endpoint) -> Result<Peer, DialError> {
+        self.peer_for(endpoint, For::default())
+    }
+
+    /// A client of a range's owner, perhaps through another member.
+    pub(crate) fn asked(&self, source: &Source) -> Result<Peer, DialError> {
+        self.peer_for(&source.endpoint, For::of(source))
+    }
+
+    fn peer_for(&self, endpoint: &Endpoint, receiver: For) -> Result<Peer, DialError> {
+        let channel = self.channel(endpoint)?;
+        Ok(PeerClient::with_interceptor(channel, receiver)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
     /// Remembers how it went to ask an owner, for the next time and for people.
     pub(crate) fn learn<T>(&self, slot: Slot, answer: &Result<T, FetchError>) {
         match answer {

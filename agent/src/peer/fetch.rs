@@ -13,10 +13,9 @@ use tonic::{Code, Status, Streaming};
 use tracing::info;
 
 use crate::{
-    bait,
+    context::Shared,
     guard::NodeView,
     peer::{CHUNK_BYTES, CHUNK_RECORDS},
-    shared::Shared,
     store::{Copy, DigestAt, Record, StoreError, Stray},
 };
 
@@ -321,7 +320,7 @@ impl Shared {
             .drink(&source, stream, slot, copy, Purpose::Repair)
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
-        if joins && !bait::on(bait::STRAYS_KEPT) {
+        if joins {
             // The fork speaks of the reign before; who comes from an older one compares all.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
             self.sift(&source, slot, copy, session, above).await?;

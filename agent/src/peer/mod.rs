@@ -16,16 +16,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    bait,
-    board::LIVE,
-    detour::PeerServer,
+    context::{HeldNames, Shared, board::LIVE, throttle::Turn},
     guard::{Refusal, SourceStamp},
-    shared::{HeldNames, Shared},
-    simulated,
-    store::{Copy, Cut, DigestAt, RangeStore, Record, StoreError},
-    throttle::Turn,
-    tree::{self, Difference, Leaves, MAX_DEPTH, Told},
+    peer::detour::PeerServer,
+    store::{
+        Copy, Cut, DigestAt, RangeStore, Record, StoreError,
+        tree::{self, Difference, Leaves, MAX_DEPTH, Told},
+    },
+    types::simulated,
 };
+
+pub(crate) mod detour;
+pub(crate) mod fetch;
+pub(crate) mod shadow;
 
 /// Most payload bytes of one chunk, unless a single record is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -370,7 +373,7 @@ impl peer_server::Peer for PeerService {
         let turn = self.shared.throttles.turn_out().await;
         let (_, held) = self.judge(stamp, slot, session, true).await?;
         self.stream(held, Some(turn), move |store| {
-            Ok((bait::cut(store.read_cut(Slot(slot))?), None))
+            Ok((store.read_cut(Slot(slot))?, None))
         })
         .await
     }
@@ -408,7 +411,7 @@ impl peer_server::Peer for PeerService {
         judged.map_err(|refusal| refused(&refusal))?;
         // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
         let fenced = self.shared.board.fenced_wave() == Some(wave);
-        if !fenced && !bait::on(bait::TAILS_BEFORE_REFUSAL) {
+        if !fenced {
             let message = format!("wave {wave} does not drain here; ask again");
             return Err(Status::unavailable(message));
         }

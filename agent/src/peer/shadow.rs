@@ -11,7 +11,6 @@
 //! until the switch. A copy that is made anew withdraws its evidence, so the switch waits for it.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,14 +21,16 @@ use std::{
 use annulus_proto::v1;
 use annulus_ring::{Position, SessionId, Slot, Step};
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tracing::{debug, error};
 
 use crate::{
-    digest::{self, RecordHash},
+    context::Shared,
     guard::{NodeView, SourceStamp},
-    shared::Shared,
-    store::{Copy, Record, StoreError},
+    store::{
+        Copy, Record, StoreError,
+        digest::{self, RecordHash},
+    },
 };
 
 /// Reads that wait to be compared; more are left out.
@@ -142,33 +143,6 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
         }
     };
     let _stopped = stop.run_until_cancelled(all).await;
-}
-
-/// Slots of the running session whose hidden copies are not what they should be.
-#[derive(Debug, Default)]
-pub(crate) struct Doubts(watch::Sender<BTreeSet<(SessionId, Slot)>>);
-
-impl Doubts {
-    fn add(&self, session: SessionId, slot: Slot) {
-        self.0.send_modify(|doubts| {
-            doubts.retain(|(of, _)| *of == session);
-            doubts.insert((session, slot));
-        });
-    }
-
-    /// Whether there was one about this copy; there is none any more.
-    pub(crate) fn take(&self, session: SessionId, slot: Slot) -> bool {
-        let mut taken = false;
-        self.0.send_if_modified(|doubts| {
-            taken = doubts.remove(&(session, slot));
-            false
-        });
-        taken
-    }
-
-    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeSet<(SessionId, Slot)>> {
-        self.0.subscribe()
-    }
 }
 
 impl Shared {

@@ -17,6 +17,11 @@ pub use annulus_ring::copies::{Copy, Holding};
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
 
+#[cfg(feature = "conformance")]
+pub mod conformance;
+pub mod digest;
+pub(crate) mod tree;
+
 /// One key at one version. A record without a value is a tombstone: kept, copied and digested
 /// like any other, or a deleted key could come back.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,9 +23,9 @@ use annulus_ring::Position;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-use crate::{
+use crate::store::{
+    Record, StoreError,
     digest::{self, Sum},
-    store::{Record, StoreError},
 };
 
 /// Deepest tree: 4,096 leaves.

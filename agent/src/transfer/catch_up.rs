@@ -7,15 +7,14 @@ use std::{
 };
 
 use annulus_ring::{Position, Slot};
+use annulus_util::Backoff;
 use futures::StreamExt;
 use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use crate::{
-    bait,
-    board::LIVE,
-    fetch::FetchError,
-    shared::{Pauses, Shared},
+    context::{Shared, board::LIVE},
+    peer::fetch::FetchError,
     store::{Copy, StoreError, Watermark},
 };
 
@@ -37,7 +36,7 @@ pub(crate) async fn tend(shared: Arc<Shared>) {
     let mut directives = shared.directive.subscribe();
     // Holes seen by the last look: a write that merely arrives out of order is not repaired.
     let mut seen = BTreeMap::new();
-    let mut compared: BTreeMap<Slot, (Instant, Pauses)> = BTreeMap::new();
+    let mut compared: BTreeMap<Slot, (Instant, Backoff)> = BTreeMap::new();
     loop {
         let next_look = Instant::now() + shared.config.tend;
         views.mark_unchanged();
@@ -178,7 +177,7 @@ async fn repair(shared: &Arc<Shared>, slot: Slot, from: Option<Position>) -> boo
 }
 
 /// Compares the copies that the leader asks about, each now and again while it asks.
-async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, Pauses)>) {
+async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, Backoff)>) {
     let verify = shared.directive.borrow().verify.clone();
     compared.retain(|slot, _| verify.contains(slot));
     let now = Instant::now();
@@ -196,8 +195,8 @@ async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, P
             Ok(true) => {
                 let (_, mut pauses) = compared
                     .remove(&slot)
-                    .unwrap_or_else(|| (now, Pauses::new(VERIFY.0, VERIFY.1)));
-                let at = Instant::now() + pauses.next();
+                    .unwrap_or_else(|| (now, Backoff::new(VERIFY.0, VERIFY.1)));
+                let at = Instant::now() + pauses.next_delay();
                 compared.insert(slot, (at, pauses));
             }
             // Not comparable just now: at the next look.
@@ -212,14 +211,12 @@ async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchErro
     let adopted = shared.board.adopted_epoch();
     // A member that missed the last writes has no hole that would show it: at its own watermark it
     // would equal the owner, and lack what was acknowledged without it.
-    if !bait::on(bait::COMPARED_WITHOUT_TAIL) {
-        let held = shared
-            .store
-            .call(move |store| store.watermark(slot, Copy::Live))
-            .await?
-            .held;
-        shared.repair(slot, Copy::Live, held).await?;
-    }
+    let held = shared
+        .store
+        .call(move |store| store.watermark(slot, Copy::Live))
+        .await?
+        .held;
+    shared.repair(slot, Copy::Live, held).await?;
     let scan = shared.scans.acquire().await;
     let here = shared
         .store

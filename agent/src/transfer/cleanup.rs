@@ -4,13 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_proto::{convert, v1, v1::link_client::LinkClient};
 use annulus_ring::{SessionId, Slot};
+use annulus_util::Backoff;
 use tracing::{info, warn};
 
-use crate::{
-    bait,
-    shared::{Pauses, Shared},
-    store::StoreError,
-};
+use crate::{context::Shared, store::StoreError};
 
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// How long the leader may take to answer.
@@ -30,7 +27,7 @@ enum ReleaseError {
 pub(crate) async fn release(shared: Arc<Shared>) {
     let mut directives = shared.directive.subscribe();
     let mut leaders = shared.leader.subscribe();
-    let mut pauses = Pauses::new(RETRY.0, RETRY.1);
+    let mut pauses = Backoff::new(RETRY.0, RETRY.1);
     loop {
         directives.mark_unchanged();
         leaders.mark_unchanged();
@@ -58,7 +55,7 @@ pub(crate) async fn release(shared: Arc<Shared>) {
         }
         let again = async {
             if failed {
-                tokio::time::sleep(pauses.next()).await;
+                tokio::time::sleep(pauses.next_delay()).await;
             } else {
                 pauses.reset();
                 std::future::pending().await
@@ -99,7 +96,7 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
     let granted = answer.into_inner().slots;
     let slots: Vec<Slot> = slots
         .into_iter()
-        .filter(|slot| granted.contains(&slot.0) || bait::on(bait::DELETE_WITHOUT_PERMIT))
+        .filter(|slot| granted.contains(&slot.0))
         .collect();
     if slots.is_empty() {
         return Ok(());

@@ -11,15 +11,15 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{Epoch, Position, SessionId, Slot, Step};
+use annulus_util::Backoff;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    bait,
-    fetch::FetchError,
-    mend::Mended,
-    shared::{Pauses, Shared},
+    context::Shared,
+    peer::fetch::FetchError,
     store::{Copy, Holding, StoreError},
+    transfer::repair::Mended,
 };
 
 /// Pauses between tries at a range that failed.
@@ -53,14 +53,14 @@ pub(super) struct Gain {
     /// The attempt was compared with the owner's copy, or went on after it: only then it is said how
     /// far it got, once the step in which copies are compared is over.
     verified: bool,
-    retry: Pauses,
-    verify: Pauses,
+    retry: Backoff,
+    verify: Backoff,
     verify_at: Instant,
     /// Records of the owner that this copy lacked at the last look.
     lag: u64,
     /// Comparisons in a row that new writes made vain.
     vain: u32,
-    outrun: Pauses,
+    outrun: Backoff,
 }
 
 /// What to do next.
@@ -107,12 +107,12 @@ impl Gain {
             kept,
             mended: false,
             verified: complete,
-            retry: Pauses::new(RETRY.0, RETRY.1),
-            verify: Pauses::new(VERIFY.0, VERIFY.1),
+            retry: Backoff::new(RETRY.0, RETRY.1),
+            verify: Backoff::new(VERIFY.0, VERIFY.1),
             verify_at: Instant::now(),
             lag: 0,
             vain: 0,
-            outrun: Pauses::new(OUTRUN.0, OUTRUN.1),
+            outrun: Backoff::new(OUTRUN.0, OUTRUN.1),
         }
     }
 
@@ -157,7 +157,7 @@ impl Gain {
                     next
                 }
                 Err(error) => {
-                    let pause = self.retry.next();
+                    let pause = self.retry.next_delay();
                     let (slot, session, attempt) = (self.slot, self.session, self.attempt);
                     warn!(%error, %slot, %session, attempt, ?step, ?pause, "gaining a range failed, trying again");
                     self.shared.metrics.attempts_failed.inc();
@@ -289,7 +289,7 @@ impl Gain {
         self.verify_at = Instant::now();
         self.verify.reset();
         self.shared.board.stand(session, slot, |standing| {
-            *standing = crate::board::Standing {
+            *standing = crate::context::board::Standing {
                 attempt,
                 staged: true,
                 ..Default::default()
@@ -326,7 +326,6 @@ impl Gain {
             .call(move |store| store.watermark(slot, copy))
             .await?;
         let reign = self.shared.guard.view().reign(slot);
-        let mark = bait::watermark(&self.shared.store, slot, copy, mark, reign).await?;
         let base_missing = mark.held.is_none_or(|held| held.reign < reign);
         let short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
         self.lag = 0;
@@ -435,7 +434,7 @@ impl Gain {
             standing.watermark = standing.watermark.max(Some(here.cut));
         });
         self.verified = true;
-        self.verify_at = Instant::now() + self.verify.next();
+        self.verify_at = Instant::now() + self.verify.next_delay();
         // What is held since may be told now.
         Ok(Next::Until(self.verify_at.min(Instant::now() + SOON)))
     }
@@ -449,6 +448,6 @@ impl Gain {
                 .board
                 .stand(session, self.slot, |standing| standing.lag = Some(lag));
         }
-        Next::Until(Instant::now() + self.outrun.next())
+        Next::Until(Instant::now() + self.outrun.next_delay())
     }
 }

@@ -4,16 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{NodeId, Slot};
+use annulus_util::Backoff;
 use futures::StreamExt;
 use tracing::{info, warn};
 
-use crate::{
-    bait,
-    fetch::FetchError,
-    shared::{Pauses, Shared},
-    store::Copy,
-    wire::Wave,
-};
+use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
 /// Tails read at once.
 const AT_ONCE: usize = 16;
@@ -26,11 +21,7 @@ pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
     let view = shared.guard.view();
     let mut tails: Vec<(NodeId, Slot)> = Vec::new();
     let others = wave.tails.unwrap_or_default();
-    let read = match bait::on(bait::TAILS_NOT_READ) {
-        true => &[][..],
-        false => &others[..],
-    };
-    for node in read {
+    for node in &others {
         let handle = view
             .lookup
             .as_ref()
@@ -56,13 +47,13 @@ pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
 }
 
 async fn store(shared: &Arc<Shared>, wave: u64, node: &NodeId, slot: Slot) {
-    let mut pauses = Pauses::new(RETRY.0, RETRY.1);
+    let mut pauses = Backoff::new(RETRY.0, RETRY.1);
     loop {
         match step(shared, wave, node, slot).await {
             Ok(()) => return,
             Err(error) => warn!(%error, %slot, %node, "a tail is not stored yet, trying again"),
         }
-        tokio::time::sleep(pauses.next()).await;
+        tokio::time::sleep(pauses.next_delay()).await;
     }
 }
 

@@ -3,15 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{Position, Slot};
+use annulus_util::Backoff;
 use futures::StreamExt;
 use tracing::{info, warn};
 
-use crate::{
-    fetch::FetchError,
-    shared::{Pauses, Shared},
-    store::Copy,
-    wire::Wave,
-};
+use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
 /// Slots brought up to F at once.
 const AT_ONCE: usize = 16;
@@ -36,14 +32,14 @@ pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
 }
 
 async fn hold(shared: &Arc<Shared>, slot: Slot, f: Position) {
-    let mut pauses = Pauses::new(RETRY.0, RETRY.1);
+    let mut pauses = Backoff::new(RETRY.0, RETRY.1);
     loop {
         match step(shared, slot, f).await {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => warn!(%error, %slot, %f, "F is not held yet, trying again"),
         }
-        tokio::time::sleep(pauses.next()).await;
+        tokio::time::sleep(pauses.next_delay()).await;
     }
 }
 

@@ -8,18 +8,19 @@ use std::{collections::BTreeMap, sync::Arc};
 use annulus_ring::{SessionId, Slot};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{shared::Shared, store::Holding, wire::Wave};
+use crate::{context::Shared, store::Holding, types::directive::Wave};
 
-mod gain;
-mod release;
-mod succeed;
-mod tend;
-mod wave;
-mod weigh;
+mod catch_up;
+mod cleanup;
+mod copy;
+mod failover;
+mod handover;
+mod repair;
+mod usage;
 
-pub(crate) use release::release;
-pub(crate) use tend::tend;
-pub(crate) use weigh::weigh;
+pub(crate) use catch_up::tend;
+pub(crate) use cleanup::release;
+pub(crate) use usage::weigh;
 
 /// The tasks of the running session and wave.
 pub(crate) struct Work {
@@ -71,7 +72,7 @@ impl Work {
         {
             return;
         }
-        let gain = gain::Gain::new(self.shared.clone(), session, slot, holding, kept);
+        let gain = copy::Gain::new(self.shared.clone(), session, slot, holding, kept);
         let stop = running.stop.clone();
         let task = self.tasks.spawn(async move {
             // Dropped half way at worst: what was merged stays merged, and no call of the store
@@ -95,13 +96,13 @@ impl Work {
 
     /// As successor: holds F of each slot of the wave, unless that runs already.
     pub(crate) fn confirm(&mut self, wave: &Wave) {
-        self.take_over(wave, wave::confirm);
+        self.take_over(wave, handover::confirm);
     }
 
     /// As successor of a failover: stores the tails of the members that refuse the owner, unless
     /// that runs already.
     pub(crate) fn succeed(&mut self, wave: &Wave) {
-        self.take_over(wave, succeed::succeed);
+        self.take_over(wave, failover::succeed);
     }
 
     fn take_over<F>(&mut self, wave: &Wave, work: fn(Arc<Shared>, Wave) -> F)

@@ -1,5 +1,5 @@
 //! Putting a copy right by what differs from the owner's, and by nothing else: the asker's side of
-//! [`crate::tree`].
+//! [`crate::store::tree`].
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,11 +7,15 @@ use annulus_proto::{convert::required, v1};
 use annulus_ring::{Position, SessionId, Slot};
 
 use crate::{
-    fetch::{FetchError, Source, record},
-    peer::CHUNK_RECORDS,
-    shared::Shared,
-    store::{Copy, Record, StoreError, Stray},
-    tree::{Leaves, MAX_DEPTH, Told, leaf_of},
+    context::Shared,
+    peer::{
+        CHUNK_RECORDS,
+        fetch::{FetchError, Source, record},
+    },
+    store::{
+        Copy, Record, StoreError, Stray,
+        tree::{Leaves, MAX_DEPTH, Told, leaf_of},
+    },
 };
 
 /// Keys that are named of those that differed.

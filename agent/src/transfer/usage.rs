@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{shared::Shared, simulated};
+use crate::{context::Shared, types::simulated};
 
 /// Between two looks.
 const EVERY: Duration = Duration::from_secs(5);

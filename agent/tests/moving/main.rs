@@ -16,6 +16,7 @@ mod cache;
 mod detour;
 mod failover;
 mod hand_over;
+mod layers;
 mod leader;
 mod memory;
 mod node;

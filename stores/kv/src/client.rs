@@ -14,7 +14,7 @@ use annulus_client::{
     CallError, CallKind, Channels, Client, Deadline, Dial, Reach, Router, RouterConfig, Target,
     explain,
 };
-use annulus_ring::{Endpoint, Epoch, NodeId, Position, bait};
+use annulus_ring::{Endpoint, Epoch, NodeId, Position};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Status, transport::Channel};
@@ -85,9 +85,7 @@ impl Error {
 impl From<annulus_client::Error> for Error {
     fn from(error: annulus_client::Error) -> Self {
         match error {
-            annulus_client::Error::Unknown { .. } if !bait::on("unknown-told-as-refused") => {
-                Self::Unknown(error.to_string())
-            }
+            annulus_client::Error::Unknown { .. } => Self::Unknown(error.to_string()),
             error => Self::Refused(error),
         }
     }

@@ -19,6 +19,7 @@ use std::{
 use annulus_agent::guard::{NodeView, Peer};
 use annulus_client::explain;
 use annulus_ring::{Epoch, NodeId, Slot};
+use annulus_util::Backoff;
 use tokio::{
     sync::{Notify, oneshot},
     time::Instant,
@@ -220,7 +221,8 @@ impl Node {
 
     /// One peer's replicator: ends with the node.
     pub(crate) async fn replicate(self: Arc<Self>, link: Arc<Link>) {
-        let mut broken = 0_u32;
+        let mut broken = false;
+        let mut backoff = Backoff::new(BROKEN_PAUSES.0, BROKEN_PAUSES.1);
         loop {
             let batch = link.queue().take();
             if batch.is_empty() {
@@ -235,16 +237,18 @@ impl Node {
                 continue;
             }
             match self.send_batch(&link, batch).await {
-                Ok(()) => broken = 0,
+                Ok(()) => {
+                    broken = false;
+                    backoff.reset();
+                }
                 Err((batch, why)) => {
                     link.queue().put_back(batch);
-                    if broken == 0 {
+                    if !broken {
                         tracing::warn!(epoch = %self.epoch(), peer = %link.node, %why,
                             "a member does not take writes, trying again");
                     }
-                    let (first, largest) = BROKEN_PAUSES;
-                    let ceiling = (first * 2_u32.saturating_pow(broken.min(10))).min(largest);
-                    broken += 1;
+                    broken = true;
+                    let ceiling = backoff.next_ceiling();
                     // Full jitter, so that owners do not come back to a member all at once.
                     tokio::time::sleep(ceiling.mul_f64(fastrand::f64())).await;
                 }

@@ -6,7 +6,7 @@ use annulus_agent::{
     guard::{Admission, Intent, Place, Stamp},
     store::{RangeStore, Record},
 };
-use annulus_ring::{Position, Slot, bait};
+use annulus_ring::{Position, Slot};
 use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::time::Instant;
 
@@ -143,7 +143,7 @@ impl Node {
                     Ok(()) = views.changed() => if admission.outdated() { break },
                 }
             }
-            if confirmed >= admission.confirmations || bait::on("reign-not-confirmed") {
+            if confirmed >= admission.confirmations {
                 return Ok(admission);
             }
             if !admission.outdated() {

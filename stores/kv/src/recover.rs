@@ -12,7 +12,7 @@ use annulus_agent::{
     guard::{Admission, Intent, NodeView, Stamp},
     simulated,
 };
-use annulus_ring::{Slot, bait};
+use annulus_ring::Slot;
 
 use crate::{
     lane::Lane,
@@ -74,11 +74,7 @@ impl Node {
             .map(|record| Write::new(lane.clone(), record, admission.clone()))
             .collect();
         self.pending.fetch_add(open_ends.len(), Ordering::Relaxed);
-        let last = match bait::on("positions-given-twice") {
-            true => from,
-            false => held,
-        };
-        let former = lane.open(reign, last, &open_ends);
+        let former = lane.open(reign, held, &open_ends);
         drop(opening);
         let lost = Cause::Unknown("the slot began a new reign".into()).at(admission.epoch);
         former

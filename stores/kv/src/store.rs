@@ -277,9 +277,7 @@ impl Store {
         let (database, catalog, shared) =
             Self::read(dir.join(FILE).display().to_string(), database)?;
         // The new file's name must survive a power cut as well as its pages.
-        std::fs::File::open(dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(io)?;
+        annulus_util::sync_directory(dir).map_err(io)?;
         let desk = Desk::new(database.clone(), catalog, shared.clone());
         Ok(Self {
             inner: Arc::new(Inner {

@@ -3,13 +3,14 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs,
     io::{self, Write},
     path::{Path, PathBuf},
 };
 
 use annulus_agent::{Copy, Holding};
 use annulus_ring::{SessionId, Slot};
+use annulus_util::write_atomically;
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "copies.json";
@@ -154,14 +155,9 @@ impl Copies {
             }
         };
         let rows: Vec<Row> = held.iter().map(row).collect();
-        // Written beside and renamed over: a reader finds the old file or the new one, whole.
-        let beside = self.path.with_extension("new");
-        let mut file = File::create(&beside)?;
-        file.write_all(&serde_json::to_vec(&rows)?)?;
-        file.sync_all()?;
-        fs::rename(&beside, &self.path)?;
-        let dir = self.path.parent().unwrap_or(Path::new("."));
-        File::open(dir)?.sync_all()
+        let json = serde_json::to_vec(&rows)?;
+        let temporary = self.path.with_extension("new");
+        write_atomically(&self.path, &temporary, |file| file.write_all(&json)).map(drop)
     }
 }
 

@@ -15,10 +15,11 @@ use tracing::info;
 
 use super::{Adopter, StepError};
 use crate::{
+    control::wire::View,
     guard::NodeView,
     identity::CircleCut,
     store::{RangeStore, StoreError},
-    wire::{Directive, View},
+    types::directive::Directive,
 };
 
 /// The session under which a cache drops what it cannot find any more. No transition has its number.

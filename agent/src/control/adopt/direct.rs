@@ -5,8 +5,8 @@ use tracing::{info, warn};
 
 use super::{Adopter, Current, StepError};
 use crate::{
-    bait,
-    wire::{Directive, View, Wave},
+    control::wire::View,
+    types::directive::{Directive, Wave},
 };
 
 impl Adopter {
@@ -172,21 +172,6 @@ impl Adopter {
                 "sealed and drained"
             );
             self.shared.board.sealed(Some((wave.id, positions)));
-            if bait::on(bait::SEAL_ENDS_BY_ITSELF) {
-                self.lift_baited(wave.id).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// What no timer may do.
-    async fn lift_baited(&mut self, wave: u64) -> Result<(), StepError> {
-        self.remember(move |known| {
-            known.seals.remove(&wave);
-        })
-        .await?;
-        if let Some(Current { view, own }) = self.current.clone() {
-            self.obey(&view, own);
         }
         Ok(())
     }
@@ -247,9 +232,7 @@ impl Adopter {
         let due: Vec<SessionId> = self
             .gone
             .iter()
-            .filter(|(_, seen)| {
-                directive.everyone_adopted >= **seen || bait::on(bait::WIPE_BEFORE_BARRIER)
-            })
+            .filter(|(_, seen)| directive.everyone_adopted >= **seen)
             .map(|(session, _)| *session)
             .collect();
         for session in due {

@@ -25,14 +25,16 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    bait,
+    context::Shared,
+    control::wire::View,
     guard::NodeView,
     identity::IdentityError,
-    shared::Shared,
-    simulated,
     store::StoreError,
-    wire::{Directive, View, Wave},
-    work::Work,
+    transfer::Work,
+    types::{
+        directive::{Directive, Wave},
+        simulated,
+    },
 };
 
 mod convert;
@@ -304,17 +306,12 @@ impl Adopter {
         let known = self.shared.identity.get();
         let member = view.lookup.snapshot().member(&known.node_id);
         let own = member
-            .filter(|member| {
-                member.incarnation == known.incarnation || bait::on(bait::ANY_LIFE_IS_OWN)
-            })
+            .filter(|member| member.incarnation == known.incarnation)
             .map(|member| member.handle);
         self.remember_cut(view).await?;
         let mut unheld = BTreeSet::new();
         if let Some(own) = own {
             unheld = self.prepare(view, own, known.held).await?;
-            if bait::on(bait::LOST_SERVED_AS_EMPTY) {
-                unheld.clear();
-            }
         }
         for slot in unheld.difference(&self.unheld) {
             error!(

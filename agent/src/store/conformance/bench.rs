@@ -6,10 +6,7 @@ use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
 
 use super::{Lab, Subject};
-use crate::{
-    digest::Sum,
-    store::{Copy, Cut, Record, StoreError},
-};
+use crate::store::{Copy, Cut, Record, StoreError, digest::Sum};
 
 pub(super) const SLOT: Slot = Slot(3);
 pub(super) const OTHER: Slot = Slot(4);

@@ -7,6 +7,7 @@ use annulus_ring::{
     Endpoint, Epoch, NodeId,
     forward::{Hint, MAX_HOPS},
 };
+use annulus_util::Backoff;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -71,7 +72,7 @@ impl KvClient {
             .map(|item| limits::check_write(&item.key, item.value.as_deref()).err())
             .map(|limit| limit.map(|limit| Err(limit.into())))
             .collect();
-        let mut pause = PAUSES.0;
+        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
         let mut hints = Hints::new();
         loop {
             let deadline = patience.map_or(last, |patience| last.min(progress + patience));
@@ -124,6 +125,7 @@ impl KvClient {
                 .iter()
                 .any(|result| goes_on(result.as_ref(), options.idempotent));
             let deadline = patience.map_or(last, |patience| last.min(progress + patience));
+            let pause = backoff.next_ceiling();
             if !again || Instant::now() + pause >= deadline {
                 break;
             }
@@ -144,7 +146,6 @@ impl KvClient {
                     *result = None;
                 }
             }
-            pause = (pause * 2).min(PAUSES.1);
         }
         results
             .into_iter()

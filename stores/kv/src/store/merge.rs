@@ -6,7 +6,7 @@ use annulus_agent::{
     digest,
     store::{Copy, Held, Record, StoreError, Stray},
 };
-use annulus_ring::{Epoch, Position, SessionId, Slot, bait};
+use annulus_ring::{Epoch, Position, SessionId, Slot};
 use redb::{ReadableTable, Table, WriteTransaction};
 
 use super::{
@@ -182,7 +182,7 @@ impl<'txn> Batch<'txn> {
                 let slot = self.catalog.area(id).map_or(Slot(0), |area| area.slot);
                 return Err(Fault::Refused(damaged(slot, &record.key)));
             };
-            if version >= record.version && !bait::on("newest-arrival-wins") {
+            if version >= record.version {
                 return Ok(delta);
             }
             if live {

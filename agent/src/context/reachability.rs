@@ -1,0 +1,90 @@
+//! Which peers are unreachable, and which replica to use as a proxy for them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use annulus_ring::{Availability, NodeId, Slot};
+use tokio::time::Instant;
+
+use crate::guard::NodeView;
+
+/// After so long the straight way is tried again.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// Nodes that this one could not reach lately.
+#[derive(Debug, Default)]
+pub(crate) struct Detours(Mutex<BTreeMap<NodeId, Detour>>);
+
+#[derive(Debug)]
+pub(crate) struct Detour {
+    /// When the straight way failed.
+    since: Instant,
+    /// How many ways failed: the straight one first, then through each other member in turn.
+    failed: usize,
+    why: String,
+}
+
+/// A node that cannot be reached, for people.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Unreached {
+    pub node: NodeId,
+    pub why: String,
+}
+
+impl Detours {
+    pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Detour>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The member through which the slot's owner is to be asked; none: straight.
+    pub(crate) fn through(&self, view: &NodeView, slot: Slot, owner: &NodeId) -> Option<NodeId> {
+        let failed = {
+            let all = self.all();
+            let detour = all.get(owner).filter(|one| one.since.elapsed() < AGAIN)?;
+            detour.failed
+        };
+        let snapshot = view.lookup.as_ref()?.snapshot();
+        let others: Vec<_> = view
+            .read_set(slot)
+            .into_iter()
+            .filter(|peer| Some(peer.handle) != view.own && peer.node_id != *owner)
+            .filter(|peer| {
+                let member = snapshot.member_by_handle(peer.handle);
+                member.is_some_and(|member| member.availability == Availability::Up)
+            })
+            .collect();
+        // After all of them the straight way has its turn again.
+        let turn = failed % (others.len() + 1);
+        let at = turn.checked_sub(1)?;
+        others.into_iter().nth(at).map(|peer| peer.node_id)
+    }
+
+    pub(crate) fn note(&self, source: &NodeId, why: &str) {
+        let mut all = self.all();
+        let fresh = || Detour {
+            since: Instant::now(),
+            failed: 0,
+            why: String::new(),
+        };
+        let detour = all.entry(source.clone()).or_insert_with(fresh);
+        if detour.since.elapsed() >= AGAIN {
+            *detour = fresh();
+        }
+        detour.failed += 1;
+        why.clone_into(&mut detour.why);
+    }
+
+    /// Of the last time: who is asked no more is forgotten.
+    pub(crate) fn unreached(&self) -> Vec<Unreached> {
+        let mut all = self.all();
+        all.retain(|_, detour| detour.since.elapsed() < 2 * AGAIN);
+        let told = all.iter().map(|(node, detour)| Unreached {
+            node: node.clone(),
+            why: detour.why.clone(),
+        });
+        told.collect()
+    }
+}

@@ -1,0 +1,6 @@
+//! The control stream to the leader, and adoption of the epochs that it delivers.
+
+pub(crate) mod adopt;
+pub(crate) mod monitor;
+pub(crate) mod stream;
+mod wire;

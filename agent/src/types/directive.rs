@@ -1,0 +1,36 @@
+//! The leader's instructions to one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
+
+/// A hand-over wave that this node takes part in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Wave {
+    pub id: u64,
+    pub owner: NodeId,
+    pub successor: NodeId,
+    /// Sorted, each once.
+    pub slots: Vec<Slot>,
+    /// F of each slot, in order; empty until the owner sealed.
+    pub sealed: Vec<Position>,
+    /// A failover: this node refuses the owner's reign in every range of it that lists it.
+    pub silent: bool,
+    /// As its successor, once enough members refuse: store the tails of these others.
+    pub tails: Option<Vec<NodeId>>,
+}
+
+/// What the leader wants of this node besides what follows from the view.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Directive {
+    /// The ring's epoch in the state it was made from.
+    pub epoch: Epoch,
+    pub everyone_adopted: Epoch,
+    pub wave: Option<Wave>,
+    pub waves_over: u64,
+    pub joint: BTreeMap<Slot, Position>,
+    pub verify: BTreeSet<Slot>,
+    pub permits: Vec<(SessionId, Vec<Slot>)>,
+    /// Begin no copy.
+    pub paused: bool,
+}

@@ -1,0 +1,8 @@
+//! Settings and plain data that every other folder uses.
+
+pub mod config;
+pub(crate) mod directive;
+pub mod metrics;
+pub(crate) mod policy;
+pub mod simulated;
+pub(crate) mod status;
