@@ -4,7 +4,7 @@
 //! `docs/decisions/0002-snapshot-bytes.md`.
 
 use annulus_ring::{
-    Checksum, ClusterId, Epoch, Generation, RingName, Slot, SnapshotError, TransitionId, bait,
+    Checksum, ClusterId, Epoch, Generation, RingName, Slot, SnapshotError, TransitionId,
 };
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -340,7 +340,7 @@ fn verify(
         .collect();
     let lengths = message.sections.iter().map(Bytes::len);
     let found = checksum(message.format, lengths.zip(&hashes));
-    if found.0[..] != message.checksum[..] && !bait::on("applied-before-verified") {
+    if found.0[..] != message.checksum[..] {
         let expected = message.checksum[..]
             .try_into()
             .map(Checksum)
@@ -382,10 +382,7 @@ fn newer(
     (held_generation, held, held_checksum): (Generation, Epoch, Checksum),
 ) -> Result<(), DecodeError> {
     let (generation, epoch) = (Generation(header.generation), Epoch(header.epoch));
-    if (generation, epoch) == (held_generation, held)
-        && checksum != held_checksum
-        && !bait::on("fork-taken-for-old-news")
-    {
+    if (generation, epoch) == (held_generation, held) && checksum != held_checksum {
         let (found, held) = (checksum, held_checksum);
         return Err(DecodeError::Fork {
             generation,
@@ -403,7 +400,7 @@ fn newer(
             held,
         });
     }
-    if generation == held_generation && epoch == held.next() && !bait::on("chain-not-checked") {
+    if generation == held_generation && epoch == held.next() {
         let previous = decode::previous_checksum(header)?;
         if previous != held_checksum {
             let (found, held) = (previous, held_checksum);

@@ -65,8 +65,6 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
     bytes.resize(header + HASH, b'0');
     bytes.push(b'\n');
     let body = bytes.len();
-    #[cfg(feature = "bait")]
-    let state = &without_answers(state);
     serde_json::to_writer(
         &mut bytes,
         &Body {
@@ -78,16 +76,6 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
     let hash = hex::encode(Sha256::digest(&bytes[body..]));
     bytes[header..header + HASH].copy_from_slice(hash.as_bytes());
     Ok(bytes.into())
-}
-
-/// Bait `answers-not-in-log-snapshot`: what is not in rings is thought to be no state.
-#[cfg(feature = "bait")]
-fn without_answers(state: &State) -> State {
-    let mut state = state.clone();
-    if annulus_ring::bait::on("answers-not-in-log-snapshot") {
-        state.answers = annulus_membership::Answers::default();
-    }
-    state
 }
 
 /// Checks the hash, then reads.

@@ -122,10 +122,6 @@ pub(super) fn apply(
     inner: &mut Inner,
     entry: &annulus_membership::Entry,
 ) -> (Outcome, Option<Published>) {
-    #[cfg(feature = "bait")]
-    {
-        inner.early = None;
-    }
     let Inner {
         state,
         shelf,
@@ -308,8 +304,6 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 state: content.state,
                 shelf: content.shelf,
                 newest: BTreeMap::new(),
-                #[cfg(feature = "bait")]
-                early: None,
             };
         });
         self.publish();

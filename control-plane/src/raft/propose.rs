@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use annulus_membership::{Command, Entry, Outcome, Request, RingCommand};
 use annulus_proto::v1;
-use annulus_ring::bait;
 use openraft::ReadPolicy;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::Instant;
@@ -165,8 +164,6 @@ pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Atte
         Ok(Err(attempt)) => return attempt,
         Err(error) => return Attempt::NotAppended(error.to_string()),
     };
-    #[cfg(feature = "bait")]
-    node.shared().show_early(&entry);
     let write = raft.client_write(entry);
     match tokio::time::timeout(left(until), write).await {
         Ok(Ok(written)) => Attempt::Done(written.data),
@@ -304,9 +301,6 @@ pub(super) async fn read_index_here(node: &Node) -> Result<LogId, String> {
 }
 
 pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, ReadError> {
-    if bait::on("current-by-its-own-word") {
-        return Ok(node.applied().borrow().index);
-    }
     let until = Instant::now() + deadline;
     let waited_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     loop {

@@ -40,9 +40,6 @@ pub(super) struct Inner {
     pub(super) shelf: Shelf,
     /// Every ring's newest snapshot as a value: for whoever would otherwise decode it again.
     pub(super) newest: BTreeMap<RingName, Arc<Snapshot>>,
-    /// Bait `published-before-commit`: what readers are shown instead.
-    #[cfg(feature = "bait")]
-    pub(super) early: Option<Box<Inner>>,
 }
 
 impl Shared {
@@ -59,10 +56,6 @@ impl Shared {
     /// I/O, no awaiting inside.
     pub fn read<T>(&self, reader: impl FnOnce(&State, &Shelf) -> T) -> T {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
-        #[cfg(feature = "bait")]
-        if let Some(early) = &inner.early {
-            return reader(&early.state, &early.shelf);
-        }
         reader(&inner.state, &inner.shelf)
     }
 
@@ -122,27 +115,6 @@ impl Shared {
     /// Wakes whenever entries were applied; keeps only the newest.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
-    }
-
-    /// Bait `published-before-commit`: what the entry would make of the state is shown as soon as it
-    /// is proposed.
-    #[cfg(feature = "bait")]
-    pub(super) fn show_early(&self, entry: &super::types::LogEntry) {
-        if !annulus_ring::bait::on("published-before-commit") {
-            return;
-        }
-        let epochs = self.write(|inner| {
-            let mut early = Inner {
-                early: None,
-                ..inner.clone()
-            };
-            super::machine::apply(&mut early, entry.entry());
-            let epochs = super::machine::epochs_of(&early.shelf);
-            inner.early = Some(Box::new(early));
-            epochs
-        });
-        self.applied
-            .send_modify(|applied| applied.epochs = Arc::new(epochs));
     }
 
     pub(super) fn publish(&self, applied: Applied) {

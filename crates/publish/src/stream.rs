@@ -21,7 +21,7 @@ use annulus_proto::{
     convert::{self, EpochRef, MAX_READER_EPOCHS, MAX_WATCHER_BYTES},
     v1::{self, bye::Reason, watch_event::Event},
 };
-use annulus_ring::{Epoch, Generation, RingName, bait};
+use annulus_ring::{Epoch, Generation, RingName};
 use bytes::Bytes;
 use futures::stream;
 use tokio::{
@@ -133,15 +133,7 @@ impl<S: Source> Watch<S> {
         let late = self.source.behind(&ring) > settings.behind;
         let seen = newest.borrow().place();
         Reader {
-            have: have.map_or_else(Default::default, |have| {
-                let skips_one = bait::on("watch-resumed-off-by-one");
-                let from = if skips_one {
-                    have.epoch.next()
-                } else {
-                    have.epoch
-                };
-                (have.generation, from)
-            }),
+            have: have.map_or_else(Default::default, |have| (have.generation, have.epoch)),
             base: have,
             seen,
             give_up_ahead: now + settings.ahead,
@@ -156,8 +148,6 @@ impl<S: Source> Watch<S> {
             newest,
             takes,
             ended: false,
-            #[cfg(feature = "bait")]
-            told_early: false,
             registered,
             counts: publisher.metrics.stream_opened(&ring),
             ring,
@@ -273,8 +263,6 @@ struct Reader<S> {
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     takes: Takes,
     ended: bool,
-    #[cfg(feature = "bait")]
-    told_early: bool,
     registered: Registered,
     counts: OpenStream,
 }
@@ -299,11 +287,6 @@ impl<S: Source> Reader<S> {
                 // Before it, as a reader takes what it is sent for the newest of now.
                 if !std::mem::replace(&mut self.told_late, true) {
                     return self.progress((Generation(0), Epoch(0)));
-                }
-                #[cfg(feature = "bait")]
-                if bait::on("progress-ahead-of-events") && !self.told_early {
-                    self.told_early = true;
-                    return self.progress(newest.place());
                 }
                 return self.send(&newest).await;
             }

@@ -1,7 +1,7 @@
 //! The reader's side: the sections that a delta leads to, not yet verified.
 
 use annulus_ring::{
-    Checksum, Epoch, Generation, SlotChange, SlotTable, bait, placement,
+    Checksum, Epoch, Generation, SlotChange, SlotTable, placement,
     slots::{MAX_RF, SLOT_BITS},
 };
 use bytes::Bytes;
@@ -91,7 +91,7 @@ fn starts_from(held: Held<'_>, delta: &v1::Delta) -> Result<(), DeltaError> {
         &base.checksum,
     );
     let (generation, epoch) = (held.snapshot.generation, held.snapshot.epoch);
-    if found == (generation, epoch, &held.bytes.checksum) || bait::on("delta-onto-any-base") {
+    if found == (generation, epoch, &held.bytes.checksum) {
         return Ok(());
     }
     Err(DeltaError::Base {

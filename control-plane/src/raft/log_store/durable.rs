@@ -24,16 +24,11 @@ use crate::raft::StartError;
 // kernel without the call, which sets errno to ENOSYS and returns -1.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
-    fd: libc::c_int,
-    offset: libc::off64_t,
-    bytes: libc::off64_t,
-    flags: libc::c_uint,
+    _fd: libc::c_int,
+    _offset: libc::off64_t,
+    _bytes: libc::off64_t,
+    _flags: libc::c_uint,
 ) -> libc::c_int {
-    if annulus_ring::bait::on("sync-file-range") {
-        // SAFETY: the call itself, with the caller's arguments: the bug as sled ships it.
-        let answer = unsafe { libc::syscall(libc::SYS_sync_file_range, fd, offset, bytes, flags) };
-        return libc::c_int::try_from(answer).unwrap_or(-1);
-    }
     // SAFETY: __errno_location gives a valid pointer to this thread's errno.
     unsafe { *libc::__errno_location() = libc::ENOSYS };
     -1
@@ -42,9 +37,6 @@ pub extern "C" fn sync_file_range(
 /// Calls the symbol as sled would, on a scratch descriptor. Errors unless it answers ENOSYS.
 #[cfg(target_os = "linux")]
 pub(super) fn verify(scratch: &std::fs::File) -> Result<(), StartError> {
-    if annulus_ring::bait::on("sync-file-range") {
-        return Ok(());
-    }
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;

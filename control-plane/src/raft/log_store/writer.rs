@@ -4,7 +4,6 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use annulus_ring::bait;
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
@@ -139,8 +138,6 @@ fn bell_text(panic: &(dyn std::any::Any + Send)) -> String {
 fn run(mut store: impl Store, mut queue: mpsc::Receiver<Op_>, bell: &FatalBell) {
     // Left-overs of a purge before the last stop are swept too.
     let mut sweeping = true;
-    #[cfg(feature = "bait")]
-    let mut late_votes = Vec::new();
     loop {
         let first = if sweeping {
             match queue.try_recv() {
@@ -155,8 +152,6 @@ fn run(mut store: impl Store, mut queue: mpsc::Receiver<Op_>, bell: &FatalBell) 
             }
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
-        #[cfg(feature = "bait")]
-        let group = group.with_votes_last(&mut late_votes);
         let result = commit(&mut store, group.changes, group.done);
         if let Err(error) = result {
             bell.ring(format!("the log could not be written: {error}"));
@@ -187,22 +182,6 @@ struct Group {
     done: Vec<Done>,
     purges: bool,
     stop: Option<oneshot::Sender<()>>,
-}
-
-#[cfg(feature = "bait")]
-impl Group {
-    /// Bait `vote-behind-appends`: a vote is written with the group after its own, behind the appends
-    /// of that.
-    fn with_votes_last(mut self, late: &mut Vec<Change>) -> Self {
-        if bait::on("vote-behind-appends") && !self.changes.is_empty() {
-            let is_vote = |change: &Change| matches!(change, Change::Vote(_));
-            let (votes, mut changes): (Vec<_>, Vec<_>) =
-                self.changes.into_iter().partition(is_vote);
-            changes.extend(std::mem::replace(late, votes));
-            self.changes = changes;
-        }
-        self
-    }
 }
 
 fn gather(first: Op_, queue: &mut mpsc::Receiver<Op_>) -> Group {
@@ -247,18 +226,9 @@ fn commit(store: &mut impl Store, changes: Vec<Change>, done: Vec<Done>) -> Resu
         .iter()
         .any(|change| matches!(change, Change::Purged(_)))
         || done.iter().any(|done| !matches!(done, Done::Lazy));
-    let mut done = done;
-    let result = store.write(&changes).and_then(|()| {
-        if bait::on("ack-before-sync") {
-            done.drain(..).for_each(|done| done.tell(Ok(())));
-        }
-        if sync { store.sync() } else { Ok(()) }
-    });
-    // What a second sync would say: the system tells of an error once.
-    let result = match result {
-        Err(_) if bait::on("failed-sync-retried") => Ok(()),
-        synced => synced,
-    };
+    let result = store
+        .write(&changes)
+        .and_then(|()| if sync { store.sync() } else { Ok(()) });
     let told = result.as_ref().copied().map_err(ToString::to_string);
     for done in done {
         done.tell(told.as_ref().copied().map_err(String::as_str));
