@@ -409,15 +409,9 @@ fn refuse_unknown(table: &toml::Table, prefix: &str) -> Result<(), ConfigError> 
 
 /// The known key most like `path`; a bare key is compared with keys of tables too.
 fn nearest(path: &str) -> &'static str {
-    let likeness = |known: &str| {
-        let bare = known.rsplit('.').next().unwrap_or(known);
-        strsim::normalized_damerau_levenshtein(known, path)
-            .max(strsim::normalized_damerau_levenshtein(bare, path))
-    };
-    KEYS.iter()
-        .copied()
-        .max_by(|a, b| likeness(a).total_cmp(&likeness(b)))
+    annulus_util::nearest_key(path, KEYS)
         .expect("there are known keys")
+        .0
 }
 
 /// A field in ms as a duration.

@@ -18,12 +18,13 @@ use std::path::{Path, PathBuf};
 use annulus_membership::State;
 use annulus_proto::shelf::Shelf;
 use annulus_ring::FeatureLevel;
+use annulus_util::sync_directory;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::codec::{self, CodecError};
-use super::log_store::{MemoryStorage, sync_directory, write_durably};
+use super::log_store::{MemoryStorage, write_durably};
 use super::types::{SnapshotMeta, StoredMembership};
 use super::{StartError, stored};
 

@@ -83,22 +83,7 @@ impl Identity {
 /// Temporary name, sync, rename, sync of the directory.
 pub(in crate::raft) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&temporary, path)?;
-    sync_directory(path.parent().unwrap_or(Path::new(".")))
-}
-
-/// Makes names in a directory durable.
-pub(in crate::raft) fn sync_directory(dir: &Path) -> io::Result<()> {
-    let dir = if dir.as_os_str().is_empty() {
-        Path::new(".")
-    } else {
-        dir
-    };
-    File::open(dir)?.sync_all()
+    annulus_util::write_atomically(path, &temporary, |file| file.write_all(bytes)).map(drop)
 }
 
 pub(super) fn failed(path: &Path, error: &io::Error) -> StartError {

@@ -31,7 +31,7 @@ use annulus_ring::{ClusterId, FeatureLevel};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-pub(super) use identity::{sync_directory, write_durably};
+pub(super) use identity::write_durably;
 pub use memory::MemoryStorage;
 pub(super) use sled_store::open as open_directory;
 pub(super) use store::{Change, Loaded};

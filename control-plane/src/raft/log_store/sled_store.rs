@@ -14,11 +14,12 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use annulus_ring::FeatureLevel;
+use annulus_util::sync_directory;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::durable;
-use super::identity::{DirectoryLock, Identity, failed, sync_directory};
+use super::identity::{DirectoryLock, Identity, failed};
 use super::mark::Mark;
 use super::record::{self, Assembler};
 use super::store::{Change, Loaded, Store, StoreError};
