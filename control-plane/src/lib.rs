@@ -23,23 +23,15 @@
 //! members and publishes epoch 2. Every server's watchers have it as soon as that server has
 //! applied the entry, byte for byte the same.
 //!
-//! Read on in `api` (what may be asked), [`raft`] (the log), `publish` (who is told), `links`
-//! and `drive` (the leader's work).
+//! Read on in `server` (startup, configuration, metrics), `api` (the gRPC services), [`raft`] (the
+//! log), `leader` (agent streams and reconciliation) and `publish` (snapshots for watchers).
 
 mod api;
-mod clock;
-pub mod config;
-mod confirm;
-mod context;
-mod drive;
-mod greeting;
-mod health;
-mod links;
-mod metrics;
+mod leader;
 mod publish;
 pub mod raft;
 mod server;
 
 pub use annulus_membership::SLOT_BITS;
 pub use config::{Config, ConfigError};
-pub use server::{Ended, Server, StartError, Wiring};
+pub use server::{Ended, Server, StartError, Wiring, config};

@@ -14,8 +14,8 @@ use crate::{
         pass_on::{Call, explain},
         status::ApiError,
     },
-    context::Context,
     raft,
+    server::context::Context,
 };
 
 /// Brings every ring's newest epoch to its streams, until the server stops.

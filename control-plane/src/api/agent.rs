@@ -32,18 +32,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
+    admin::upgrade::check_agent,
     pass_on::{Call, explain},
     reports,
     status::{ApiError, cause},
-    upgrade::check_agent,
 };
 use crate::{
     config::ms,
-    confirm::Confirmed,
-    context::Context,
-    greeting::{self, GreetError},
-    links::{Link as Entered, LinkError},
+    leader::{
+        confirm::Confirmed,
+        greeting::{self, GreetError},
+        links::{Link as Entered, LinkError},
+    },
     publish,
+    server::context::Context,
 };
 
 /// The service; servers that do not lead answer where the leader is.

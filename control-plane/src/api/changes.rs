@@ -1,8 +1,8 @@
 //! Operators' changes, from their messages.
 
-use annulus_membership::{Blocked, Burial, Change, PinKind, Restart, Spans};
+use annulus_membership::{Burial, Change, PinKind, Spans};
 use annulus_proto::{convert, v1};
-use annulus_ring::{NodeId, Replication, Slot};
+use annulus_ring::{Replication, Slot};
 
 use v1::planned_change::Change as Message;
 
@@ -22,72 +22,13 @@ fn spans(slots: &[v1::SlotSpan]) -> Spans {
     Spans(slots.iter().map(span).collect())
 }
 
-pub(super) fn zone(request: &v1::SetZoneRequest) -> Result<Change, ApiError> {
-    checked(Message::Zone(v1::PlannedZone {
-        node: request.node.clone(),
-        zone: request.zone.clone(),
-        accept: request.accept,
-    }))
-}
-
-pub(super) fn drain_zone(request: &v1::DrainZoneRequest) -> Result<Change, ApiError> {
-    checked(Message::DrainZone(v1::PlannedDrainZone {
-        zone: request.zone.clone(),
-        accept: request.accept,
-    }))
-}
-
-pub(super) fn replication(request: &v1::SetReplicationRequest) -> Result<Change, ApiError> {
-    checked(Message::Replication(v1::PlannedReplication {
-        rf: request.rf,
-        w: request.w,
-        r: request.r,
-        accept: request.accept,
-    }))
-}
-
-pub(super) fn pin(request: &v1::PinRequest) -> Result<Change, ApiError> {
-    checked(Message::Pin(v1::PlannedPin {
-        node: request.node.clone(),
-        slots: request.slots.clone(),
-        owner: request.owner,
-    }))
-}
-
-pub(super) fn unpin(request: &v1::UnpinRequest) -> Result<Change, ApiError> {
-    checked(Message::Unpin(v1::PlannedUnpin {
-        node: request.node.clone(),
-        slots: request.slots.clone(),
-    }))
-}
-
-pub(super) fn restart(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestartResponse {
-    use v1::ok_to_restart_response::{Batch, Blocked as BlockedMessage};
-    let count = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
-    let batch = |nodes: Vec<NodeId>| Batch {
-        nodes: nodes.iter().map(ToString::to_string).collect(),
-    };
-    let blocked = |blocked: Blocked| BlockedMessage {
-        node: blocked.node.to_string(),
-        slot: blocked.slot.0,
-        up: count(blocked.up),
-        need: count(blocked.need),
-    };
-    v1::OkToRestartResponse {
-        freshness: Some(freshness),
-        together: answer.together,
-        batches: answer.batches.into_iter().map(batch).collect(),
-        blocked: answer.blocked.into_iter().map(blocked).collect(),
-    }
-}
-
 /// One of a plan's changes.
 pub(super) fn change(message: v1::PlannedChange) -> Result<Change, ApiError> {
     checked(convert::required("changes.change", message.change)?)
 }
 
 /// A change, checked as far as a message alone can be.
-fn checked(message: Message) -> Result<Change, ApiError> {
+pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
     let node = |node: &str| convert::node_id("node", node);
     let zone = |zone: &str| convert::zone("zone", zone);
     let small = |field: &'static str, value: u32| {

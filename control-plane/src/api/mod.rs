@@ -6,14 +6,11 @@
 pub(crate) mod admin;
 pub(crate) mod agent;
 mod changes;
-mod explain;
+mod hints;
 pub(crate) mod pass_on;
-mod plans;
 mod reports;
 mod show;
 pub(crate) mod status;
-mod upgrade;
-mod verify;
 
 pub(crate) use show::{adopted, kind, progress};
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Status, metadata::MetadataMap, transport::Channel};
 
 use super::status::{ApiError, cause};
-use crate::{config::ms, context::Context, raft::Leader};
+use crate::{config::ms, raft::Leader, server::context::Context};
 
 /// Set on a call that was passed on: it goes no further.
 const PASSED_ON: &str = "annulus-passed-on";
@@ -140,40 +140,44 @@ pub(crate) fn admin_of(
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// Waits for the leader's answer to a passed-on call, and says what it means here. `changes`: the
+/// Forwards an admin RPC to the leader and awaits the response. See [`passed`] for `mutates`.
+macro_rules! forward {
+    ($context:expr, $call:ident, $leader:ident.$rpc:ident($request:expr), mutates = $mutates:literal) => {{
+        let mut client = $crate::api::pass_on::admin_of($context, &$leader.endpoint)?;
+        let response = client.$rpc($call.pass_on($request));
+        $crate::api::pass_on::passed($call, &$leader, $mutates, response).await
+    }};
+}
+pub(super) use forward;
+
+/// Waits for the leader's answer to a passed-on call, and says what it means here. `mutates`: the
 /// call may have done something, so that a broken connection leaves its outcome unknown.
 pub(crate) async fn passed<T>(
     call: Call,
     leader: &Leader,
-    changes: bool,
+    mutates: bool,
     answer: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, ApiError> {
     // A leader that takes the call and never answers must not keep the caller.
     let status = match tokio::time::timeout(call.left(), answer).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
-        Err(_) => {
-            return Err(silent(
-                leader,
-                changes,
-                "no answer within the deadline".to_owned(),
-            ));
-        }
+        Err(_) => Status::deadline_exceeded(""),
     };
-    if cause(&status).is_some() {
-        return Err(ApiError::Passed(Box::new(status)));
-    }
-    let reason = match status.code() {
-        Code::DeadlineExceeded | Code::Cancelled => "no answer within the deadline".to_owned(),
-        Code::Unimplemented => return Err(ApiError::LeaderTooOld(leader.endpoint.clone())),
-        _ => status.message().to_owned(),
-    };
-    Err(silent(leader, changes && !never_sent(&status), reason))
+    Err(forwarding_error(leader, mutates, status))
 }
 
-fn silent(leader: &Leader, perhaps_done: bool, reason: String) -> ApiError {
+fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError {
+    if cause(&status).is_some() {
+        return ApiError::Passed(Box::new(status));
+    }
     let leader = leader.endpoint.clone();
-    if perhaps_done {
+    let reason = match status.code() {
+        Code::DeadlineExceeded | Code::Cancelled => "no answer within the deadline".to_owned(),
+        Code::Unimplemented => return ApiError::LeaderTooOld(leader),
+        _ => status.message().to_owned(),
+    };
+    if mutates && !never_sent(&status) {
         return ApiError::Unknown(format!("the leader at {leader}: {reason}"));
     }
     ApiError::LeaderSilent { leader, reason }

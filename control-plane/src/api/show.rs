@@ -9,8 +9,8 @@ use annulus_membership::{
 use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName, Slot, Step};
 
-use super::{changes::span_messages, pass_on::Trouble};
-use crate::{clock::whole_ms, context::Context};
+use super::{changes::span_messages, hints, pass_on::Trouble};
+use crate::server::{clock::whole_ms, context::Context};
 
 /// One ring. What only the leader knows is absent elsewhere.
 pub(super) fn ring(
@@ -29,8 +29,10 @@ pub(super) fn ring(
             annulus_ring::place::Shortfall::default()
         };
         let replication = ring.config.replication;
-        let waiting = reports.map(|reports| waiting_for(state, ring, reports, now_ms));
-        let mut warnings = ring.warnings();
+        let waiting = reports.map(|reports| {
+            hints::fill_all(&waiting_for(state, ring, reports, now_ms), name.as_str())
+        });
+        let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
         if ring.transition.is_none() {
             // A wave without a transition evens the owners out; it has no other place to show.
             warnings.extend(waiting.clone().unwrap_or_default());

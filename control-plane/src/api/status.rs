@@ -19,6 +19,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
 
+use super::hints;
 use crate::raft::{Divergence, InitError, ProposeError, ReadError};
 
 /// Why a call has no answer.
@@ -158,6 +159,23 @@ impl ApiError {
             field,
             reason: reason.into(),
         }
+    }
+
+    /// The status for a call about `ring`, with its name in any suggested command.
+    pub(super) fn for_ring(self, ring: &str) -> Status {
+        let message = hints::fill(&self.to_string(), ring);
+        self.into_status(message)
+    }
+
+    fn into_status(self, message: String) -> Status {
+        if let Self::Passed(status) = self {
+            return *status;
+        }
+        let refused = v1::Refused {
+            name: self.name(),
+            message: message.clone(),
+        };
+        Status::with_details(self.code(), message, Bytes::from(refused.encode_to_vec()))
     }
 
     fn code(&self) -> Code {
@@ -360,15 +378,8 @@ fn code_of(rejection: &Rejection) -> Code {
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
-        if let ApiError::Passed(status) = error {
-            return *status;
-        }
         let message = error.to_string();
-        let refused = v1::Refused {
-            name: error.name(),
-            message: message.clone(),
-        };
-        Self::with_details(error.code(), message, Bytes::from(refused.encode_to_vec()))
+        error.into_status(message)
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::context::Context;
+use crate::server::context::Context;
 
 /// How long a round may take.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -19,10 +19,9 @@ use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
 use crate::{
     api,
-    clock::whole_ms,
     config::ms,
-    context::Context,
     raft::{self, ProposeError, ReadError},
+    server::{clock::whole_ms, context::Context},
 };
 
 /// Looks at least this often.

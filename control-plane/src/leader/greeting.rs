@@ -7,7 +7,7 @@ use annulus_membership::{
 };
 use annulus_ring::{Incarnation, RingName};
 
-use crate::{api, context::Context, raft::ProposeError};
+use crate::{api, raft::ProposeError, server::context::Context};
 
 /// How long the entry that a greeting needs may take.
 const RECORD: Duration = Duration::from_secs(5);

@@ -8,11 +8,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Config,
-    clock::{Clock, whole_ms},
-    confirm::Confirmer,
-    links::Links,
-    metrics::Metrics,
+    leader::{confirm::Confirmer, links::Links},
     raft::{Dial, Node},
+    server::{
+        clock::{Clock, whole_ms},
+        metrics::Metrics,
+    },
 };
 
 /// Shared by the services, the hub's task and the driver.

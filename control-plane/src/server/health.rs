@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::task::JoinHandle;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use crate::context::Context;
+use crate::server::context::Context;
 
 /// How often it is looked at when nothing wakes.
 const LOOK: Duration = Duration::from_millis(500);

@@ -1,5 +1,11 @@
 //! A running server: started from its configuration, stopped in order.
 
+pub(crate) mod clock;
+pub mod config;
+pub(crate) mod context;
+mod health;
+pub(crate) mod metrics;
+
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use annulus_proto::{
@@ -21,15 +27,14 @@ use tonic_health::pb::health_server::HealthServer;
 use crate::{
     Config, ConfigError,
     api::{admin::Admin, agent::Link},
-    clock::Clock,
-    confirm::{self, Confirmer},
-    context::Context,
-    drive,
-    health::Health,
-    links::Links,
-    metrics::Metrics,
+    leader::{
+        confirm::{self, Confirmer},
+        drive,
+        links::Links,
+    },
     publish,
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
+    server::{clock::Clock, context::Context, health::Health, metrics::Metrics},
 };
 
 /// A server that answered within this may take the leadership over.

@@ -14,152 +14,157 @@ use annulus_proto::{
 };
 use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
 
-use super::{
-    admin::{Admin, unknown_ring},
-    pass_on::{Call, Place, admin_of, passed},
+use super::{Admin, unknown_ring};
+use crate::api::{
+    hints,
+    pass_on::{Call, Place, forward},
     show,
     status::ApiError,
 };
 
-impl Admin {
-    pub(super) async fn range_story(
-        &self,
-        call: Call,
-        request: v1::ExplainRangeRequest,
-    ) -> Result<v1::ExplainRangeResponse, ApiError> {
-        let name = convert::ring_name("ring", &request.ring)?;
-        let what = convert::required("what", request.what)?;
-        let freshness = self.freshness(call, request.mode).await?;
-        self.context.node.shared().read(|state, shelf| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let (hash, slot) = match &what {
-                What::Key(key) => {
-                    let hash = ring.config.hash.hash(ring.config.seed, key);
-                    (Some(hash), Slot::of(hash, ring.config.slot_bits))
-                }
-                What::Slot(slot) => (None, known_slot(ring, "slot", *slot)?),
-            };
-            let lists = shelf.lists(&name, slot);
-            let oldest = shelf.epochs(&name).first().map_or(0, |kept| kept.1.0);
-            let sets = ring.sets(slot);
-            let running = ring.transition.as_ref().filter(|_| sets.step.is_some());
-            let list = |list: &[Handle]| {
-                if running.is_some() {
-                    names(ring, list)
-                } else {
-                    Vec::new()
-                }
-            };
-            Ok(v1::ExplainRangeResponse {
-                freshness: Some(freshness),
-                epoch: ring.epoch.0,
-                hash,
-                slot: slot.0,
-                slot_bits: ring.config.slot_bits.into(),
-                replicas: names(ring, sets.read_set()),
-                reign: ring.reigns[slot.index()].0,
-                last_change: ring.last_changes[slot.index()].0,
-                transition: running.map(|running| running.id.0),
-                step: sets.step.map_or(0, |step| step.number().into()),
-                old_list: list(sets.old),
-                new_list: list(sets.new),
-                history: history(ring, &lists),
-                oldest_epoch: oldest,
-            })
-        })
-    }
-
-    pub(super) async fn change_story(
-        &self,
-        call: Call,
-        request: v1::ExplainChangeRequest,
-    ) -> Result<v1::ExplainChangeResponse, ApiError> {
-        let name = convert::ring_name("ring", &request.ring)?;
-        let (place, freshness) = self.place(call, request.mode).await?;
-        if let Place::Leader(leader) = place {
-            let mut client = admin_of(&self.context, &leader.endpoint)?;
-            let answer = client.explain_change(call.pass_on(request));
-            return passed(call, &leader, false, answer).await;
-        }
-        let id = ChangeId(request.change_id);
-        let now_ms = self.context.clock.now_ms();
-        let (mut answer, nodes, began) = self.context.node.shared().read(|state, shelf| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let record = ring
-                .changes
-                .get(&id)
-                .ok_or(Rejection::UnknownChange { change: id })?;
-            let runs = matches!(record.phase, ChangePhase::Running(_));
-            let running = ring.transition.as_ref().filter(|_| runs);
-            let links = &self.context.links;
-            let (waiting_for, running) = links.while_leading(&name, |reports| {
-                let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
-                let waits = waits.unwrap_or_default();
-                // Its sentences are told once, for the change.
-                let running =
-                    running.map(|running| show::transition(ring, running, reports, Vec::new()));
-                (waits, running)
-            });
-            let (first, end) = match record.transition {
-                Some(transition) => shelf.transition(&name, transition),
-                None => (None, None),
-            };
-            let answer = v1::ExplainChangeResponse {
-                freshness: Some(freshness),
-                change: Some(show::change(id.0, record)),
-                transition: record.transition.map(|transition| transition.0),
-                together_with: together(ring, record.transition, id),
-                running,
-                moves: Vec::new(),
-                first_epoch: first.map(|epoch| epoch.0),
-                end_epoch: end.map(|epoch| epoch.0),
-                behind: behind(ring, id, &record.phase),
-                waiting_for,
-            };
-            let began = first.and_then(|epoch| shelf.get(&name, epoch));
-            Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
-        })?;
-        // Its first epoch has the lists of before and those to be.
-        if let Some(bytes) = began {
-            answer.moves = moves(&name, &bytes, &nodes);
-        }
-        Ok(answer)
-    }
-
-    pub(super) async fn kept_story(
-        &self,
-        call: Call,
-        request: v1::WhyKeptRequest,
-    ) -> Result<v1::WhyKeptResponse, ApiError> {
-        let name = convert::ring_name("ring", &request.ring)?;
-        let node = request.node.as_deref();
-        let node = node
-            .map(|node| convert::node_id("node", node))
-            .transpose()?;
-        let (place, freshness) = self.place(call, request.mode).await?;
-        if let Place::Leader(leader) = place {
-            let mut client = admin_of(&self.context, &leader.endpoint)?;
-            let answer = client.why_kept(call.pass_on(request));
-            return passed(call, &leader, false, answer).await;
-        }
-        let copies = self.context.node.shared().read(|state, _| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let slot = request
-                .slot
-                .map(|slot| known_slot(ring, "slot", slot))
-                .transpose()?;
-            // Without reports every member counts as not linked, which a local answer says.
-            let silent = annulus_membership::Reports::default();
-            Ok::<_, ApiError>(self.context.links.while_leading(&name, |reports| {
-                let reports = reports.unwrap_or(&silent);
-                why_kept(state, ring, reports, node.as_ref(), slot)
-            }))
-        })?;
-        Ok(v1::WhyKeptResponse {
+pub(super) async fn range(
+    admin: &Admin,
+    call: Call,
+    request: v1::ExplainRangeRequest,
+) -> Result<v1::ExplainRangeResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let what = convert::required("what", request.what)?;
+    let freshness = admin.freshness(call, request.mode).await?;
+    admin.context.node.shared().read(|state, shelf| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let (hash, slot) = match &what {
+            What::Key(key) => {
+                let hash = ring.config.hash.hash(ring.config.seed, key);
+                (Some(hash), Slot::of(hash, ring.config.slot_bits))
+            }
+            What::Slot(slot) => (None, known_slot(ring, "slot", *slot)?),
+        };
+        let lists = shelf.lists(&name, slot);
+        let oldest = shelf.epochs(&name).first().map_or(0, |kept| kept.1.0);
+        let sets = ring.sets(slot);
+        let running = ring.transition.as_ref().filter(|_| sets.step.is_some());
+        let list = |list: &[Handle]| {
+            if running.is_some() {
+                names(ring, list)
+            } else {
+                Vec::new()
+            }
+        };
+        Ok(v1::ExplainRangeResponse {
             freshness: Some(freshness),
-            copies: copies.into_iter().map(kept).collect(),
+            epoch: ring.epoch.0,
+            hash,
+            slot: slot.0,
+            slot_bits: ring.config.slot_bits.into(),
+            replicas: names(ring, sets.read_set()),
+            reign: ring.reigns[slot.index()].0,
+            last_change: ring.last_changes[slot.index()].0,
+            transition: running.map(|running| running.id.0),
+            step: sets.step.map_or(0, |step| step.number().into()),
+            old_list: list(sets.old),
+            new_list: list(sets.new),
+            history: history(ring, &lists),
+            oldest_epoch: oldest,
         })
+    })
+}
+
+pub(super) async fn change(
+    admin: &Admin,
+    call: Call,
+    request: v1::ExplainChangeRequest,
+) -> Result<v1::ExplainChangeResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
+    if let Place::Leader(leader) = place {
+        return forward!(
+            &admin.context,
+            call,
+            leader.explain_change(request),
+            mutates = false
+        );
     }
+    let id = ChangeId(request.change_id);
+    let now_ms = admin.context.clock.now_ms();
+    let (mut answer, nodes, began) = admin.context.node.shared().read(|state, shelf| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let record = ring
+            .changes
+            .get(&id)
+            .ok_or(Rejection::UnknownChange { change: id })?;
+        let runs = matches!(record.phase, ChangePhase::Running(_));
+        let running = ring.transition.as_ref().filter(|_| runs);
+        let links = &admin.context.links;
+        let (waiting_for, running) = links.while_leading(&name, |reports| {
+            let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
+            let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
+            // Its sentences are told once, for the change.
+            let running =
+                running.map(|running| show::transition(ring, running, reports, Vec::new()));
+            (waits, running)
+        });
+        let (first, end) = match record.transition {
+            Some(transition) => shelf.transition(&name, transition),
+            None => (None, None),
+        };
+        let answer = v1::ExplainChangeResponse {
+            freshness: Some(freshness),
+            change: Some(show::change(id.0, record)),
+            transition: record.transition.map(|transition| transition.0),
+            together_with: together(ring, record.transition, id),
+            running,
+            moves: Vec::new(),
+            first_epoch: first.map(|epoch| epoch.0),
+            end_epoch: end.map(|epoch| epoch.0),
+            behind: behind(ring, id, &record.phase),
+            waiting_for,
+        };
+        let began = first.and_then(|epoch| shelf.get(&name, epoch));
+        Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
+    })?;
+    // Its first epoch has the lists of before and those to be.
+    if let Some(bytes) = began {
+        answer.moves = moves(&name, &bytes, &nodes);
+    }
+    Ok(answer)
+}
+
+pub(super) async fn retained(
+    admin: &Admin,
+    call: Call,
+    request: v1::WhyKeptRequest,
+) -> Result<v1::WhyKeptResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let node = request.node.as_deref();
+    let node = node
+        .map(|node| convert::node_id("node", node))
+        .transpose()?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
+    if let Place::Leader(leader) = place {
+        return forward!(
+            &admin.context,
+            call,
+            leader.why_kept(request),
+            mutates = false
+        );
+    }
+    let copies = admin.context.node.shared().read(|state, _| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let slot = request
+            .slot
+            .map(|slot| known_slot(ring, "slot", slot))
+            .transpose()?;
+        // Without reports every member counts as not linked, which a local answer says.
+        let silent = annulus_membership::Reports::default();
+        Ok::<_, ApiError>(admin.context.links.while_leading(&name, |reports| {
+            let reports = reports.unwrap_or(&silent);
+            why_kept(state, ring, reports, node.as_ref(), slot)
+        }))
+    })?;
+    Ok(v1::WhyKeptResponse {
+        freshness: Some(freshness),
+        copies: copies.into_iter().map(kept).collect(),
+    })
 }
 
 fn known_slot(ring: &RingState, field: &'static str, slot: u32) -> Result<Slot, ApiError> {

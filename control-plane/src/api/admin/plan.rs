@@ -14,127 +14,130 @@ use annulus_proto::{
 };
 use annulus_ring::{Handle, NodeId, Snapshot};
 
-use super::{
-    admin::{Admin, answer, request_id_of, unknown_ring},
-    changes, computed,
-    pass_on::{Call, Place, admin_of, passed},
+use super::{Admin, Decoded, answer, request_id_of, unknown_ring};
+use crate::api::{
+    changes, computed, hints,
+    pass_on::{Call, Place, forward},
     status::ApiError,
 };
 
 /// Where the row of undoing by a new change stands: step 8, settled, is the end.
 const SETTLED: u32 = 8;
 
-impl Admin {
-    pub(super) async fn plan(
-        &self,
-        call: Call,
-        request: v1::MakePlanRequest,
-    ) -> Result<v1::MutationResponse, ApiError> {
-        let request_id = request_id_of(&request.request_id)?;
-        let ring = convert::ring_name("ring", &request.ring)?;
-        let planned: Vec<Change> = request
-            .changes
-            .iter()
-            .cloned()
-            .map(changes::change)
-            .collect::<Result<_, _>>()?;
-        // The leader has applied everything: what it plans on is what it commits on.
-        if let Place::Leader(leader) = call.place(&self.context).await? {
-            let mut client = admin_of(&self.context, &leader.endpoint)?;
-            let answer = client.make_plan(call.pass_on(request));
-            return passed(call, &leader, true, answer).await;
+pub(super) async fn make(
+    admin: &Admin,
+    call: Call,
+    request: v1::MakePlanRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let ring = convert::ring_name("ring", &request.ring)?;
+    let planned: Vec<Change> = request
+        .changes
+        .iter()
+        .cloned()
+        .map(changes::change)
+        .collect::<Result<_, _>>()?;
+    // The leader has applied everything: what it plans on is what it commits on.
+    if let Place::Leader(leader) = call.place(&admin.context).await? {
+        return forward!(
+            &admin.context,
+            call,
+            leader.make_plan(request),
+            mutates = true
+        );
+    }
+    let base = admin.context.node.shared().read(|state, _| {
+        if let Some(outcome) = state.answer(request_id) {
+            return Err(answer(outcome.clone(), &ring));
         }
-        let base = self.context.node.shared().read(|state, _| {
-            if let Some(outcome) = state.answer(request_id) {
-                return Err(answer(outcome.clone()));
-            }
-            // A target takes a while: it is computed beside the log, and refused if that went on.
-            let base = state.rings.get(&ring).cloned();
-            base.ok_or_else(|| Err(unknown_ring(&ring)))
+        // A target takes a while: it is computed beside the log, and refused if that went on.
+        let base = state.rings.get(&ring).cloned();
+        base.ok_or_else(|| Err(unknown_ring(&ring)))
+    });
+    let base = match base {
+        Ok(base) => base,
+        Err(answer) => return answer,
+    };
+    let name = ring.clone();
+    let command = computed(move || plan_command(&name, &base, &planned)).await??;
+    admin.propose(call, request_id, ring, command).await
+}
+
+pub(super) fn commit(request: &v1::PlanRequest) -> Decoded {
+    let plan = PlanId(request.plan_id);
+    Ok(RingCommand::CommitPlan { plan })
+}
+
+pub(super) fn discard(request: &v1::PlanRequest) -> Decoded {
+    let plan = PlanId(request.plan_id);
+    Ok(RingCommand::DropPlan { plan })
+}
+
+pub(super) async fn list(
+    admin: &Admin,
+    call: Call,
+    request: v1::ListPlansRequest,
+) -> Result<v1::ListPlansResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let freshness = admin.freshness(call, request.mode).await?;
+    let plans = admin.context.node.shared().read(|state, _| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let plans = ring.plans.iter();
+        Ok::<_, ApiError>(plans.map(|(id, plan)| head(ring, *id, plan)).collect())
+    })?;
+    Ok(v1::ListPlansResponse {
+        freshness: Some(freshness),
+        plans,
+    })
+}
+
+pub(super) async fn get(
+    admin: &Admin,
+    call: Call,
+    request: v1::GetPlanRequest,
+) -> Result<v1::GetPlanResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let (place, freshness) = admin.place(call, request.mode).await?;
+    if let Place::Leader(leader) = place {
+        return forward!(
+            &admin.context,
+            call,
+            leader.get_plan(request),
+            mutates = false
+        );
+    }
+    let id = PlanId(request.plan_id);
+    let (ring, kept) = admin.context.node.shared().read(|state, shelf| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let plan = ring
+            .plans
+            .get(&id)
+            .ok_or(Rejection::UnknownPlan { plan: id })?;
+        // What the ring has become says nothing of what it was.
+        let moved_on = plan.base_layout_epoch != ring.layout_epoch;
+        let kept = moved_on.then(|| shelf.get(&name, plan.base_layout_epoch));
+        Ok::<_, ApiError>((ring.clone(), kept))
+    })?;
+    let facts = admin
+        .context
+        .links
+        .while_leading(&name, |reports| reports.map(Facts::of));
+    let plan = computed(move || {
+        let base = kept.map(|bytes| {
+            let expect = Expect {
+                cluster_id: None,
+                ring: &name,
+                held: None,
+            };
+            verify_and_decode(&bytes?, expect).ok()
         });
-        let base = match base {
-            Ok(base) => base,
-            Err(answer) => return answer,
-        };
-        let name = ring.clone();
-        let command = computed(move || plan_command(&name, &base, &planned)).await??;
-        self.propose(call, request_id, ring, command).await
-    }
-
-    pub(super) async fn end_plan(
-        &self,
-        call: Call,
-        request: v1::PlanRequest,
-        command: fn(PlanId) -> RingCommand,
-    ) -> Result<v1::MutationResponse, ApiError> {
-        let command = command(PlanId(request.plan_id));
-        self.change(call, &request.request_id, &request.ring, command)
-            .await
-    }
-
-    pub(super) async fn plans(
-        &self,
-        call: Call,
-        request: v1::ListPlansRequest,
-    ) -> Result<v1::ListPlansResponse, ApiError> {
-        let name = convert::ring_name("ring", &request.ring)?;
-        let freshness = self.freshness(call, request.mode).await?;
-        let plans = self.context.node.shared().read(|state, _| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let plans = ring.plans.iter();
-            Ok::<_, ApiError>(plans.map(|(id, plan)| head(ring, *id, plan)).collect())
-        })?;
-        Ok(v1::ListPlansResponse {
-            freshness: Some(freshness),
-            plans,
-        })
-    }
-
-    pub(super) async fn show_plan(
-        &self,
-        call: Call,
-        request: v1::GetPlanRequest,
-    ) -> Result<v1::GetPlanResponse, ApiError> {
-        let name = convert::ring_name("ring", &request.ring)?;
-        let (place, freshness) = self.place(call, request.mode).await?;
-        if let Place::Leader(leader) = place {
-            let mut client = admin_of(&self.context, &leader.endpoint)?;
-            let answer = client.get_plan(call.pass_on(request));
-            return passed(call, &leader, false, answer).await;
-        }
-        let id = PlanId(request.plan_id);
-        let (ring, kept) = self.context.node.shared().read(|state, shelf| {
-            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-            let plan = ring
-                .plans
-                .get(&id)
-                .ok_or(Rejection::UnknownPlan { plan: id })?;
-            // What the ring has become says nothing of what it was.
-            let moved_on = plan.base_layout_epoch != ring.layout_epoch;
-            let kept = moved_on.then(|| shelf.get(&name, plan.base_layout_epoch));
-            Ok::<_, ApiError>((ring.clone(), kept))
-        })?;
-        let facts = self
-            .context
-            .links
-            .while_leading(&name, |reports| reports.map(Facts::of));
-        let plan = computed(move || {
-            let base = kept.map(|bytes| {
-                let expect = Expect {
-                    cluster_id: None,
-                    ring: &name,
-                    held: None,
-                };
-                verify_and_decode(&bytes?, expect).ok()
-            });
-            status(&ring, id, base.as_ref(), facts.as_ref(), &request)
-        })
-        .await?;
-        Ok(v1::GetPlanResponse {
-            freshness: Some(freshness),
-            plan,
-        })
-    }
+        status(&ring, id, base.as_ref(), facts.as_ref(), &request)
+    })
+    .await?;
+    Ok(v1::GetPlanResponse {
+        freshness: Some(freshness),
+        plan,
+    })
 }
 
 /// What every view of a plan has.
@@ -171,7 +174,7 @@ fn status(
         .as_ref()
         .map(|base| outlook(base, plan, ring, facts, limit));
     Some(v1::PlanStatus {
-        outlook: outlook.map(|outlook| outlook_message(ring, outlook)),
+        outlook: outlook.map(|outlook| outlook_message(&request.ring, ring, outlook)),
         lists: if request.lists {
             lists(plan, base.as_ref())
         } else {
@@ -198,7 +201,7 @@ fn lists(plan: &Plan, base: Option<&Base<'_>>) -> Vec<v1::PlannedList> {
     plan.target.iter().map(change).collect()
 }
 
-fn outlook_message(ring: &RingState, outlook: Outlook) -> v1::PlanOutlook {
+fn outlook_message(ring_name: &str, ring: &RingState, outlook: Outlook) -> v1::PlanOutlook {
     v1::PlanOutlook {
         changed_ranges: outlook.changed_ranges,
         copies: outlook.copies,
@@ -218,7 +221,7 @@ fn outlook_message(ring: &RingState, outlook: Outlook) -> v1::PlanOutlook {
         grace_ms: ring.config.grace_ms,
         undo: outlook.undo.into_iter().map(undo).collect(),
         unknown: outlook.unknown.iter().map(ToString::to_string).collect(),
-        warnings: outlook.warnings,
+        warnings: hints::fill_all(&outlook.warnings, ring_name),
     }
 }
 

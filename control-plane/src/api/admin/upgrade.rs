@@ -1,20 +1,20 @@
 //! Rolling upgrades: which versions run, and raising the feature level.
 
-use annulus_membership::{Command, Request};
+use annulus_membership::{Command, Outcome, Request};
 use annulus_proto::v1::{
     self,
     upgrade_status::{Agent, Server},
 };
 use annulus_ring::FeatureLevel;
 
-use super::{
-    admin::answer,
-    pass_on::{Call, Place, admin_of, explain, passed},
-    status::ApiError,
-};
+use super::Admin;
 use crate::{
-    context::Context,
+    api::{
+        pass_on::{Call, Place, explain, forward},
+        status::ApiError,
+    },
     raft::inspect::{Reports, hash_at},
+    server::context::Context,
 };
 
 /// Longest version string of an agent, in bytes.
@@ -23,7 +23,7 @@ const MAX_VERSION: usize = 64;
 const QUOTED: usize = 3;
 
 /// Whether an agent may connect to a cluster at `level`.
-pub(super) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), ApiError> {
+pub(crate) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), ApiError> {
     if build.version.len() > MAX_VERSION
         || !build.version.bytes().all(|byte| byte.is_ascii_graphic())
     {
@@ -39,11 +39,19 @@ pub(super) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), 
 }
 
 /// Asks the leader, because agents connect to it. Answers here if the leader is too old for that.
-pub(super) async fn status(context: &Context, call: Call) -> Result<v1::UpgradeStatus, ApiError> {
+pub(super) async fn status(
+    admin: &Admin,
+    call: Call,
+    request: v1::UpgradeStatusRequest,
+) -> Result<v1::UpgradeStatus, ApiError> {
+    let context = &admin.context;
     if let Place::Leader(leader) = call.place(context).await? {
-        let mut client = admin_of(context, &leader.endpoint)?;
-        let reply = client.get_upgrade_status(call.pass_on(v1::UpgradeStatusRequest {}));
-        match passed(call, &leader, false, reply).await {
+        match forward!(
+            context,
+            call,
+            leader.get_upgrade_status(request),
+            mutates = false
+        ) {
             Err(ApiError::LeaderTooOld(_)) => {}
             reply => return reply,
         }
@@ -52,10 +60,12 @@ pub(super) async fn status(context: &Context, call: Call) -> Result<v1::UpgradeS
 }
 
 pub(super) async fn finalize(
-    context: &Context,
+    admin: &Admin,
     call: Call,
+    _: v1::FinalizeUpgradeRequest,
 ) -> Result<v1::FinalizeUpgradeResponse, ApiError> {
-    let status = status(context, call).await?;
+    let context = &admin.context;
+    let status = status(admin, call, v1::UpgradeStatusRequest {}).await?;
     let raises = status.target_level > status.feature_level;
     if raises && !status.blockers.is_empty() {
         let (quoted, rest) = status.blockers.split_at(status.blockers.len().min(QUOTED));
@@ -90,7 +100,8 @@ pub(super) async fn commit(
     let outcome = context.node.propose(request, call.work()).await;
     context.metrics.proposed(kind, &outcome);
     match outcome {
-        Ok(outcome) => answer(outcome).map(drop),
+        Ok(Outcome::Applied(_)) => Ok(()),
+        Ok(Outcome::Rejected(rejection)) => Err(rejection.into()),
         Err(error) => Err(explain(context, error.into()).await),
     }
 }

@@ -6,12 +6,14 @@ use annulus_membership::Command;
 use annulus_proto::v1::{self, verify_state_response::Server};
 use tokio::time::Instant;
 
-use super::{
-    pass_on::{Call, explain},
-    status::ApiError,
-    upgrade::commit,
+use super::{Admin, upgrade::commit};
+use crate::{
+    api::{
+        pass_on::{Call, explain},
+        status::ApiError,
+    },
+    raft::inspect::hash_at,
 };
-use crate::{context::Context, raft::inspect::hash_at};
 
 /// How long followers get to apply the checkpoint.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -19,9 +21,11 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
 pub(super) async fn verify(
-    context: &Context,
+    admin: &Admin,
     call: Call,
+    _: v1::VerifyStateRequest,
 ) -> Result<v1::VerifyStateResponse, ApiError> {
+    let context = &admin.context;
     let before = match context.node.linearize(call.patience()).await {
         Ok(index) => index,
         Err(error) => return Err(explain(context, error.into()).await),

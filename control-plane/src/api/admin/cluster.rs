@@ -1,0 +1,177 @@
+//! Cluster initialization and status.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use annulus_proto::{convert, v1};
+use annulus_ring::FeatureLevel;
+
+use super::{Admin, ring::show_rings};
+use crate::{
+    api::{
+        pass_on::{Call, Place, forward, probe, troubles},
+        show,
+        status::ApiError,
+    },
+    raft::{InitError, Standing},
+};
+
+pub(super) async fn init(
+    admin: &Admin,
+    call: Call,
+    request: v1::InitClusterRequest,
+) -> Result<v1::InitClusterResponse, ApiError> {
+    let mut servers = BTreeMap::new();
+    for server in &request.servers {
+        let endpoint = convert::endpoint("servers.endpoint", &server.endpoint)?;
+        if server.id == 0 {
+            return Err(ApiError::field("servers.id", "0; server ids start at 1"));
+        }
+        if servers.insert(server.id, endpoint.to_string()).is_some() {
+            let reason = format!("{} is named twice", server.id);
+            return Err(ApiError::field("servers.id", reason));
+        }
+    }
+    let own = admin.context.config.server_id.get();
+    match servers.get(&own) {
+        Some(endpoint) if *endpoint == admin.context.endpoint.as_str() => {}
+        Some(endpoint) => {
+            let reason = format!(
+                "server {own} is named at {endpoint}, it advertises {}",
+                admin.context.endpoint
+            );
+            return Err(ApiError::Init(InitError::BadServers { reason }));
+        }
+        None => {
+            let reason = format!("server {own}, which was asked, is not among them");
+            return Err(ApiError::Init(InitError::BadServers { reason }));
+        }
+    }
+    if !admin.context.node.standing().initialised() {
+        let member = look_at_peers(admin, &servers).await?;
+        if let Some(member) = member {
+            wait_to_be_told(admin, &call, member).await?;
+        }
+    }
+    let level = (request.feature_level > 0).then_some(FeatureLevel(request.feature_level));
+    let others: Vec<String> = servers
+        .iter()
+        .filter(|(id, _)| **id != own)
+        .map(|(_, endpoint)| endpoint.clone())
+        .collect();
+    let cluster_id = admin
+        .context
+        .node
+        .init_at(servers, level, call.left())
+        .await
+        .map_err(ApiError::Init)?;
+    tracing::info!(%cluster_id, "cluster is initialised");
+    let all_know = every_server_knows(admin, &others);
+    // A server that is gone meanwhile does not hold up the answer.
+    let _ = tokio::time::timeout(call.patience(), all_know).await;
+    Ok(v1::InitClusterResponse {
+        feature_level: admin.context.node.shared().level().0,
+        cluster_id: convert::id128_bytes(cluster_id.0),
+    })
+}
+
+/// Every server named must answer under its id and belong to no cluster: a group founded
+/// with a member of another would be two clusters at once, or none. Gives one that is a member
+/// of this very group already, if there is one.
+async fn look_at_peers(
+    admin: &Admin,
+    servers: &BTreeMap<u64, String>,
+) -> Result<Option<u64>, ApiError> {
+    let own = admin.context.config.server_id.get();
+    let mut member = None;
+    for (&id, endpoint) in servers.iter().filter(|(id, _)| **id != own) {
+        let refuse = |reason: String, silent| ApiError::BadPeer {
+            id,
+            endpoint: endpoint.clone(),
+            reason,
+            silent,
+        };
+        let status = match probe(&admin.context, endpoint).await {
+            Ok(status) => status,
+            Err(error) => {
+                let reason = format!("does not answer ({error})");
+                return Err(refuse(reason, true));
+            }
+        };
+        let found = status.freshness.map_or(0, |freshness| freshness.server_id);
+        if found != id {
+            return Err(refuse(format!("says that it is server {found}"), false));
+        }
+        // Being a member of this very group is what a repeated call finds.
+        let group: BTreeMap<u64, String> = status
+            .servers
+            .into_iter()
+            .map(|server| (server.id, server.endpoint))
+            .collect();
+        if !group.is_empty() && group != *servers {
+            return Err(refuse(
+                "belongs to another cluster already".to_owned(),
+                false,
+            ));
+        }
+        if !group.is_empty() {
+            member = Some(id);
+        }
+    }
+    Ok(member)
+}
+
+/// Waits until every server knows its cluster: whichever is asked next must not deny it.
+async fn every_server_knows(admin: &Admin, others: &[String]) {
+    const ASK_AGAIN: Duration = Duration::from_millis(20);
+    for endpoint in others {
+        let knows = || async {
+            let status = probe(&admin.context, endpoint).await;
+            status.is_ok_and(|status| !status.servers.is_empty())
+        };
+        while !knows().await {
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+    }
+}
+
+/// `member` is in the group and this server is not: it hears of it in a moment when the group
+/// was founded just now, and never when its data directory is not the one it had. Founding it
+/// here would give a vote to a server that has forgotten its votes.
+async fn wait_to_be_told(admin: &Admin, call: &Call, member: u64) -> Result<(), ApiError> {
+    let mut standings = admin.context.node.standings();
+    let told = standings.wait_for(Standing::initialised);
+    match tokio::time::timeout(call.patience(), told).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(ApiError::Forgotten {
+            own: admin.context.config.server_id.get(),
+            member,
+        }),
+    }
+}
+
+pub(super) async fn status(
+    admin: &Admin,
+    call: Call,
+    request: v1::ClusterStatusRequest,
+) -> Result<v1::ClusterStatus, ApiError> {
+    match admin.place(call, request.mode).await? {
+        (Place::Here, freshness) => {
+            // Whoever asks so asks with a local read: that one asks nobody else.
+            let troubles = if freshness.linearizable {
+                troubles(&admin.context).await
+            } else {
+                BTreeMap::new()
+            };
+            let rings = show_rings(admin, freshness);
+            Ok(show::cluster(&admin.context, rings, freshness, troubles))
+        }
+        (Place::Leader(leader), _) => {
+            forward!(
+                &admin.context,
+                call,
+                leader.get_cluster_status(request),
+                mutates = false
+            )
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Calls about nodes, zones and their membership changes.
+
+use std::collections::BTreeSet;
+
+use annulus_membership::{Blocked, Change, ChangeId, Restart, RingCommand, restart};
+use annulus_proto::{convert, v1};
+use annulus_ring::NodeId;
+
+use super::{Admin, Decoded, change_command, unknown_ring};
+use crate::api::{
+    changes,
+    pass_on::{Call, Place, forward},
+    status::ApiError,
+};
+
+pub(super) fn join(request: &v1::JoinNodeRequest) -> Decoded {
+    let zone = match request.zone.as_str() {
+        "" => None,
+        zone => Some(convert::zone("zone", zone)?),
+    };
+    let weight = request
+        .weight
+        .map(|weight| convert::weight("weight", weight))
+        .transpose()?;
+    let node = convert::node_id("node", &request.node)?;
+    let change = Change::Join {
+        node,
+        zone,
+        weight,
+        accept: request.accept,
+    };
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn drain(request: &v1::DrainNodeRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    let expected = request.expected_layout_epoch;
+    Ok(change_command(
+        Change::Drain { node },
+        request.steps,
+        expected,
+    ))
+}
+
+pub(super) fn replace(request: &v1::ReplaceNodeRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    let by = convert::node_id("by", &request.by)?;
+    let burial = request.burial.clone().map(changes::burial);
+    let change = Change::Replace { node, by, burial };
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn remove(request: &v1::RemoveNodeRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    let burial = changes::burial(request.burial.clone().unwrap_or_default());
+    let change = Change::Remove { node, burial };
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn set_weight(request: &v1::SetWeightRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    let weight = convert::weight("weight", request.weight)?;
+    let change = Change::Weight { node, weight };
+    Ok(change_command(
+        change,
+        request.steps,
+        request.expected_layout_epoch,
+    ))
+}
+
+pub(super) fn set_zone(request: &v1::SetZoneRequest) -> Decoded {
+    let change = Change::Zone {
+        node: convert::node_id("node", &request.node)?,
+        zone: convert::zone("zone", &request.zone)?,
+        accept: request.accept,
+    };
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn drain_zone(request: &v1::DrainZoneRequest) -> Decoded {
+    let change = Change::DrainZone {
+        zone: convert::zone("zone", &request.zone)?,
+        accept: request.accept,
+    };
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn maintain(request: &v1::MaintainRequest) -> Decoded {
+    Ok(RingCommand::Maintain {
+        node: convert::node_id("node", &request.node)?,
+        for_ms: request.for_ms,
+        accept: request.accept,
+    })
+}
+
+pub(super) fn abort(request: &v1::AbortChangeRequest) -> Decoded {
+    let change = ChangeId(request.change_id);
+    Ok(RingCommand::Abort { change })
+}
+
+pub(super) fn settle(_: &v1::SettleRequest) -> Decoded {
+    Ok(RingCommand::Settle)
+}
+
+pub(super) async fn ok_to_restart(
+    admin: &Admin,
+    call: Call,
+    request: v1::OkToRestartRequest,
+) -> Result<v1::OkToRestartResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let wanted: BTreeSet<NodeId> = request
+        .nodes
+        .iter()
+        .map(|node| convert::node_id("nodes", node))
+        .collect::<Result<_, _>>()?;
+    // Who is there only the leader hears.
+    if let Place::Leader(leader) = call.place(&admin.context).await? {
+        return forward!(
+            &admin.context,
+            call,
+            leader.ok_to_restart(request),
+            mutates = false
+        );
+    }
+    let now_ms = admin.context.clock.now_ms();
+    let answer = admin.context.node.shared().read(|state, _| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        admin.context.links.with_reports(&name, |reports| {
+            let up = restart::up(ring, reports, now_ms);
+            restart::batches(ring, up, &wanted).map_err(ApiError::from)
+        })
+    })?;
+    Ok(restart_response(answer, admin.freshness_now(true)))
+}
+
+fn restart_response(answer: Restart, freshness: v1::Freshness) -> v1::OkToRestartResponse {
+    use v1::ok_to_restart_response::{Batch, Blocked as BlockedMessage};
+    let count = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
+    let batch = |nodes: Vec<NodeId>| Batch {
+        nodes: nodes.iter().map(ToString::to_string).collect(),
+    };
+    let blocked = |blocked: Blocked| BlockedMessage {
+        node: blocked.node.to_string(),
+        slot: blocked.slot.0,
+        up: count(blocked.up),
+        need: count(blocked.need),
+    };
+    v1::OkToRestartResponse {
+        freshness: Some(freshness),
+        together: answer.together,
+        batches: answer.batches.into_iter().map(batch).collect(),
+        blocked: answer.blocked.into_iter().map(blocked).collect(),
+    }
+}

@@ -1,0 +1,335 @@
+//! Calls about a ring as a whole.
+
+use annulus_membership::{
+    MAX_MEMBERS, Rejection, RingCommand, RingConfig, WarmUp, found_command, founders,
+};
+use annulus_proto::{
+    convert::{self, EpochRef},
+    v1::{self, planned_change::Change as Planned},
+};
+use annulus_ring::{Epoch, HashName, NodeId, Replication, RingKind, RingName, UnknownKind};
+use tokio::time::{Instant, timeout_at};
+
+use super::{Admin, Decoded, answer, change_command, request_id_of, unknown_ring};
+use crate::api::{
+    changes::checked,
+    computed,
+    pass_on::{Call, Place, forward},
+    show,
+    status::ApiError,
+};
+
+pub(super) fn create(request: &v1::CreateRingRequest) -> Decoded {
+    Ok(RingCommand::Create {
+        config: config_of(request)?,
+        accept: request.accept,
+    })
+}
+
+pub(super) fn set_replication(request: &v1::SetReplicationRequest) -> Decoded {
+    let change = checked(Planned::Replication(v1::PlannedReplication {
+        rf: request.rf,
+        w: request.w,
+        r: request.r,
+        accept: request.accept,
+    }))?;
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn convert(request: &v1::ConvertRequest) -> Decoded {
+    Ok(RingCommand::Convert {
+        hash: request
+            .hash
+            .as_deref()
+            .map(str::parse::<HashName>)
+            .transpose()?,
+        layout: request.layout.clone(),
+        double: request.double,
+    })
+}
+
+pub(super) fn pin(request: &v1::PinRequest) -> Decoded {
+    let change = checked(Planned::Pin(v1::PlannedPin {
+        node: request.node.clone(),
+        slots: request.slots.clone(),
+        owner: request.owner,
+    }))?;
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn unpin(request: &v1::UnpinRequest) -> Decoded {
+    let change = checked(Planned::Unpin(v1::PlannedUnpin {
+        node: request.node.clone(),
+        slots: request.slots.clone(),
+    }))?;
+    Ok(change_command(change, None, request.expected_layout_epoch))
+}
+
+pub(super) fn pause(request: &v1::BrakeRequest) -> Decoded {
+    let reason = request.reason.clone();
+    Ok(RingCommand::Pause { reason })
+}
+
+pub(super) fn hold(request: &v1::BrakeRequest) -> Decoded {
+    let reason = request.reason.clone();
+    Ok(RingCommand::Hold { reason })
+}
+
+pub(super) fn set_auto_remove(request: &v1::AutoRemoveRequest) -> Decoded {
+    let after_ms = request.after_ms;
+    Ok(RingCommand::AutoRemove { after_ms })
+}
+
+pub(super) fn discard_retained(request: &v1::DiscardRetainedRequest) -> Decoded {
+    let node = match request.node.as_str() {
+        "" => None,
+        node => Some(convert::node_id("node", node)?),
+    };
+    Ok(RingCommand::DiscardRetained { node })
+}
+
+pub(super) async fn bootstrap(
+    admin: &Admin,
+    call: Call,
+    request: v1::FoundRingRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let ring = convert::ring_name("ring", &request.ring)?;
+    if request.nodes.len() > MAX_MEMBERS {
+        let found = request.nodes.len();
+        return Err(ApiError::field(
+            "nodes",
+            format!("{found}, at most {MAX_MEMBERS}"),
+        ));
+    }
+    let nodes: Vec<NodeId> = request
+        .nodes
+        .iter()
+        .map(|node| convert::node_id("nodes", node))
+        .collect::<Result<_, _>>()?;
+    // The evidence is what the leader's links say, so the leader makes the command.
+    if let Place::Leader(leader) = call.place(&admin.context).await? {
+        return forward!(
+            &admin.context,
+            call,
+            leader.found_ring(request),
+            mutates = true
+        );
+    }
+    // A fresh leader has heard nobody yet: who is linked elsewhere is given time to come here.
+    let patience = Instant::now() + call.patience();
+    let mut looks = admin.context.links.looks();
+    let (state, founders) = loop {
+        looks.mark_unchanged();
+        let found = admin.context.node.shared().read(|state, _| {
+            if let Some(outcome) = state.answer(request_id) {
+                return Ok(Err(answer(outcome.clone(), &ring)));
+            }
+            let found = |reports: &mut _| {
+                let now_ms = admin.context.clock.now_ms();
+                founders(state, &ring, &nodes, reports, now_ms)
+            };
+            let founders = admin.context.links.with_reports(&ring, found)?;
+            Ok(Ok((state.rings[&ring].clone(), founders)))
+        });
+        match found {
+            Ok(Ok(found)) => break found,
+            Ok(Err(answer)) => return answer,
+            Err(Rejection::NotLinked {
+                silent_ms: None, ..
+            }) if matches!(timeout_at(patience, looks.changed()).await, Ok(Ok(()))) => {}
+            Err(rejection) => return Err(rejection.into()),
+        }
+    };
+    let command = computed(move || found_command(&state, founders, request.accept)).await??;
+    admin.propose(call, request_id, ring, command).await
+}
+
+pub(super) async fn list(
+    admin: &Admin,
+    call: Call,
+    request: v1::ListRingsRequest,
+) -> Result<v1::ListRingsResponse, ApiError> {
+    match admin.place(call, request.mode).await? {
+        (Place::Here, freshness) => Ok(v1::ListRingsResponse {
+            rings: show_rings(admin, freshness),
+            freshness: Some(freshness),
+        }),
+        (Place::Leader(leader), _) => {
+            forward!(
+                &admin.context,
+                call,
+                leader.list_rings(request),
+                mutates = false
+            )
+        }
+    }
+}
+
+pub(super) async fn get(
+    admin: &Admin,
+    call: Call,
+    request: v1::GetRingRequest,
+) -> Result<v1::RingStatus, ApiError> {
+    let ring = convert::ring_name("ring", &request.ring)?;
+    match admin.place(call, request.mode).await? {
+        (Place::Here, freshness) => show_ring(admin, &ring, freshness),
+        (Place::Leader(leader), _) => {
+            forward!(
+                &admin.context,
+                call,
+                leader.get_ring(request),
+                mutates = false
+            )
+        }
+    }
+}
+
+pub(super) async fn snapshot(
+    admin: &Admin,
+    call: Call,
+    request: v1::GetSnapshotRequest,
+) -> Result<v1::GetSnapshotResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let freshness = admin.freshness(call, request.mode).await?;
+    let snapshot = admin.context.node.shared().read(|state, shelf| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let epoch = if request.epoch == 0 {
+            ring.epoch
+        } else {
+            Epoch(request.epoch)
+        };
+        shelf
+            .get(&name, epoch)
+            .ok_or_else(|| ApiError::UnknownEpoch {
+                epoch: epoch.0,
+                oldest: shelf
+                    .epochs(&name)
+                    .first()
+                    .map_or(ring.epoch, |kept| kept.1),
+                newest: ring.epoch,
+                ring: name.clone(),
+            })
+    })?;
+    Ok(v1::GetSnapshotResponse {
+        freshness: Some(freshness),
+        snapshot: Some(snapshot),
+    })
+}
+
+pub(super) async fn epochs(
+    admin: &Admin,
+    call: Call,
+    request: v1::ListEpochsRequest,
+) -> Result<v1::ListEpochsResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let freshness = admin.freshness(call, request.mode).await?;
+    let kept = admin
+        .context
+        .node
+        .shared()
+        .read(|state, shelf| state.rings.contains_key(&name).then(|| shelf.epochs(&name)));
+    let epochs = kept.ok_or_else(|| unknown_ring(&name))?.into_iter();
+    Ok(v1::ListEpochsResponse {
+        freshness: Some(freshness),
+        epochs: epochs
+            .map(|(generation, epoch, checksum)| {
+                EpochRef {
+                    generation,
+                    epoch,
+                    checksum,
+                }
+                .into()
+            })
+            .collect(),
+    })
+}
+
+fn show_ring(
+    admin: &Admin,
+    name: &RingName,
+    freshness: v1::Freshness,
+) -> Result<v1::RingStatus, ApiError> {
+    let context = &admin.context;
+    context.node.shared().read(|state, _| {
+        let ring = state.rings.get(name);
+        ring.map(|ring| show::ring(context, state, name, ring, freshness))
+            .ok_or_else(|| unknown_ring(name))
+    })
+}
+
+pub(super) fn show_rings(admin: &Admin, freshness: v1::Freshness) -> Vec<v1::RingStatus> {
+    let context = &admin.context;
+    context.node.shared().read(|state, _| {
+        let rings = state.rings.iter();
+        rings
+            .map(|(name, ring)| show::ring(context, state, name, ring, freshness))
+            .collect()
+    })
+}
+
+/// Settings of a new ring; 0 and empty are defaults.
+fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
+    let small = |field: &'static str, value: u32| {
+        u8::try_from(value).map_err(|_| ApiError::field(field, format!("{value}, at most 255")))
+    };
+    let kind = match request.kind.as_str() {
+        "" => RingKind::default(),
+        kind => kind
+            .parse()
+            .map_err(|error: UnknownKind| ApiError::field("kind", error.to_string()))?,
+    };
+    let defaults = match kind {
+        RingKind::Durable => RingConfig::default(),
+        // There is nothing to lose in them, so nothing is kept longer than it must be.
+        RingKind::Cache => RingConfig {
+            kind,
+            soak_ms: 0,
+            grace_ms: 0,
+            ..RingConfig::default()
+        },
+    };
+    let or = |value: u8, default: u8| if value == 0 { default } else { value };
+    let rf = or(small("rf", request.rf)?, defaults.replication.rf);
+    let majority = rf / 2 + 1;
+    Ok(RingConfig {
+        slot_bits: or(small("slot_bits", request.slot_bits)?, defaults.slot_bits),
+        hash: if request.hash.is_empty() {
+            HashName::default()
+        } else {
+            request.hash.parse::<HashName>()?
+        },
+        seed: request.seed,
+        replication: Replication {
+            rf,
+            w: or(small("w", request.w)?, majority),
+            r: or(small("r", request.r)?, majority),
+        },
+        soak_ms: request.soak_ms.unwrap_or(defaults.soak_ms),
+        grace_ms: request.grace_ms.unwrap_or(defaults.grace_ms),
+        kind,
+        warm_up: request
+            .warm_up
+            .as_ref()
+            .map_or(Ok(WarmUp::None), warm_up_of)?,
+        serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
+        safety_window_ms: request.safety_window_ms,
+    })
+}
+
+fn warm_up_of(message: &v1::WarmUp) -> Result<WarmUp, ApiError> {
+    let (limit_ms, found) = (message.limit_ms, message.hit_ratio_permille);
+    if found == 0 {
+        return Ok(WarmUp::Time { time_ms: limit_ms });
+    }
+    let hit_ratio_permille = u16::try_from(found).map_err(|_| {
+        ApiError::field(
+            "warm_up.hit_ratio_permille",
+            format!("{found}, at most 1000"),
+        )
+    })?;
+    Ok(WarmUp::HitRatio {
+        hit_ratio_permille,
+        limit_ms,
+    })
+}

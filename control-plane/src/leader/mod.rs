@@ -1,0 +1,8 @@
+//! Work that only the Raft leader does: tracking agents and reconciling rings.
+//!
+//! Nothing here is persistent. A new leader rebuilds it from the log and from agents' reports.
+
+pub(crate) mod confirm;
+pub(crate) mod drive;
+pub(crate) mod greeting;
+pub(crate) mod links;
