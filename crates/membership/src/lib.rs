@@ -38,7 +38,7 @@ pub use rules::{burial, conversion, evidence, expected, fold, restart};
 
 use model::{members, packed};
 use reconcile::chores;
-use rules::{cache, levels, preflight, window};
+use rules::{cache, preflight, window};
 
 pub use cache::WarmUp;
 pub use command::*;

@@ -52,7 +52,7 @@ pub enum ApplyError {
         range: TokenRange,
     },
     /// The table's list is not the change's old one.
-    #[error("range {range}: the list before is not the one that the change names")]
+    #[error("range {range}: the current replica set differs from the one that the change expects")]
     OtherBase {
         /// The change's range.
         range: TokenRange,

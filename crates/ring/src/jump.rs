@@ -45,8 +45,8 @@ pub struct Jump {
 pub enum JumpError {
     /// Another number than the last would leave.
     #[error(
-        "handle {handle} has bucket {bucket}; only the last, {last}, may leave, or other keys \
-         than its own would move"
+        "cannot remove handle {handle} from bucket {bucket}: jump hashing can remove only the last \
+         bucket, {last}, without moving other keys"
     )]
     NotLast {
         /// Who would leave.
@@ -63,7 +63,7 @@ pub enum JumpError {
         handle: u16,
     },
     /// The handle has a bucket already, or is the one that pads lists.
-    #[error("handle {handle} has a bucket already, or is reserved")]
+    #[error("handle {handle} already has a bucket or is reserved")]
     Handle {
         /// The handle.
         handle: u16,

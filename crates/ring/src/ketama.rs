@@ -66,10 +66,10 @@ pub struct Ketama {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KetamaError {
     /// Nobody has weight, or every share is below one group of points.
-    #[error("no eligible server: no weight gives a single point")]
+    #[error("no eligible server: every weight is too small for a point on the ring")]
     NoEligibleServer,
     /// Two servers have one handle, or one has the handle that pads lists.
-    #[error("handle {handle} is given to two servers, or reserved")]
+    #[error("handle {handle} is reserved or assigned to two servers")]
     Handle {
         /// The offending handle.
         handle: u16,

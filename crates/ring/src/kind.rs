@@ -44,7 +44,7 @@ impl fmt::Display for RingKind {
 
 /// A kind that nobody knows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("kind of ring {found:?}; it is durable or cache")]
+#[error("unknown ring kind {found:?}, expected durable or cache")]
 pub struct UnknownKind {
     /// As given.
     pub found: String,

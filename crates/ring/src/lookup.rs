@@ -55,7 +55,10 @@ const NOBODY: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// The range's list is empty: the ring is not founded, or nobody is eligible.
-    #[error("epoch {epoch}: no node owns slot {slot}; found the ring or join a node with weight")]
+    #[error(
+        "no node owns slot {slot} at epoch {epoch}; bootstrap the ring or join a node with a \
+         nonzero weight"
+    )]
     NoOwner {
         /// The epoch asked.
         epoch: Epoch,

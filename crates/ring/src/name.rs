@@ -32,8 +32,8 @@ pub enum NameError {
     },
     /// A character that is not allowed, with its byte offset.
     #[error(
-        "{what} {value:?} has {found:?} at byte {at}; letters, digits, '.', '_' and '-' are \
-         allowed, the first a letter or digit"
+        "{what} {value:?} has {found:?} at byte {at}; use letters, digits, '.', '_' and '-', and \
+         start with a letter or digit"
     )]
     Character {
         /// Which kind of name.

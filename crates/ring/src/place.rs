@@ -72,13 +72,13 @@ impl From<&Member> for Candidate {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AssignError {
     /// Nobody has weight.
-    #[error("no eligible node: every weight is 0; join a node with weight")]
+    #[error("no eligible node: every weight is 0; join a node with a nonzero weight")]
     NoEligibleNode,
     /// A pin that no table can honour: its slot is not of this table, its node is no candidate
     /// with weight, the slot's other pins leave no place in its zone, or another owns the slot.
     #[error(
-        "slot {slot} cannot be pinned to handle {handle}: no such slot, no node with weight, or \
-         no place beside the slot's other pins"
+        "slot {slot} cannot be pinned to handle {handle}: the slot does not exist, the node is \
+         missing or has weight 0, or the pin conflicts with the slot's other pins"
     )]
     Pin {
         /// Its slot.
@@ -87,7 +87,7 @@ pub enum AssignError {
         handle: u16,
     },
     /// Two candidates have one handle, or one has the handle that pads lists.
-    #[error("handle {handle} is given to two candidates, or reserved")]
+    #[error("handle {handle} is reserved or assigned to two candidates")]
     Handle {
         /// The offending handle.
         handle: u16,

@@ -32,7 +32,11 @@ pub struct Move {
 /// If the tables differ in k.
 #[must_use]
 pub fn diff(old: &SlotTable, new: &SlotTable) -> Vec<SlotChange> {
-    assert_eq!(old.bits(), new.bits(), "tables of one k");
+    assert_eq!(
+        old.bits(),
+        new.bits(),
+        "both tables must have the same number of slots"
+    );
     if old.flat() == new.flat() {
         // Most epochs change no list, and everybody who reads deltas waits for this.
         return Vec::new();

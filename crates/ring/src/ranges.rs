@@ -21,7 +21,7 @@ pub struct RangeTable {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangeTableError {
     /// Tokens must rise.
-    #[error("token {:016x} does not follow {:016x}: tokens are sorted, each once", .token.0, .previous.0)]
+    #[error("token {:016x} is not greater than {:016x}; tokens must be sorted and unique", .token.0, .previous.0)]
     Order {
         /// The offending token.
         token: Token,
@@ -39,7 +39,7 @@ pub enum RangeTableError {
         rf: u8,
     },
     /// A list names a node twice, or the padding.
-    #[error("token {:016x} names handle {handle} twice, or it is reserved", .token.0)]
+    #[error("token {:016x} has duplicate or reserved handle {handle}", .token.0)]
     Handle {
         /// The token that closes the range.
         token: Token,

@@ -70,7 +70,9 @@ pub struct Replication {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicationError {
     /// rf is 0 or more than [`MAX_RF`], or w or r is 0 or more than rf.
-    #[error("replication rf={rf} w={w} r={r}: rf is 1 to 7, and w and r are 1 to rf")]
+    #[error(
+        "invalid replication rf={rf} w={w} r={r}: rf must be 1 to 7, and w and r must be 1 to rf"
+    )]
     OutOfRange {
         /// Replicas.
         rf: u8,
@@ -90,7 +92,7 @@ pub enum ReplicationError {
         r: u8,
     },
     /// Two owners could both acknowledge.
-    #[error("w={w} must be more than half of rf={rf}, or two owners could both acknowledge")]
+    #[error("w={w} must be more than half of rf={rf}, or two owners could both acknowledge writes")]
     NoMajority {
         /// Replicas.
         rf: u8,
@@ -267,7 +269,7 @@ impl SlotTable {
         let rf = usize::from(self.rf);
         assert!(
             list.len() <= rf,
-            "a list of {} in a table of rf {rf}",
+            "{} replicas in a table with rf {rf}",
             list.len()
         );
         let padded = &mut self.handles[slot.index() * rf..][..rf];

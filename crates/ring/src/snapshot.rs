@@ -109,13 +109,13 @@ pub struct Snapshot {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// A format from the future.
-    #[error("format {found} is not known here, expected {FORMAT}")]
+    #[error("unknown snapshot format {found}, expected {FORMAT}")]
     Format {
         /// As found.
         found: u32,
     },
     /// Epochs start at 1.
-    #[error("epoch 0 is never published")]
+    #[error("invalid epoch 0, expected at least 1")]
     EpochZero,
     /// Members must be sorted by id, each once.
     #[error("member {node} is out of order or listed twice")]
@@ -132,7 +132,7 @@ pub enum SnapshotError {
         handle: u16,
     },
     /// A list names a handle that no member has.
-    #[error("slot {slot} names handle {handle}, which no member has")]
+    #[error("slot {slot} refers to unknown handle {handle}")]
     UnknownHandle {
         /// The slot.
         slot: Slot,
@@ -140,7 +140,7 @@ pub enum SnapshotError {
         handle: u16,
     },
     /// A list names a node twice.
-    #[error("slot {slot} names handle {handle} twice")]
+    #[error("slot {slot} lists handle {handle} twice")]
     Twice {
         /// The slot.
         slot: Slot,
@@ -164,7 +164,7 @@ pub enum SnapshotError {
         rf: u8,
     },
     /// The replication changes, and some slot does not.
-    #[error("transition to another replication: {found} slots change, expected all {expected}")]
+    #[error("transition: a replication change covers {found} slots, expected all {expected}")]
     TargetCount {
         /// Slots that change.
         found: usize,
@@ -172,7 +172,7 @@ pub enum SnapshotError {
         expected: usize,
     },
     /// The table's rf differs from the layout's.
-    #[error("slot table of rf {found}, the layout says {expected}")]
+    #[error("the slot table has rf {found}, but the layout has rf {expected}")]
     TableRf {
         /// The table's.
         found: u8,

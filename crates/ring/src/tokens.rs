@@ -93,10 +93,10 @@ pub struct Override {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokensError {
     /// Nobody has weight.
-    #[error("no eligible node: every weight is 0; join a node with weight")]
+    #[error("no eligible node: every weight is 0; join a node with a nonzero weight")]
     NoEligibleNode,
     /// Two nodes have one handle, or one has the handle that pads lists.
-    #[error("handle {handle} is given to two nodes, or reserved")]
+    #[error("handle {handle} is reserved or assigned to two nodes")]
     Handle {
         /// The offending handle.
         handle: u16,
@@ -133,7 +133,7 @@ pub enum OverrideError {
         token: Token,
     },
     /// A hand-over changes the order of a list and nothing else.
-    #[error("the list of token {:016x} has other members than the one given", .token.0)]
+    #[error("the given replicas differ from the replica set of token {:016x}", .token.0)]
     OtherMembers {
         /// The range's token.
         token: Token,

@@ -186,7 +186,7 @@ fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
                 colour.filled(),
             );
             area.draw(&body).map_err(said)?;
-            let beyond = if value > chart.most { " (cut)" } else { "" };
+            let beyond = if value > chart.most { " (clipped)" } else { "" };
             let label = format!("{}{beyond}", figure(value));
             let room = x(value) + 7 + 7 * label.len() as i32;
             let ground = Rectangle::new([(x(value) + 3, from), (room, to)], WHITE.filled());
@@ -373,12 +373,12 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
             bars(
                 path,
                 &Bars {
-                    title: "Keys that get another owner, and the least that must",
+                    title: "Keys that change owner, compared with the minimum",
                     unit: "percent of all keys",
                     rows: events().map(|event| event.name.clone()).collect(),
                     series: vec![
                         series("moved", events().map(|event| percent(event.keys))),
-                        series("least possible", events().map(|event| percent(event.least))),
+                        series("minimum", events().map(|event| percent(event.least))),
                     ],
                     marks: Vec::new(),
                     most,
@@ -400,9 +400,9 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
                 let keys = || swept.iter().map(|swept| swept.keys.max_over_mean);
                 let requests = || swept.iter().map(|swept| swept.requests_max_over_mean);
                 let title = if name == "slots" {
-                    "More slots: how full the fullest owner is"
+                    "Maximum owner load by slot count"
                 } else {
-                    "More tokens: how full the fullest owner is"
+                    "Maximum owner load by token count"
                 };
                 let mut marks = vec![mark(1.0, "fair share")];
                 if report.hot_key.floor > 1.0 {
@@ -417,7 +417,7 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
                         } else {
                             "tokens per unit of weight"
                         },
-                        unit: "times the fair share",
+                        unit: "multiple of fair share",
                         steps: swept
                             .iter()
                             .map(|swept| text::grouped(swept.pieces))
@@ -447,7 +447,7 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
                 &Curves {
                     title: "Reads that reach the store after a change",
                     across: "time after the change (steps are not to scale)",
-                    unit: "times the store's reads before",
+                    unit: "multiple of baseline store reads",
                     steps: moments.iter().map(|moment| span(*moment)).collect(),
                     series: felt
                         .iter()
@@ -490,7 +490,7 @@ fn shares(report: &Simulation, path: &Path) -> Drawn {
             path,
             &Bars {
                 title,
-                unit: "times the fair share by weight",
+                unit: "multiple of fair share by weight",
                 rows: nodes.iter().map(|node| node.name.clone()).collect(),
                 series: vec![
                     series("before", nodes.iter().map(|node| node.before)),
@@ -512,8 +512,8 @@ fn shares(report: &Simulation, path: &Path) -> Drawn {
         path,
         &Curves {
             title,
-            across: "nodes, the fullest first",
-            unit: "times the fair share by weight",
+            across: "nodes, most loaded first",
+            unit: "multiple of fair share by weight",
             steps: (1..=count).map(|at| at.to_string()).collect(),
             series: vec![series("before", before), series("after", after)],
             marks: marks(),
@@ -537,8 +537,8 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
         bars(
             path,
             &Bars {
-                title: "How full the fullest owner and how empty the emptiest is",
-                unit: "times the fair share, by keys",
+                title: "Maximum and minimum owner load",
+                unit: "multiple of fair share, by keys",
                 rows: rows(),
                 series: vec![
                     series(
@@ -563,16 +563,16 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
         bars(
             path,
             &Bars {
-                title: "Keys that get another owner when one node joins, and when one leaves",
+                title: "Keys that change owner when one node joins or leaves",
                 unit: "percent of all keys",
                 rows: rows(),
                 series: vec![
                     series(
-                        "one joins",
+                        "a node joins",
                         layouts().map(|layout| Some(layout.join * 100.0)),
                     ),
                     series(
-                        "one leaves, from the middle",
+                        "a middle node leaves",
                         layouts().map(|layout| Some(layout.leave * 100.0)),
                     ),
                 ],
@@ -589,17 +589,23 @@ pub(crate) fn hashes(report: &HashComparison, directory: &Path) -> Result<Vec<St
     sheaf.draw("hashes.svg", |path| {
         let hashes = || report.hashes.iter();
         let top = most(hashes().map(|hash| hash.ring_worst), 1.5);
-        bars(path, &Bars {
-            title: "Rings of 160 points a node: the fullest owner, by the hash that draws the points",
-            unit: "times the fair share",
-            rows: hashes().map(|hash| hash.name.clone()).collect(),
-            series: vec![
-                series("in the mean of all rings", hashes().map(|hash| Some(hash.ring_max_over_mean))),
-                series("in the worst ring", hashes().map(|hash| Some(hash.ring_worst))),
-            ],
-            marks: vec![mark(1.0, "fair"), mark(1.2, "120 %")],
-            most: top,
-        })
+        bars(
+            path,
+            &Bars {
+                title: "Maximum owner load by hash function, with 160 tokens per node",
+                unit: "multiple of fair share",
+                rows: hashes().map(|hash| hash.name.clone()).collect(),
+                series: vec![
+                    series(
+                        "mean of all rings",
+                        hashes().map(|hash| Some(hash.ring_max_over_mean)),
+                    ),
+                    series("worst ring", hashes().map(|hash| Some(hash.ring_worst))),
+                ],
+                marks: vec![mark(1.0, "fair"), mark(1.2, "120 %")],
+                most: top,
+            },
+        )
     })?;
     Ok(sheaf.names)
 }

@@ -237,7 +237,7 @@ impl Checker<'_> {
                 Verdict::Holds
             };
             let text = format!(
-                "{} at least; a ring of 160 moves {}",
+                "minimum {}; a ring with 160 tokens per node moves {}",
                 percent(least),
                 percent(found)
             );
@@ -261,7 +261,7 @@ impl Checker<'_> {
         let as_full = drawn.part(|balance| balance.max_over_mean >= 4.3);
         let as_empty = drawn.part(|balance| balance.min_over_mean <= 0.04);
         let text = format!(
-            "{full:.2} x in the mean of {} rings; {} are as bad or worse",
+            "{full:.2} x on average over {} rings; {} are as bad or worse",
             grouped(self.rings.into()),
             percent(as_full)
         );
@@ -273,7 +273,7 @@ impl Checker<'_> {
             draw_verdict(as_full),
         );
         let text = format!(
-            "{empty:.3} x in the mean; {} are as bad or worse",
+            "{empty:.3} x on average; {} are as bad or worse",
             percent(as_empty)
         );
         self.add(
@@ -297,7 +297,7 @@ impl Checker<'_> {
         let (far, worse) = (deviation(&good), deviation(&bad));
         let cv = |drawn: &Drawn| drawn.mean(|balance| balance.cv);
         let text = format!(
-            "{} the largest, {} as CV, in the mean",
+            "maximum {}, CV {}, on average",
             percent(far),
             percent(cv(&good))
         );
@@ -315,7 +315,7 @@ impl Checker<'_> {
         );
         let times = cv(&bad) / cv(&good);
         let text = format!(
-            "more: {times:.1} x as CV ({} the largest, {} as CV)",
+            "higher: {times:.1} x the CV (maximum {}, CV {})",
             percent(worse),
             percent(cv(&bad))
         );
@@ -465,7 +465,8 @@ impl Checker<'_> {
             }
         };
         let text = format!(
-            "the newcomer owns {owned:.0} GiB; {changed:.0} GiB change owner, the rest by hand-overs that move no data"
+            "the new node owns {owned:.0} GiB; {changed:.0} GiB change owner, the rest by \
+             handovers that move no data"
         );
         self.add(
             "join to 120 nodes with 24 TiB",
@@ -498,7 +499,7 @@ impl Checker<'_> {
             });
             let felt = self.run(&plan)?.cache.swap_remove(0);
             let text = format!(
-                "{} cold; {} more misses/s beside 2,400: {:.1} x",
+                "{} cold; {} extra misses/s on top of 2,400: {:.1} x",
                 percent(felt.cold_reads),
                 grouped(felt.extra_misses_per_second.round() as u64),
                 felt.factor
@@ -508,7 +509,7 @@ impl Checker<'_> {
             } else {
                 Verdict::Wrong
             };
-            self.add(name, "the store feels it", felt.factor, text, verdict);
+            self.add(name, "store load rises", felt.factor, text, verdict);
         }
         Ok(())
     }
@@ -595,11 +596,11 @@ fn draw_verdict(part: f64) -> Verdict {
 impl Report for Claims {
     fn tables(&self) -> Vec<Table> {
         let title = format!(
-            "What is said, measured again with {} keys and up to {} rings",
+            "Common claims, measured with {} keys and up to {} rings",
             grouped(self.keys),
             grouped(self.rings.into())
         );
-        let mut table = Table::new(title, &["CLAIM", "SAID", "VERDICT", "FOUND"]);
+        let mut table = Table::new(title, &["CLAIM", "CLAIMED", "VERDICT", "MEASURED"]);
         for claim in &self.claims {
             table.row([
                 claim.name.clone(),
@@ -608,9 +609,9 @@ impl Report for Claims {
                 claim.found.clone(),
             ]);
         }
-        table.note("one draw: true of some ring, but the luck of its names; the mean over rings is the rule.");
+        table.note("one draw: true for some rings, depending on node names; the mean over rings is typical.");
         table.note(
-            "WRONG: below what must move for every node to have its share, whatever the layout.",
+            "WRONG: below the minimum that any layout must move to give every node its fair share.",
         );
         vec![table]
     }

@@ -120,11 +120,11 @@ impl std::str::FromStr for Event {
             let node = |at: usize| -> Result<NodeId, InputError> {
                 let word = words
                     .get(at)
-                    .ok_or_else(|| refused("no node is named".into()))?;
+                    .ok_or_else(|| refused("missing node name".into()))?;
                 NodeId::new(word).map_err(|error| refused(error.to_string()))
             };
             let only = |count: usize| match words.get(count) {
-                Some(word) => Err(refused(format!("{word:?} is one word too many"))),
+                Some(word) => Err(refused(format!("unexpected argument {word:?}"))),
                 None => Ok(()),
             };
             let number = |at: usize, what: &str| -> Result<u32, InputError> {
@@ -141,7 +141,9 @@ impl std::str::FromStr for Event {
                             .parse()
                             .ok()
                             .filter(|count| (1..=MAX_MEMBERS).contains(count))
-                            .ok_or_else(|| refused(format!("+{count} is not +1 to +10000")))?;
+                            .ok_or_else(|| {
+                                refused(format!("invalid count +{count}, expected +1 to +10000"))
+                            })?;
                         let one = Happening::Join {
                             name: None,
                             zone: None,
@@ -190,20 +192,24 @@ impl std::str::FromStr for Event {
                 }
                 "flap" => {
                     only(3)?;
-                    let times = number(2, "the number of times")?;
+                    let times = number(2, "the repeat count")?;
                     if times == 0 || times as usize * 2 > MAX_STEPS {
-                        return Err(refused(format!("{times} times, expected 1 to 50")));
+                        return Err(refused(format!(
+                            "the repeat count is {times}, expected 1 to 50"
+                        )));
                     }
                     happenings.push(Happening::Flap(node(1)?, times));
                 }
-                word => return Err(refused(format!("{word:?} is no event"))),
+                word => return Err(refused(format!("unknown event {word:?}"))),
             }
         }
         let flaps = happenings
             .iter()
             .any(|happening| matches!(happening, Happening::Flap(..)));
         if flaps && happenings.len() > 1 {
-            return Err(refused("a flap stands alone".into()));
+            return Err(refused(
+                "a flap cannot be combined with other events".into(),
+            ));
         }
         Ok(Self {
             text: text.trim().to_owned(),
@@ -229,7 +235,7 @@ pub fn after(
         nodes
             .iter()
             .position(|node| node.name == *name)
-            .ok_or_else(|| refused(format!("no node {name} at this time")))
+            .ok_or_else(|| refused(format!("node {name} does not exist at this point")))
     };
     let mut current = nodes.clone();
     let mut steps = Vec::new();
@@ -245,7 +251,7 @@ pub fn after(
                     weight: weight.unwrap_or_else(|| usual(&current)),
                 };
                 if current.iter().any(|other| other.name == node.name) {
-                    return Err(refused(format!("node {} is there already", node.name)));
+                    return Err(refused(format!("node {} already exists", node.name)));
                 }
                 *next_handle += 1;
                 if usize::from(*next_handle) > MAX_MEMBERS {
@@ -277,7 +283,7 @@ pub fn after(
     }
     let nobody = |nodes: &Nodes| nodes.iter().all(|node| node.weight == Weight::ZERO);
     if steps.iter().any(nobody) {
-        return Err(refused("no node with weight is left".into()));
+        return Err(refused("no node with a nonzero weight would remain".into()));
     }
     Ok(steps)
 }

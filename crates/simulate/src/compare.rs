@@ -122,7 +122,7 @@ pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison,
         return Err(crate::error::setting(
             "--nodes",
             nodes.len(),
-            "at least 2, as one leaves",
+            "at least 2, because one node leaves",
         ));
     }
     let step = |event: &str| -> Result<Nodes, InputError> {
@@ -254,12 +254,12 @@ impl Report for Comparison {
             "BY BYTES",
             "BY REQUESTS",
             "JOIN MOVES",
-            "X LEAST",
+            "X MIN",
             "LEAVE MOVES",
-            "X LEAST",
+            "X MIN",
             "WEIGHTS",
             "ZONES",
-            "CLIENT HAS",
+            "CLIENT STATE",
         ];
         let timed = self.layouts.iter().any(|layout| layout.lookup_ns.is_some());
         if timed {
@@ -289,19 +289,25 @@ impl Report for Comparison {
             table.row(cells);
         }
         table.note(format!(
-            "least: a join must move {}, the leaving of {} {}; below 1 x least, the fair shares are missed",
+            "minimum: a join must move {}, and removing {} must move {}; X MIN below 1 means \
+             unfair shares.",
             percent(self.least_join),
             self.leaves,
             percent(self.least_leave)
         ));
-        table.note("max/mean, min/mean, CV: keys owned over a node's fair share; the same maximum by bytes and by");
-        table.note("requests. Zones: places replicas over zones itself. Client has: estimated from the layout.");
+        table.note("max/mean, min/mean, CV: keys owned relative to fair share. By bytes, by requests: max/mean.");
+        table.note("zones: whether the layout is zone-aware. Client state: size estimated from the layout.");
         if timed {
-            table.note("ns: a lookup with its hash, best of 3; rendezvous asks every node, the rings here are the");
-            table.note("usual forty lines with a bucket index. `bench` has the figures of what clients really use.");
+            table.note(
+                "ns: lookup time including hashing, best of 3. Rendezvous scores every node; token \
+                 rings use a",
+            );
+            table.note(
+                "simple bucket index. See the benchmarks for the client library's lookup times.",
+            );
         }
         for left_out in &self.left_out {
-            table.note(format!("left out: {left_out}"));
+            table.note(format!("omitted: {left_out}"));
         }
         vec![table]
     }

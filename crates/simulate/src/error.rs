@@ -59,7 +59,7 @@ pub enum InputError {
         found: String,
     },
     /// A quoted field does not end on its line.
-    #[error("{path}, line {line}: a quote is opened and not closed")]
+    #[error("{path}, line {line}: unterminated quote")]
     Quote {
         /// The file as named.
         path: String,
@@ -95,7 +95,7 @@ pub enum InputError {
         column: &'static str,
     },
     /// Nothing to measure with.
-    #[error("{path}: no line holds a key")]
+    #[error("{path}: the file contains no keys")]
     NoKeys {
         /// The file as named.
         path: String,
@@ -141,23 +141,26 @@ impl InputError {
     #[must_use]
     pub fn next(&self) -> String {
         match self {
-            Self::File { .. } => "name a file that this user can read (or write)".into(),
+            Self::File { .. } => "check the path and its permissions".into(),
             Self::Damaged { .. } => {
-                "fetch or write the file again; `gzip -t` checks a compressed one".into()
+                "download or generate the file again; `gzip -t` checks a compressed file".into()
             }
             Self::Columns { .. } | Self::Header { .. } => {
-                "write key, bytes, requests separated by commas or tabs; a first line with these \
-                 names may put them in another order"
+                "use the columns key, bytes, requests, separated by commas or tabs; a header line \
+                 can change their order"
                     .into()
             }
-            Self::Number { .. } => "write digits alone: no sign, unit, point or blank".into(),
+            Self::Number { .. } => {
+                "use digits only, with no sign, unit, decimal point or space".into()
+            }
             Self::Quote { .. } => {
-                "double quotes inside a quoted field (\"\"); a record is one line".into()
+                "escape a quote inside a quoted field as \"\", and keep each record on one line"
+                    .into()
             }
             Self::EmptyKey { .. } => "remove the line or give it a key".into(),
-            Self::LineLength { .. } => "shorten the key, or leave the line out".into(),
-            Self::Sum { .. } => "split the trace; sums are kept exact below 2^53".into(),
-            Self::NoKeys { .. } => "name a file with one key a line".into(),
+            Self::LineLength { .. } => "shorten the key or remove the line".into(),
+            Self::Sum { .. } => "split the trace so that each sum stays below 2^53".into(),
+            Self::NoKeys { .. } => "use a file with one key per line".into(),
             Self::Setting { what, .. } => format!("correct {what}"),
             Self::Scenario { .. } => {
                 "correct the file; docs/placement.md lists every key with its default".into()

@@ -223,13 +223,13 @@ impl Report for HashComparison {
         );
         let mut header = vec![
             "HASH",
-            "OFFERED",
+            "SUPPORTED",
             "RING MAX/MEAN",
             "WORST RING",
             "RING CV",
-            "KEYS LUMP",
+            "DISPERSION",
             "EMPTY SLOTS",
-            "LAST BIT",
+            "BIT BIAS",
         ];
         let timed = self.hashes.iter().any(|hash| hash.ns.is_some());
         if timed {
@@ -252,10 +252,13 @@ impl Report for HashComparison {
             }
             table.row(cells);
         }
-        table.note("ring: the circle's own shares, no keys. Keys lump: variance over mean of keys in 2^14 slots, 1 as");
-        table.note("by chance. Last bit: how far the top 16 bits are from turning half the time when a key's last");
-        table.note("bit turns; 0 is good, 0.5 is not at all. Points and keys that differ at their ends stay side by");
-        table.note("side under bare FNV-1a: it overloads nodes, and is not offered.");
+        table.note(
+            "ring: shares of the token space. Dispersion: variance/mean of keys in 2^14 slots; 1 \
+             is random.",
+        );
+        table.note("bit bias: how far the top 16 hash bits are from flipping half the time when a key's last bit");
+        table.note("flips; 0 is ideal, 0.5 is worst. Bare FNV-1a clusters inputs that differ only at the end,");
+        table.note("which overloads nodes, so Annulus does not support it.");
         vec![table]
     }
 

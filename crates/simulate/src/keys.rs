@@ -174,7 +174,7 @@ impl Source {
                 synthetic.seed,
                 synthetic.popularity
             ),
-            Self::Keys(list) => format!("keys of {}, {}", list.path.display(), list.popularity),
+            Self::Keys(list) => format!("keys from {}, {}", list.path.display(), list.popularity),
             Self::Trace(path) => format!("trace {}", path.display()),
         }
     }
@@ -268,7 +268,7 @@ pub(crate) fn check_weights(
     }
     if sizes.least > sizes.most {
         let found = format!("{}..{}", sizes.least, sizes.most);
-        return Err(setting("--value-bytes", found, "least..most"));
+        return Err(setting("--value-bytes", found, "MIN..MAX"));
     }
     Ok(())
 }

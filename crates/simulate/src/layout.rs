@@ -207,12 +207,12 @@ impl Map {
         }
         if rf > 1 && !layout.replicates() {
             return Err(refused(format!(
-                "it places one copy of a key, not {rf}; say --rf 1"
+                "supports only rf 1, found rf {rf}; use --rf 1"
             )));
         }
         if nodes.iter().all(|node| node.weight.get() == 0) {
             return Err(refused(
-                "every weight is 0, nobody can own a key".to_owned(),
+                "every weight is 0, so no node can own a key".to_owned(),
             ));
         }
         Ok(match layout {
@@ -245,7 +245,7 @@ impl Map {
             }
             Layout::Rendezvous => {
                 let Hash::Named(name) = hash else {
-                    return Err(refused(format!("it does not take the hash {hash}")));
+                    return Err(refused(format!("does not support the hash {hash}")));
                 };
                 let rendezvous = ours::rendezvous(nodes, name, seed, rf);
                 Self::Rendezvous(rendezvous.map_err(|error| refused(error.to_string()))?)
@@ -259,7 +259,7 @@ impl Map {
                     nodes.iter().map(|node| node.weight).collect();
                 if weights.len() > 1 {
                     return Err(refused(
-                        "its buckets are all alike; give every node one weight".into(),
+                        "does not support weights; give every node the same weight".into(),
                     ));
                 }
                 let handles = nodes.iter().map(|node| node.handle).collect();
@@ -279,7 +279,9 @@ impl Map {
                     .map(|node| u64::from(node.weight.get() / unit))
                     .sum();
                 if count > MAX_BUCKETS {
-                    return Err(refused("the weights have no small common measure".into()));
+                    return Err(refused(
+                        "the weights cannot be reduced to small whole numbers".into(),
+                    ));
                 }
                 let handles = nodes
                     .iter()

@@ -120,7 +120,7 @@ impl Options {
         };
         let length = std::fs::metadata(path).map_err(refused)?.len();
         if length > MAX_FILE_BYTES {
-            let message = format!("{length} bytes, at most {MAX_FILE_BYTES} are read");
+            let message = format!("{length} bytes, at most {MAX_FILE_BYTES} are allowed");
             return Err(InputError::Scenario {
                 path: shown,
                 message,
@@ -234,8 +234,8 @@ impl Options {
             return cluster::regular(count, zones, self.weights.as_deref().unwrap_or(&[1]));
         }
         if self.nodes.is_some() || self.zones.is_some() || self.weights.is_some() {
-            let expected = "either nodes, zones and weights, or [[node]] one by one";
-            return Err(setting("nodes", "said in both ways", expected));
+            let expected = "either nodes, zones and weights, or [[node]] entries";
+            return Err(setting("nodes", "specified in both forms", expected));
         }
         if self.node.len() > annulus_ring::node::MAX_MEMBERS {
             return Err(setting("[[node]]", self.node.len(), "1 to 10,000"));
@@ -246,7 +246,7 @@ impl Options {
                 return Err(setting(
                     "[[node]]",
                     format!("{} twice", entry.name),
-                    "each name once",
+                    "unique names",
                 ));
             }
             let zone = entry.zone.clone();
@@ -264,7 +264,11 @@ impl Options {
             .map(one)
             .collect::<Result<_, _>>()?;
         if nodes.iter().all(|node| node.weight == Weight::ZERO) {
-            return Err(setting("weights", "all 0", "at least one node with weight"));
+            return Err(setting(
+                "weights",
+                "all 0",
+                "at least one node with a nonzero weight",
+            ));
         }
         Ok(nodes)
     }
@@ -281,7 +285,7 @@ impl Options {
         ];
         if said.into_iter().filter(|said| *said).count() > 1 {
             let expected = "one of --keys, --trace and --key-count";
-            return Err(setting("keys", "said in more than one way", expected));
+            return Err(setting("keys", "specified more than once", expected));
         }
         if let Some(path) = &self.trace {
             return Ok(Source::Trace(path.clone()));
@@ -324,9 +328,7 @@ impl Options {
                 .parse::<u64>()
                 .ok()
                 .filter(|bytes| *bytes < crate::keys::MAX_SUM)
-                .ok_or_else(|| {
-                    setting("--value-bytes", format!("{text:?}"), "BYTES or LEAST..MOST")
-                })
+                .ok_or_else(|| setting("--value-bytes", format!("{text:?}"), "BYTES or MIN..MAX"))
         };
         Ok(Sizes {
             least: number(least)?,
@@ -341,11 +343,7 @@ impl Options {
         }
         let Some(reads_per_second) = self.reads_per_second else {
             return match self.hit_ratio {
-                Some(ratio) => Err(setting(
-                    "--hit-ratio",
-                    ratio,
-                    "--reads-per-second beside it",
-                )),
+                Some(ratio) => Err(setting("--hit-ratio", ratio, "--reads-per-second as well")),
                 None => Ok(None),
             };
         };

@@ -82,7 +82,7 @@ impl Columns {
         if found != self.count {
             let expected = match self.count {
                 3 => "3: key, bytes, requests".to_owned(),
-                count => format!("{count}, as the header has"),
+                count => format!("{count}, as in the header"),
             };
             return Err(InputError::Columns {
                 path: path.to_owned(),

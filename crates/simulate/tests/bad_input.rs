@@ -66,10 +66,7 @@ fn a_bad_line_of_a_trace_is_named() {
             ", line 2: requests is \"9007199254740992\", expected a whole number below 2^53",
         ),
         ("a,1,1\n\n,1,1\n", ", line 3: the key is empty"),
-        (
-            "a,1,1\n\"b,1,1\n",
-            ", line 2: a quote is opened and not closed",
-        ),
+        ("a,1,1\n\"b,1,1\n", ", line 2: unterminated quote"),
         (
             "key,bytes\na,1\n",
             ", line 1: the header has no column \"requests\"",
@@ -78,8 +75,8 @@ fn a_bad_line_of_a_trace_is_named() {
             "a,9007199254740991,1\nb,1,1\n",
             ", line 2: the sum of bytes reaches 2^53",
         ),
-        ("", ": no line holds a key"),
-        ("key,bytes,requests\n", ": no line holds a key"),
+        ("", ": the file contains no keys"),
+        ("key,bytes,requests\n", ": the file contains no keys"),
     ] {
         assert_eq!(trace(text), expected, "{text:?}");
     }
@@ -159,7 +156,7 @@ fn settings_out_of_bounds_are_refused() {
                 weights: Some(vec![0]),
                 ..base()
             },
-            "layout slots: every weight is 0, nobody can own a key",
+            "layout slots: every weight is 0, so no node can own a key",
         ),
         (
             Options {
@@ -194,7 +191,7 @@ fn settings_out_of_bounds_are_refused() {
                 value_bytes: Some("9..1".into()),
                 ..base()
             },
-            "--value-bytes is 9..1, expected least..most",
+            "--value-bytes is 9..1, expected MIN..MAX",
         ),
         (
             Options {
@@ -216,7 +213,7 @@ fn settings_out_of_bounds_are_refused() {
                 rf: Some(3),
                 ..base()
             },
-            "layout jump: it places one copy of a key, not 3; say --rf 1",
+            "layout jump: supports only rf 1, found rf 3; use --rf 1",
         ),
         (
             Options {
@@ -224,7 +221,7 @@ fn settings_out_of_bounds_are_refused() {
                 weights: Some(vec![1, 2]),
                 ..base()
             },
-            "layout jump: its buckets are all alike; give every node one weight",
+            "layout jump: does not support weights; give every node the same weight",
         ),
     ] {
         assert_eq!(text(options), expected);
@@ -234,11 +231,17 @@ fn settings_out_of_bounds_are_refused() {
 #[test]
 fn events_that_make_no_sense_are_refused() {
     for (event, expected) in [
-        ("jion n9", "event \"jion n9\": \"jion\" is no event"),
-        ("drain", "event \"drain\": no node is named"),
-        ("drain n99", "event \"drain n99\": no node n99 at this time"),
-        ("join n1", "event \"join n1\": node n1 is there already"),
-        ("join +0", "event \"join +0\": +0 is not +1 to +10000"),
+        ("jion n9", "event \"jion n9\": unknown event \"jion\""),
+        ("drain", "event \"drain\": missing node name"),
+        (
+            "drain n99",
+            "event \"drain n99\": node n99 does not exist at this point",
+        ),
+        ("join n1", "event \"join n1\": node n1 already exists"),
+        (
+            "join +0",
+            "event \"join +0\": invalid count +0, expected +1 to +10000",
+        ),
         (
             "join n9 rack=1",
             "event \"join n9 rack=1\": \"rack=1\" is not zone=Z or weight=W",
@@ -249,15 +252,15 @@ fn events_that_make_no_sense_are_refused() {
         ),
         (
             "flap n1 51",
-            "event \"flap n1 51\": 51 times, expected 1 to 50",
+            "event \"flap n1 51\": the repeat count is 51, expected 1 to 50",
         ),
         (
             "flap n1 2, drain n2",
-            "event \"flap n1 2, drain n2\": a flap stands alone",
+            "event \"flap n1 2, drain n2\": a flap cannot be combined with other events",
         ),
         (
             "drain n1 n2",
-            "event \"drain n1 n2\": \"n2\" is one word too many",
+            "event \"drain n1 n2\": unexpected argument \"n2\"",
         ),
     ] {
         let error = refused(&Options {
@@ -281,7 +284,10 @@ fn a_scenario_file_says_which_line_is_wrong() {
     );
     std::fs::write(&path, "nodes = 5\n[[node]]\nname = \"a\"\n").expect("a file");
     let error = refused(&Options::read(&path).expect("syntax is fine"));
-    assert!(error.to_string().contains("said in both ways"), "{error}");
+    assert!(
+        error.to_string().contains("specified in both forms"),
+        "{error}"
+    );
 }
 
 #[test]

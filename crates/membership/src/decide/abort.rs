@@ -28,7 +28,10 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
             let notes = if others.is_empty() {
                 Vec::new()
             } else {
-                vec![format!("change(s) {} wait again", others.join(", "))]
+                vec![format!(
+                    "change(s) {} returned to the queue",
+                    others.join(", ")
+                )]
             };
             Ok(Decision { events, notes })
         }
@@ -36,8 +39,8 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
             Ok(Decision {
                 events: vec![Event::FlipBackBegun { change: id }],
                 notes: vec![
-                    "reads go back to the old lists now; the change is aborted when every gainer \
-                     has heard it"
+                    "reads are rolling back to the old replica sets; the abort completes when \
+                     every incoming replica has acknowledged it"
                         .to_owned(),
                 ],
             })

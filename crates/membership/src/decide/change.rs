@@ -37,7 +37,9 @@ pub(crate) fn decide(
     quotes_no_survivor(ring, change)?;
     let mut notes = fold::price(ring, &before, change);
     if !ring.founded {
-        notes.push("collected: it becomes a member when the ring is founded".to_owned());
+        notes.push(
+            "join recorded: the node becomes a member when the ring is bootstrapped".to_owned(),
+        );
     } else if let Some(transition) = &ring.transition {
         notes.push(format!("queued behind transition {}", transition.id));
     }
@@ -64,7 +66,7 @@ fn removed(ring: &RingState, change: &Change, node: &NodeId) -> Decision {
             Event::ChangeDone { id },
         ],
         notes: vec![format!(
-            "{node} was drained already: it is removed, and its retained copies are not waited for"
+            "{node} was already drained: removed it without waiting for it to delete its retained copies"
         )],
     }
 }
@@ -92,7 +94,7 @@ pub(super) fn by_steps(
     let mut notes = whole.notes;
     if row.len() > 1 {
         notes.push(format!(
-            "a row of {} changes, each with a transition of its own; withdrawing one ends the row",
+            "split into {} changes, one transition each; aborting one cancels the rest",
             row.len()
         ));
     }

@@ -61,11 +61,12 @@ pub(super) fn begin(
         return Err(Rejection::NodeDown { node: node.clone() });
     }
     let mut notes = vec![format!(
-        "every member stops serving for a moment; if one does not within {} s, all goes on as before",
+        "every member briefly stops serving; the conversion is canceled if a member has not \
+         stopped within {} s",
         conversion::CONVERSION_BUDGET_MS / 1000
     )];
     if ring.config.is_cache() {
-        notes.push("the cache begins cold".to_owned());
+        notes.push("the cache starts cold".to_owned());
     }
     let events = vec![Event::ConversionBegun { to }];
     Ok(Decision { events, notes })
@@ -74,11 +75,11 @@ pub(super) fn begin(
 /// Nothing moves, waits or is handed over: all of that names slots.
 fn at_rest(ring: &RingState) -> Result<(), Rejection> {
     let what = if let Some(transition) = &ring.transition {
-        format!("transition {} runs", transition.id)
+        format!("transition {} is running", transition.id)
     } else if let Some(wave) = &ring.wave {
-        format!("wave {} runs", wave.id)
+        format!("handover batch {} is running", wave.id)
     } else if let Some((id, _)) = ring.changes.iter().find(|(_, one)| !one.phase.ended()) {
-        format!("change {id} waits")
+        format!("change {id} is queued")
     } else {
         return Ok(());
     };

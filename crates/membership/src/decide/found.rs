@@ -64,7 +64,8 @@ pub(super) fn decide(
             });
         }
         notes.push(format!(
-            "founded with {} node(s) of rf {rf}: every range is short until more join",
+            "bootstrapped with {} node(s) for rf {rf}: every slot is under-replicated until more \
+             nodes join",
             weighty.len()
         ));
     }
@@ -76,7 +77,7 @@ pub(super) fn decide(
             });
         }
         notes.push(format!(
-            "{} zone(s) for rf {rf}: the loss of one zone may take several copies of a range",
+            "{} zone(s) for rf {rf}: a zone failure may lose several replicas of a slot",
             zones.len()
         ));
     }

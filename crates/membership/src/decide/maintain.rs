@@ -54,7 +54,8 @@ pub(super) fn decide(
         notes.push(refused.to_string());
     }
     notes.push(
-        "its ranges are handed over first; `annulus status` says when it can be stopped".to_owned(),
+        "the node hands over its slots first; `annulus status RING` shows when it can be stopped"
+            .to_owned(),
     );
     let events = set(node, Some(now_ms + for_ms));
     Ok(Decision { events, notes })

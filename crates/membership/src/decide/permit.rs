@@ -31,7 +31,7 @@ pub(super) fn discard(ring: &RingState, node: Option<&NodeId>) -> Result<Decisio
         });
     }
     let braked = ring.held.as_ref().or(ring.paused.as_ref());
-    let notes = braked.map(|brake| format!("nothing is deleted meanwhile: {}", brake.reason));
+    let notes = braked.map(|brake| format!("deletion is postponed: {}", brake.reason));
     Ok(Decision {
         events: vec![Event::RetainedDiscarded {
             node: node.cloned(),

@@ -39,7 +39,7 @@ impl<'de> Visitor<'de> for Lists {
     type Value = Vec<SlotChange>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("lists of ranges, packed or written out")
+        f.write_str("replica sets in packed or expanded form")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
@@ -56,7 +56,8 @@ fn unpack<E: Error>(text: &str) -> Result<Vec<SlotChange>, E> {
     let mut rest = &rows[..];
     let mut lists = Vec::new();
     while !rest.is_empty() {
-        let (list, after) = row(rest).ok_or_else(|| E::custom("a list of ranges is cut off"))?;
+        let (list, after) =
+            row(rest).ok_or_else(|| E::custom("a packed replica set is truncated"))?;
         lists.push(list);
         rest = after;
     }

@@ -54,7 +54,7 @@ pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
         way: WayBack::Drop,
         copies: 0,
         wasted: nothing,
-        words: "nothing is begun".to_owned(),
+        words: "nothing has started".to_owned(),
     }];
     let forward = Step::ALL
         .into_iter()
@@ -67,8 +67,8 @@ pub(super) fn ways(outlook: &Outlook) -> Vec<Undo> {
         copies: lost,
         wasted: outlook.copied,
         words: format!(
-            "the soak is over: {lost} copies are made again, by a change of its own; whoever still \
-             keeps its former copy takes only what changed since"
+            "the soak is over: a new change must rebuild {lost} replicas; nodes with a retained \
+             copy fetch only the differences"
         ),
     });
     ways
@@ -80,31 +80,31 @@ fn at(step: Step, outlook: &Outlook) -> Undo {
         Step::Prepared => {
             let ranges = outlook.hand_overs.leaving;
             let words = match ranges {
-                0 => "one entry; nothing was copied".to_owned(),
+                0 => "one log entry; nothing was copied".to_owned(),
                 _ => format!(
-                    "one entry; nothing was copied, and up to {ranges} range(s) have another owner, \
-                     which evening waves put right"
+                    "one log entry; nothing was copied, and primary rebalancing corrects up to \
+                     {ranges} slot(s) that changed owner"
                 ),
             };
             (WayBack::Abort, false, words)
         }
         Step::Writing => {
-            let words = "one entry; gainers throw away the writes they were given";
+            let words = "one log entry; incoming replicas discard the writes they received";
             (WayBack::Abort, false, words.to_owned())
         }
         Step::Copying | Step::CatchingUp | Step::Verified | Step::Joint => {
-            let words = "one entry; gainers throw away what they copied";
+            let words = "one log entry; incoming replicas discard the data they copied";
             (WayBack::Abort, true, words.to_owned())
         }
         Step::Switched => {
             let words = format!(
-                "nothing is copied; reads go back to the old lists at once, and the change ends when \
-                 {gainers} gainer(s) have heard it"
+                "nothing is copied; reads return to the old replica sets immediately, and the \
+                 change ends when {gainers} incoming node(s) have acknowledged the rollback"
             );
             (WayBack::FlipBack, true, words)
         }
         Step::FlippingBack => {
-            let words = "it is on its way back already";
+            let words = "the transition is already rolling back";
             (WayBack::FlipBack, true, words.to_owned())
         }
     };

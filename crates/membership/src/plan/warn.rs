@@ -19,13 +19,14 @@ pub(super) fn warnings(
     parties(outlook, plan, facts, &mut warnings);
     if let Some(brake) = &ring.paused {
         warnings.push(format!(
-            "movement is paused ({}): a commit is refused until `annulus ring resume`",
+            "movement is paused ({}); run `annulus ring resume RING` before committing the plan",
             brake.reason
         ));
     }
     if let Some(brake) = &ring.held {
         warnings.push(format!(
-            "deletion is on hold ({}): losers keep their copies until `annulus ring unhold`",
+            "deletion is on hold ({}): outgoing replicas keep their data until you run \
+             `annulus ring unhold RING`",
             brake.reason
         ));
     }
@@ -36,8 +37,8 @@ pub(super) fn warnings(
     };
     if uneven > 0 {
         warnings.push(format!(
-            "{uneven} range(s) are about to be handed over to even the owners out, which makes \
-             another layout: plan again when that is done"
+            "primary rebalancing is about to hand over {uneven} slot(s), which changes the layout; \
+             plan again when it finishes"
         ));
     }
     warnings
@@ -47,13 +48,13 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
     let spread = &outlook.spread;
     if spread.short_after > 0 {
         warnings.push(format!(
-            "{} range(s) will have fewer replicas than they should; {} have now",
+            "{} slot(s) will be under-replicated (currently {})",
             spread.short_after, spread.short_before
         ));
     }
     if spread.unspread_after > 0 {
         warnings.push(format!(
-            "{} range(s) will spread over fewer zones than possible; {} do now",
+            "{} slot(s) will span fewer zones than possible (currently {})",
             spread.unspread_after, spread.unspread_before
         ));
     }
@@ -61,8 +62,8 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
     let zones = zones.count();
     if zones < usize::from(rf) {
         warnings.push(format!(
-            "zone spread is not met: {zones} zone(s) for rf {rf}; the loss of one may take several \
-             copies of a range"
+            "zone spread is not met: {zones} zone(s) for rf {rf}; a zone failure may lose several \
+             replicas of a slot"
         ));
     }
     let all = u32::try_from(base.slots.slot_count()).unwrap_or(u32::MAX);
@@ -71,12 +72,12 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
             let zone = outlook.zones.iter().find(|zone| zone.zone == node.zone);
             let first = zone.is_some_and(|zone| zone.nodes_before == 0);
             let why = if first {
-                format!(", for it is the first node of zone {}", node.zone)
+                format!(" because it is the first node in zone {}", node.zone)
             } else {
                 String::new()
             };
             warnings.push(format!(
-                "{} will get a copy of everything{why}; bring more nodes in with it",
+                "{} will get a replica of every slot{why}; add more nodes in the same plan",
                 node.node
             ));
         }
@@ -86,8 +87,8 @@ fn layout(outlook: &Outlook, base: &Base<'_>, rf: u8, warnings: &mut Vec<String>
 fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
     for node in outlook.nodes.iter().filter(|node| node.lacking_bytes > 0) {
         warnings.push(format!(
-            "the disk of {} does not suffice: it gains about {} bytes and has {} free; make room \
-             first",
+            "{} has too little disk space: it will receive about {} bytes and has {} free; free up \
+             space first",
             node.node,
             node.gained_estimate.unwrap_or_default().bytes,
             node.free_bytes.unwrap_or(0)
@@ -101,19 +102,19 @@ fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
         .collect();
     if !unseen.is_empty() {
         warnings.push(format!(
-            "not yet heard how much room these have for what they gain: {}",
+            "free disk space has not been reported yet by: {}",
             names(&unseen)
         ));
     }
     if !outlook.unknown.is_empty() {
         let unknown: Vec<&NodeId> = outlook.unknown.iter().collect();
         let meaning = if outlook.copied.is_some() {
-            "their ranges are counted as the mean of the others'"
+            "their slots are assumed to be of average size"
         } else {
-            "bytes, keys and time are left out"
+            "byte, key and time estimates are omitted"
         };
         warnings.push(format!(
-            "not yet heard of what these hold: {}; {meaning}",
+            "data size has not been reported yet by: {}; {meaning}",
             names(&unknown)
         ));
     }
@@ -122,8 +123,7 @@ fn disks(outlook: &Outlook, warnings: &mut Vec<String>) {
 fn parties(outlook: &Outlook, plan: &Plan, facts: Option<&Facts>, warnings: &mut Vec<String>) {
     let Some(facts) = facts else {
         warnings.push(
-            "this server does not lead and knows nothing of nodes' data and disks; ask without \
-             --local"
+            "this server is not the leader and has no data or disk sizes; query the leader for estimates"
                 .to_owned(),
         );
         return;
@@ -136,7 +136,7 @@ fn parties(outlook: &Outlook, plan: &Plan, facts: Option<&Facts>, warnings: &mut
         let fact = facts.get(&holder.node, holder.incarnation);
         if !fact.is_some_and(|fact| fact.linked) {
             warnings.push(format!(
-                "{} is not linked: once committed, the changes wait until its agent runs",
+                "{} is not connected: once committed, the changes wait until its agent is running",
                 holder.node
             ));
         }

@@ -105,42 +105,42 @@ impl Lack {
     pub fn words(&self) -> String {
         match self {
             Self::Deleting => {
-                "they may be deleted; their node has not said yet that they are".into()
+                "deletion is authorized, but the node has not confirmed it yet".into()
             }
             Self::Grace { left_ms } => {
                 format!(
-                    "their grace has {} s of ring time left",
+                    "the grace period has {} s of ring time left",
                     left_ms.div_ceil(1000)
                 )
             }
             Self::Held { reason } => {
-                format!("deletion is on hold ({reason}); `annulus ring unhold` allows it again")
+                format!(
+                    "deletion is on hold ({reason}); release the hold with `annulus ring unhold RING`"
+                )
             }
             Self::Paused { reason } => {
-                format!("movement is paused ({reason}); `annulus ring resume` lets it go on")
+                format!("movement is paused ({reason}); continue with `annulus ring resume RING`")
             }
             Self::Transition { transition } => {
-                format!("transition {transition} runs; permits are given when it has ended")
+                format!("transition {transition} must finish before deletion is authorized")
             }
             Self::NotLinked { node } => {
                 format!(
-                    "{node} is not linked and must say that it holds the range; check its agent"
+                    "{node} must confirm that it holds the slot, but is not connected; check its agent"
                 )
             }
             Self::NotAdopted {
                 node,
                 found,
                 wanted,
-            } => format!("{node} acts by epoch {found}, epoch {wanted} is needed"),
+            } => format!("{node} is at epoch {found} and must reach epoch {wanted}"),
             Self::NotVerified { node } => {
-                format!("the copy of {node} was not yet found equal to its owner's")
+                format!("the replica on {node} has not been verified against the owner yet")
             }
             Self::TooFew => {
-                "there are fewer copies elsewhere, or in fewer zones, than there should be; join a \
-                 node"
-                    .into()
+                "the remaining replicas are too few or span too few zones; join a node".into()
             }
-            Self::Due => "nothing: the permit is due".into(),
+            Self::Due => "nothing: deletion is about to be authorized".into(),
         }
     }
 }

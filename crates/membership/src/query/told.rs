@@ -56,12 +56,13 @@ pub fn change_waits(
         ChangePhase::Queued => {
             let mut sentences = Vec::new();
             if !ring.founded {
-                sentences.push("collected: it waits for `annulus ring found`".to_owned());
+                sentences
+                    .push("join recorded, waiting for `annulus ring bootstrap RING`".to_owned());
                 return sentences;
             }
             if let Some(transition) = &ring.transition {
                 sentences.push(format!(
-                    "transition {} runs, at step {} {}; one runs at a time",
+                    "queued behind transition {}, which is at step {} {}",
                     transition.id,
                     transition.step.number(),
                     transition.step
@@ -70,11 +71,12 @@ pub fn change_waits(
             let fold = fold::fold(ring);
             if let Some((_, rejection)) = fold.refused.iter().find(|(other, _)| *other == id) {
                 sentences.push(format!(
-                    "it will be refused when its turn comes: {rejection}"
+                    "the change will be rejected when it reaches the front of the queue: {rejection}"
                 ));
             } else if !fold.accepted.contains(&id) {
                 sentences.push(
-                    "it cannot go in one transition with the changes before it, and goes after them"
+                    "the change cannot share a transition with the preceding changes and will run \
+                     after them"
                         .to_owned(),
                 );
             }

@@ -137,14 +137,10 @@ impl RingState {
         let mut warnings = Vec::new();
         let Shortfall { short, unspread } = self.shortfall();
         if short > 0 {
-            warnings.push(format!(
-                "{short} range(s) have fewer replicas than they should"
-            ));
+            warnings.push(format!("{short} slot(s) are under-replicated"));
         }
         if unspread > 0 {
-            warnings.push(format!(
-                "{unspread} range(s) spread over fewer zones than possible"
-            ));
+            warnings.push(format!("{unspread} slot(s) span fewer zones than possible"));
         }
         let down: Vec<&Member> = self
             .members
@@ -158,7 +154,7 @@ impl RingState {
             let lame = slots.filter(|slot| self.slots.list(*slot).iter().any(lies));
             let names: Vec<_> = down.iter().map(|member| member.node_id.as_str()).collect();
             warnings.push(format!(
-                "{} range(s) have a replica on a node that is down ({})",
+                "{} slot(s) have a replica on a node that is down ({})",
                 lame.count(),
                 names.join(", ")
             ));
@@ -172,16 +168,15 @@ impl RingState {
             let waiting = slots.slots().filter(lacks).count();
             if waiting > 0 {
                 warnings.push(format!(
-                    "{waiting} range(s) pinned to {node} are not on it yet: it gets them when it is up and others \
-                     hold them too"
+                    "{waiting} slot(s) pinned to {node} are not on it yet; they move once it is up \
+                     and other nodes also hold them"
                 ));
             }
         }
         let running = self.transition.as_ref();
         if let Some(Requorum { from, to }) = running.and_then(|one| one.requorum) {
             warnings.push(format!(
-                "replication changes from rf {} w {} r {} to rf {} w {} r {} with the running \
-                 transition",
+                "the running transition changes replication from rf {} w {} r {} to rf {} w {} r {}",
                 from.rf, from.w, from.r, to.rf, to.w, to.r
             ));
         }
@@ -201,8 +196,8 @@ impl RingState {
         let rf = usize::from(configured.rf);
         if zones.len() < rf {
             warnings.push(format!(
-                "zone spread is not met: {} zone(s) for rf {rf}; the loss of one may take \
-                 several copies of a range",
+                "zone spread is not met: {} zone(s) for rf {rf}; a zone failure may lose several \
+                 replicas of a slot",
                 zones.len()
             ));
         }
@@ -215,7 +210,7 @@ impl RingState {
             .collect();
         let alone = self.candidates().len() > rf;
         if alone && !full.is_empty() {
-            warnings.push(format!("{} carry 100 % of the ranges", full.join(", ")));
+            warnings.push(format!("every slot has a replica on {}", full.join(", ")));
         }
         warnings
     }

@@ -116,7 +116,7 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     let mut sentences = Vec::new();
     if let Some(brake) = &ring.paused {
         sentences.push(format!(
-            "movement is paused ({}); `annulus ring resume` lets it go on",
+            "movement is paused ({}); continue with `annulus ring resume RING`",
             brake.reason
         ));
     }
@@ -127,15 +127,15 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         sentences.push(match nodes[..] {
             [] => "the ring is being converted".to_owned(),
             [..] => format!(
-                "the ring is being converted: waiting for {} to stop serving; if that takes longer \
-                 than {seconds} s, all goes on as before",
+                "the ring is being converted: waiting for {} to stop serving; the conversion is \
+                 canceled after {seconds} s",
                 nodes.join(", ")
             ),
         });
     }
     if let Some(brake) = &ring.held {
         sentences.push(format!(
-            "deletion is on hold ({}); `annulus ring unhold` allows it again",
+            "deletion is on hold ({}); release the hold with `annulus ring unhold RING`",
             brake.reason
         ));
     }
@@ -143,20 +143,20 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let left_ms = maintenance.until_ms.saturating_sub(state.ring_time_ms);
         let owned = owned(ring, node);
         let what = if owned > 0 {
-            format!("{owned} range(s) are still to be handed over")
+            format!("it still has {owned} slot(s) to hand over")
         } else {
             "it owns nothing and can be stopped".to_owned()
         };
         sentences.push(format!(
-            "{node} is in maintenance for {} s more: {what}; `annulus node maintain .. --end` \
-             ends it",
+            "{node} is in maintenance for another {} s: {what}; end maintenance with \
+             `annulus node maintain RING {node} --end`",
             left_ms.div_ceil(1000)
         ));
     }
     if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring) {
         sentences.push(
-            "too many members are down to remove any by itself; look at the network first, then \
-             `annulus node remove --dead`"
+            "automatic removal is suspended because too many members are down; check the network, \
+             then remove each dead node with `annulus node remove RING NODE --dead`"
                 .to_owned(),
         );
     }
@@ -164,15 +164,15 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let lost = current(ring, reports, node).map_or(0, |report| report.unheld);
         if lost > 0 {
             sentences.push(format!(
-                "{node} holds no copy of {lost} range(s) that list it: its data was lost, and it \
-                 serves none of them; bring its disk back, or look at its log"
+                "{node} lost the data of {lost} assigned slot(s) and does not serve them; restore \
+                 its disk or check its log"
             ));
         }
         let unreached = current(ring, reports, node).map(|report| &report.unreached);
         for (owner, why) in unreached.into_iter().flatten() {
             sentences.push(format!(
-                "{node} cannot reach {owner} and asks it through other members; check the network \
-                 between the two ({why})"
+                "{node} cannot reach {owner} and is routing through other members; check the \
+                 network between them ({why})"
             ));
         }
     }
@@ -180,16 +180,19 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let (id, owner, ranges, successor) =
             (wave.id, &wave.owner, wave.slots.len(), &wave.successor);
         sentences.push(match wave.intent {
-            None => format!("wave {id}: {owner} hands {ranges} range(s) over to {successor}"),
+            None => format!(
+                "handover batch {id}: {owner} is handing over {ranges} slot(s) to {successor}"
+            ),
             Some(_) => format!(
-                "wave {id}: {successor} takes {ranges} range(s) over from {owner}, which is silent"
+                "failover batch {id}: {successor} is taking over {ranges} slot(s) from {owner}, \
+                 which is unresponsive"
             ),
         });
     }
     for (_, node, left_ms) in window::awaited(ring, reports, now_ms) {
         sentences.push(format!(
-            "{node} is taken for dead and may serve until its safety window has run out, in {} s at \
-             most; where nobody can refuse in its place, that is waited for",
+            "{node} was declared dead, but may serve until its safety window expires in at most {} \
+             s; slots with too few replicas to fence it wait until then",
             left_ms.div_ceil(1000)
         ));
     }
@@ -199,8 +202,8 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         if stuck > 0 {
             let owner = &owner.node_id;
             sentences.push(format!(
-                "{stuck} range(s) of {owner}, which is down, take no writes: too few other members \
-                 of their lists are up to take over; start {owner} or one of those members again"
+                "{stuck} slot(s) reject writes: their owner {owner} is down, and too few replicas \
+                 are up for failover; restart {owner} or another replica"
             ));
         }
     }
@@ -210,8 +213,9 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
             let kept = ring.retained.iter().filter(|copies| copies.node == *node);
             let ranges: usize = kept.map(|one| one.kept.len() + one.permitted.len()).sum();
             sentences.push(format!(
-                "{node} was drained and is down: it stays a member until it has deleted its copies of \
-                 {ranges} range(s); if it is gone for good, `annulus node remove --dead` takes it out"
+                "{node} was drained and is down: it stays a member until it deletes its retained \
+                 copies of {ranges} slot(s); if it is permanently lost, run \
+                 `annulus node remove RING {node} --dead`"
             ));
         }
     }
@@ -226,7 +230,7 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let left_ms = soak_left_ms(ring, transition, state.ring_time_ms);
         if left_ms > 0 {
             sentences.push(format!(
-                "soak: {} s of ring time left; `annulus node settle` ends it now",
+                "soak: {} s of ring time left; end it now with `annulus node settle RING`",
                 left_ms.div_ceil(1000)
             ));
         }
@@ -248,38 +252,39 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         }
         if ring.buried(node) {
             sentences.push(format!(
-                "{node} is taken for dead, but too few others are left to refuse reads of before in \
-                 its place: withdraw its removal, and ask for it again with `--stopped`"
+                "{node} was declared dead, but too few replicas remain to fence its stale reads; \
+                 abort the removal, make sure its process is stopped, then run \
+                 `annulus node remove RING {node} --dead --stopped REASON`"
             ));
             continue;
         }
         let down = |member: &Member| member.availability == Availability::Down;
         // It is waited for without end: nothing but its return or an operator's word helps.
         let gone = if ring.members.get(node).is_some_and(down) {
-            "; if it is gone for good, `annulus node remove --dead` goes on without it"
+            format!("; if it is permanently lost, run `annulus node remove RING {node} --dead`")
         } else {
-            ""
+            String::new()
         };
         sentences.push(match gap.what {
             Missing::Link => {
                 format!("waiting for {node} to report, {heard}; check its agent{gone}")
             }
             Missing::Ack(epoch) => {
-                format!("waiting for {node} to ack epoch {epoch}, {heard}{gone}")
+                format!("waiting for {node} to acknowledge epoch {epoch}, {heard}{gone}")
             }
             Missing::Ranges(count, proof) => {
                 let what = match proof {
                     Proof::Nothing => "report",
-                    Proof::Staged => "open staging for",
+                    Proof::Staged => "prepare to receive",
                     Proof::Copied => "copy",
                     Proof::Digests => "verify",
-                    Proof::Joint => "merge the last writes of",
+                    Proof::Joint => "catch up on",
                 };
                 let from = silent_among(&gap.from, ring, reports, now_ms);
                 let report = current(ring, reports, node).filter(|_| proof == Proof::Digests);
                 let lag = report.and_then(|report| outrun(report, transition.session()));
                 let lag = lag.unwrap_or_default();
-                format!("waiting for {node} to {what} {count} range(s), {heard}{from}{lag}{gone}")
+                format!("waiting for {node} to {what} {count} slot(s), {heard}{from}{lag}{gone}")
             }
         });
     }
@@ -301,13 +306,13 @@ fn beginning(ring: &RingState) -> Option<String> {
     let count = slots.len();
     (count > 0).then(|| match missing[..] {
         [] if burial::living(ring).is_empty() => format!(
-            "{count} range(s) of which nobody survives are to begin anew, empty, and no member with \
-             weight is up at which they could: bring any back"
+            "cannot recreate {count} slot(s) that have no surviving replica: no live node has a \
+             nonzero weight; restart a node"
         ),
-        [] => format!("{count} range(s) of which nobody survives are to begin anew, empty"),
+        [] => format!("{count} slot(s) have no surviving replica and will be recreated empty"),
         [..] => format!(
-            "{count} range(s) of which nobody is up are to begin anew, empty, and all changes wait for \
-             that: bring {} back, or take each out with `annulus node remove --dead`, too",
+            "all changes are blocked until {count} slot(s) with no live replica are recreated \
+             empty; restart {}, or remove each with `annulus node remove RING NODE --dead`",
             missing.join(", ")
         ),
     })
@@ -329,16 +334,16 @@ fn unready(ring: &RingState, reports: &Reports, owner: &NodeId, successor: &Node
         member.is_some_and(|member| member.availability == Availability::Up)
     };
     if let Some(away) = [owner, successor].into_iter().find(|node| !is_up(node)) {
-        return format!("; {away} counts as down until it has been back for a while");
+        return format!("; {away} stays marked down until its heartbeats are stable");
     }
     match current(ring, reports, successor) {
         Some(report) if report.unheld > 0 => {
             let count = report.unheld;
-            format!("; {successor} still gets copies of {count} range(s) that it lost")
+            format!("; {successor} is still restoring {count} lost slot(s)")
         }
         Some(report) if report.behind > 0 => {
             let count = report.behind;
-            format!("; {successor} still catches up in {count} range(s)")
+            format!("; {successor} is still catching up on {count} slot(s)")
         }
         _ => String::new(),
     }
@@ -369,15 +374,17 @@ fn leaving(
         Some(match silent {
             None => {
                 let lacking = unready(ring, reports, owner, successor);
-                format!(
-                    "waiting for {owner} to hand {ranges} range(s) over to {successor}{lacking}"
-                )
+                format!("waiting for {owner} to hand over {ranges} slot(s) to {successor}{lacking}")
             }
             Some(silent) => format!(
-                "waiting for {silent} to be linked, so that {owner} hands {ranges} range(s) over to \
-                 {successor}; {silent}: {}; start its agent again, or withdraw the change with \
-                 `annulus node abort`",
-                heard(reports.node(silent), now_ms)
+                "waiting for {silent} to connect ({}) so that {owner} can hand over {ranges} \
+                 slot(s) to {successor}; restart its agent, or run \
+                 `annulus node abort RING {change}`",
+                heard(reports.node(silent), now_ms),
+                change = transition
+                    .changes
+                    .first()
+                    .map_or("CHANGE".to_owned(), ToString::to_string)
             ),
         })
     };
@@ -392,7 +399,7 @@ fn silent_among(from: &[NodeId], ring: &RingState, reports: &Reports, now_ms: u6
     });
     let told = silent.map(|node| {
         let heard = heard(reports.node(node), now_ms);
-        format!("; from {node}, {heard}")
+        format!("; source {node}, {heard}")
     });
     told.collect()
 }
@@ -405,17 +412,17 @@ fn outrun(report: &NodeReport, session: SessionId) -> Option<String> {
     let lags = copies.filter_map(|((_, slot), standing)| Some((standing.lag?, *slot)));
     let (lag, slot) = lags.max()?;
     Some(format!(
-        "; new writes outrun it, in slot {slot} by {lag} record(s): it goes on by itself when they ease"
+        "; slot {slot} lags new writes by {lag} record(s) and will catch up when the write rate drops"
     ))
 }
 
 fn heard(report: Option<&NodeReport>, now_ms: u64) -> String {
     match report {
-        None => "never heard by this leader".to_owned(),
+        None => "no heartbeat received by this leader".to_owned(),
         Some(report) => {
             let seconds = now_ms.saturating_sub(report.heard_ms) / 1000;
-            let link = if report.linked { "" } else { "no link, " };
-            format!("{link}last heard {seconds} s ago")
+            let link = if report.linked { "" } else { "not connected, " };
+            format!("{link}last heartbeat {seconds} s ago")
         }
     }
 }

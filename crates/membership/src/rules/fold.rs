@@ -511,7 +511,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
         let zones = after.zones().len();
         if zones < usize::from(to.rf) {
             notes.push(format!(
-                "{zones} zone(s) for rf {}: the loss of one may take several copies of a range",
+                "{zones} zone(s) for rf {}: a zone failure may lose several replicas of a slot",
                 to.rf
             ));
         }
@@ -520,7 +520,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
         }
     } else if then < now {
         notes.push(format!(
-            "ranges will spread over {then} zone(s) instead of {now}"
+            "replicas will span {then} zone(s) instead of {now}"
         ));
     }
     if let Change::Zone { node, .. }
@@ -530,7 +530,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
         && after.carries_all(node, rf)
         && !expected.carries_all(node, rf)
     {
-        notes.push(format!("{node} will hold a copy of every range"));
+        notes.push(format!("{node} will hold a replica of every slot"));
     }
     notes
 }

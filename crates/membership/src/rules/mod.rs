@@ -6,7 +6,7 @@ pub mod conversion;
 pub mod evidence;
 pub mod expected;
 pub mod fold;
-pub(crate) mod levels;
+mod levels;
 pub(crate) mod preflight;
 pub mod restart;
 pub(crate) mod window;

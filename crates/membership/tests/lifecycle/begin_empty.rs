@@ -147,7 +147,7 @@ fn a_pin_that_is_not_kept_yet_is_told() {
     ring.pins.add(&id("a"), &Spans::of(others), PinKind::Member);
     let told = told(&ring);
     assert!(
-        told.len() == 1 && told[0].starts_with(&format!("{count} range(s)")),
+        told.len() == 1 && told[0].starts_with(&format!("{count} slot(s)")),
         "{told:?}"
     );
 }

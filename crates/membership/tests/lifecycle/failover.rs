@@ -267,7 +267,7 @@ fn what_cannot_fail_over_is_named() {
     assert!(
         waits
             .iter()
-            .any(|one| one.contains("take no writes") && one.contains("start a")),
+            .any(|one| one.contains("reject writes") && one.contains("start a")),
         "{waits:?}"
     );
 }

@@ -66,9 +66,7 @@ fn members_that_stay_prove_what_they_hold_before_fewer_copies_are_read() {
             &world.reports,
             world.now_ms,
         );
-        let told = waits
-            .iter()
-            .any(|line| line.contains("merge the last writes of"));
+        let told = waits.iter().any(|line| line.contains("to catch up on"));
         assert!(told, "{waits:?}");
         report(&mut world, |_| true, true);
         let advance = next(&mut world).expect("proven");

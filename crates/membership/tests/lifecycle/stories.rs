@@ -298,7 +298,7 @@ fn a_source_that_is_silent_is_named_where_a_gainer_waits_for_it() {
     assert_eq!(at(&world), Some(Step::CatchingUp));
     let ring = world.ring_state();
     let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
-    let named = |one: &String| one.contains("from a, last heard");
+    let named = |one: &String| one.contains("source a, last heartbeat");
     assert!(waits.iter().any(named), "{waits:?}");
 }
 
@@ -315,7 +315,9 @@ fn c53_writes_that_outrun_a_gainer_are_named_with_its_lag_until_they_ease() {
         assert_eq!(world.leader_acts(), None, "neither forth nor back");
         let ring = world.ring_state();
         let waits = waiting_for(&world.state, ring, &world.reports, world.now_ms);
-        let named = |one: &String| one.contains("for g to verify") && one.contains("slot 1 by 41");
+        let named = |one: &String| {
+            one.contains("for g to verify") && one.contains("slot 1 lags new writes by 41")
+        };
         assert!(waits.iter().any(named), "{waits:?}");
     }
     acts(&mut world, &["a", "g"]);

@@ -133,7 +133,7 @@ fn quorums_may_change_to_ones_that_a_window_fences() {
         world.change(Change::Replication { to, accept: false })
     };
     let refused = asked(None).unwrap_err().to_string();
-    assert!(refused.contains("--safety-window"), "{refused}");
+    assert!(refused.contains("without a safety window"), "{refused}");
     asked(Some(WINDOW_MS)).unwrap();
 }
 
@@ -152,7 +152,7 @@ fn old_reads_of_the_dead_end_with_its_window() {
     pass(&mut world, RUN_OUT_S - 1);
     assert_eq!(step(&world), Some(Step::Switched), "{}", waits(&world));
     assert!(
-        waits(&world).contains("c is taken for dead and may serve"),
+        waits(&world).contains("c was declared dead, but may serve"),
         "{}",
         waits(&world)
     );

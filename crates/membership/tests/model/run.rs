@@ -89,13 +89,9 @@ fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
     })
 }
 
-/// Reports a violation, after shrinking it unless `ANNULUS_MODEL_NO_SHRINK` is set.
+/// Shrinks what broke a promise, and says it.
 fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violation) -> ! {
     let count = moves.len();
-    assert!(
-        std::env::var_os("ANNULUS_MODEL_NO_SHRINK").is_none(),
-        "seed {seed}, episode {episode}, after {count} moves: {violation}"
-    );
     // Shrinking takes minutes where each try must wait until nothing moves any more.
     let whole = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed}-{episode}.txt"));
     let counterexample = shrink::Counterexample { moves, violation };

@@ -9,7 +9,8 @@ use crate::{Epoch, Generation, Incarnation, SessionId, Slot};
 pub enum Refusal {
     /// The slot changed after the sender's epoch: refresh, then route anew.
     #[error(
-        "slot {slot} changed since the sender's epoch; this node is at epoch {epoch}: refresh and route anew"
+        "slot {slot} changed after the sender's epoch, and this node is at epoch {epoch}; refresh \
+         the ring and retry"
     )]
     Stale {
         /// This node's.
@@ -22,7 +23,7 @@ pub enum Refusal {
         list: Vec<Peer>,
     },
     /// The sender knows a newer epoch, and it did not come here in time: try again.
-    #[error("this node is at epoch {epoch}, the sender at {asked}: try again shortly")]
+    #[error("this node is at epoch {epoch}, behind the sender's epoch {asked}; retry shortly")]
     Behind {
         /// This node's.
         generation: Generation,
@@ -32,7 +33,7 @@ pub enum Refusal {
         asked: Epoch,
     },
     /// A hand-over of the slot is under way: try again soon.
-    #[error("slot {slot} is sealed for a hand-over at epoch {epoch}: try again shortly")]
+    #[error("slot {slot} is sealed for a handover at epoch {epoch}; retry shortly")]
     Sealed {
         /// This node's.
         epoch: Epoch,
@@ -40,7 +41,7 @@ pub enum Refusal {
         slot: Slot,
     },
     /// The ring is being converted, and nobody serves: try again soon.
-    #[error("slot {slot}: the ring is being converted at epoch {epoch}: try again shortly")]
+    #[error("slot {slot}: the ring is being converted at epoch {epoch}; retry shortly")]
     Converting {
         /// This node's.
         generation: Generation,
@@ -51,7 +52,8 @@ pub enum Refusal {
     },
     /// The ring was converted after the slot was named: locate the key again.
     #[error(
-        "slot {slot} was named before the ring was converted, now at epoch {epoch}: route anew"
+        "slot {slot} was computed before the ring was converted (now at epoch {epoch}); look up \
+         the key again"
     )]
     Converted {
         /// This node's.
@@ -61,7 +63,7 @@ pub enum Refusal {
     },
     /// Another node owns the slot (or, for reads of any kind, this one is not in its read set).
     #[error(
-        "slot {slot} is not served here at epoch {epoch}: ask {}",
+        "slot {slot} is not served here at epoch {epoch}; its replicas are: {}",
         owner_of(list)
     )]
     NotOwner {
@@ -75,7 +77,7 @@ pub enum Refusal {
         list: Vec<Peer>,
     },
     /// This node is no member of the ring, or not in the slot's write set.
-    #[error("this node does not hold slot {slot} at epoch {epoch}: refresh and route anew")]
+    #[error("this node does not hold slot {slot} at epoch {epoch}; refresh the ring and retry")]
     NotMember {
         /// This node's.
         epoch: Epoch,
@@ -84,7 +86,8 @@ pub enum Refusal {
     },
     /// Another incarnation of this node's id is the member: this one is over.
     #[error(
-        "incarnation {own} of this node is over, {member} is the member: start with an empty directory"
+        "incarnation {own} of this node was replaced by incarnation {member}; restart it with an \
+         empty directory"
     )]
     Removed {
         /// This node's.
@@ -93,7 +96,10 @@ pub enum Refusal {
         member: Incarnation,
     },
     /// The sender's reign is over, or is not the slot's.
-    #[error("slot {slot}: reign {asked} is over, reign {reign} runs at epoch {epoch}: refresh")]
+    #[error(
+        "slot {slot}: the request has ownership term {asked}, expected {reign} at epoch {epoch}; \
+         refresh the ring"
+    )]
     Deposed {
         /// This node's.
         epoch: Epoch,
@@ -105,7 +111,10 @@ pub enum Refusal {
         asked: Epoch,
     },
     /// A packet of a session that is closed, or that never was.
-    #[error("session {asked:?} is closed, {running:?} runs at epoch {epoch}: drop the packet")]
+    #[error(
+        "transfer session {asked:?} is closed (current session at epoch {epoch}: {running:?}); \
+         drop the packet"
+    )]
     SessionClosed {
         /// This node's.
         epoch: Epoch,
@@ -115,7 +124,9 @@ pub enum Refusal {
         running: Option<SessionId>,
     },
     /// A list of the slot is shorter than w.
-    #[error("slot {slot} has {found} replicas at epoch {epoch}, a write needs {w}: join a node")]
+    #[error(
+        "slot {slot} has {found} replicas at epoch {epoch}, but a write needs {w}; join a node"
+    )]
     UnderReplicated {
         /// This node's.
         epoch: Epoch,
@@ -127,7 +138,10 @@ pub enum Refusal {
         w: usize,
     },
     /// The list names this node, but it holds no live copy: it never serves what it has not got.
-    #[error("slot {slot} is listed here at epoch {epoch} but no copy is held: see this node's log")]
+    #[error(
+        "slot {slot} is assigned to this node at epoch {epoch}, but its data is missing; check the \
+         node's log"
+    )]
     NoCopy {
         /// This node's.
         epoch: Epoch,
@@ -136,8 +150,8 @@ pub enum Refusal {
     },
     /// The control plane is not heard, and the ring's nodes then serve nobody.
     #[error(
-        "slot {slot}: this node hears nothing from the control plane since epoch {epoch} and its \
-         ring does not serve then: ask another member, or mend its link"
+        "slot {slot}: this node lost contact with the control plane at epoch {epoch}, and the ring \
+         forbids serving while isolated; try another replica or restore the connection"
     )]
     Isolated {
         /// This node's.
@@ -147,8 +161,8 @@ pub enum Refusal {
     },
     /// No leader confirmed this node for as long as the ring's safety window.
     #[error(
-        "slot {slot}: the safety window of this node is over, no leader has confirmed it since epoch \
-         {epoch}: ask another member, or mend its link"
+        "slot {slot}: this node's safety window expired because no leader has renewed it since \
+         epoch {epoch}; try another replica or restore the control-plane connection"
     )]
     WindowOver {
         /// This node's.
@@ -265,6 +279,6 @@ impl Refusal {
 fn owner_of(list: &[Peer]) -> String {
     match list.first() {
         Some(owner) => format!("{} at {}", owner.node_id, owner.endpoint),
-        None => "nobody, the slot has no owner".to_owned(),
+        None => "none (the slot has no owner)".to_owned(),
     }
 }

@@ -52,13 +52,13 @@ struct Entry<const N: usize> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// Tokens must rise, each once: of equal tokens the caller keeps the first.
-    #[error("token {token:?} is not after the one before it")]
+    #[error("token {token:?} is not greater than the previous token")]
     Order {
         /// The offending token.
         token: Token,
     },
     /// A list longer than any may be.
-    #[error("the range that {token:?} closes has {found} replicas, at most {MAX_RF} are allowed")]
+    #[error("the range ending at {token:?} has {found} replicas, at most {MAX_RF} are allowed")]
     TooLong {
         /// Its token.
         token: Token,

@@ -79,7 +79,7 @@ fn stages(plan: &Plan, progress: &dyn Progress) -> Result<(Vec<Stage>, Vec<Span>
             if stages.len() > cluster::MAX_STEPS {
                 return Err(InputError::Event {
                     text: event.text.clone(),
-                    problem: format!("more than {} steps in all", cluster::MAX_STEPS),
+                    problem: format!("more than {} steps in total", cluster::MAX_STEPS),
                 });
             }
         }
@@ -105,10 +105,7 @@ fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, I
         .filter(|tokens| weights * u64::from(*tokens) <= 1 << 20)
         .map(|per_weight| Layout::Tokens { per_weight });
     let layouts: Vec<Layout> = slots.chain(tokens).collect();
-    progress.start(
-        "more and fewer slots and tokens",
-        Some(layouts.len() as u64),
-    );
+    progress.start("varying slot and token counts", Some(layouts.len() as u64));
     let mut maps = Vec::new();
     for (done, layout) in (1..).zip(layouts) {
         let settings = Settings {

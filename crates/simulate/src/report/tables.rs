@@ -54,32 +54,34 @@ impl Simulation {
         ));
         if totals.repeated > 0 {
             table.note(format!(
-                "{} lines name a key again: their requests are added, the key is counted once",
+                "{} lines repeat a key: their requests are summed, and the key is counted once",
                 grouped(totals.repeated)
             ));
         }
         if totals.empty_lines > 0 {
             table.note(format!(
-                "{} empty lines are left out",
+                "{} empty lines were skipped",
                 grouped(totals.empty_lines)
             ));
         }
         if totals.repeats_unknown {
             table.note(format!(
-                "more than {} distinct keys: repeats of later ones count as keys",
+                "more than {} distinct keys: later keys are not deduplicated",
                 grouped(crate::keys::MAX_REMEMBERED as u64)
             ));
         }
         let snapshot = bytes(run.snapshot_bytes_estimate as f64);
         table.note(match run.lookup_ns {
             Some(ns) => {
-                format!("snapshot about {snapshot} (estimated); lookup {ns:.1} ns with its hash")
+                format!(
+                    "snapshot about {snapshot} (estimated); lookup {ns:.1} ns including hashing"
+                )
             }
             None => format!("snapshot about {snapshot} (estimated)"),
         });
         if run.unspread_keys > 0 {
             table.note(format!(
-                "{} of a million keys reach fewer zones than they could",
+                "{} keys per million span fewer zones than possible",
                 grouped(run.unspread_keys)
             ));
         }
@@ -88,12 +90,12 @@ impl Simulation {
 
     fn event_table(&self) -> Table {
         let replicas = self.run.rf > 1;
-        let mut header = vec!["EVENT", "NODES", "MOVED", "LEAST", "X LEAST", "BYTES"];
+        let mut header = vec!["EVENT", "NODES", "MOVED", "MINIMUM", "X MIN", "BYTES"];
         if replicas {
-            header.extend(["COPIES/KEY", "LEAST", "X LEAST", "COPIED"]);
+            header.extend(["COPIES/KEY", "MINIMUM", "X MIN", "COPIED"]);
         }
         header.extend(["DELTA", "MAX/MEAN"]);
-        let mut table = Table::new("What each event moves", &header);
+        let mut table = Table::new("Data movement per event", &header);
         for event in &self.events {
             let mut cells = vec![
                 event.name.clone(),
@@ -115,20 +117,28 @@ impl Simulation {
             cells.push(format!("{:.3}", event.max_over_mean));
             table.row(cells);
         }
-        table.note("moved: keys with another owner; least: what fair shares by weight need; below 1 x least,");
         table.note(
-            "newcomers got less than their share. Delta: estimated bytes that tell a client.",
+            "moved: keys that change owner. Minimum: movement needed for fair shares by weight; X \
+             MIN below 1",
+        );
+        table.note(
+            "means that new nodes got less than their share. Delta: estimated size of the client update.",
         );
         if replicas {
-            table.note("copies: new (key, replica) pairs, against shares by weight within zones.");
+            table.note("copies: new (key, replica) pairs, compared with fair shares by weight within zones.");
         }
         if self
             .events
             .iter()
             .any(|event| event.name.starts_with("flap"))
         {
-            table.note("flap: as if every leaving and coming back were acted on; Annulus marks a silent node down,");
-            table.note("moves nothing for replace_after, and so a flap costs 0.");
+            table.note(
+                "flap: assumes a rebalance on every departure and return. Annulus marks an \
+                 unresponsive node down",
+            );
+            table.note(
+                "and moves nothing until replace_after has passed, so a short flap moves no data.",
+            );
         }
         table
     }
@@ -174,14 +184,14 @@ impl Simulation {
 
     fn loss_table(&self) -> Table {
         let header = [
-            "LOST",
+            "FAILURE",
             "REQUESTS",
-            "KEYS GONE",
-            "BYTES GONE",
+            "KEYS LOST",
+            "BYTES LOST",
             "NO MAJORITY",
-            "BUSIEST LEFT",
+            "PEAK LOAD",
         ];
-        let mut table = Table::new("The loss of a node or a zone", &header);
+        let mut table = Table::new("Impact of a node or zone failure", &header);
         let is_node = |loss: &&Lost| loss.name.starts_with("node");
         let worst = |of: fn(&Lost) -> f64| {
             let nodes = self.losses.iter().filter(is_node);
@@ -198,22 +208,24 @@ impl Simulation {
             ]);
         };
         if let Some(loss) = worst(|loss| loss.requests) {
-            row(format!("{}, the worst by requests", loss.name), loss);
+            row(format!("{} (worst by requests)", loss.name), loss);
         }
         let harm = |loss: &Lost| loss.gone_keys + loss.unwritable_keys;
         if let Some(loss) = worst(harm).filter(|loss| harm(loss) > 0.0) {
-            row(format!("{}, the worst by keys", loss.name), loss);
+            row(format!("{} (worst by keys)", loss.name), loss);
         }
         for loss in self.losses.iter().filter(|loss| !is_node(loss)) {
             row(loss.name.clone(), loss);
         }
-        table.note("requests: those to keys that it owns. No majority: fewer copies left than writes need.");
+        table.note("requests: share whose owner failed. No majority: keys with too few replicas left for writes.");
         if self
             .losses
             .iter()
             .any(|loss| loss.busiest_survivor.is_some())
         {
-            table.note("busiest left: over its fair share, when the next of each list serves");
+            table.note(
+                "peak load: the busiest remaining node after failover, relative to its fair share",
+            );
         }
         table
     }
@@ -223,7 +235,7 @@ impl Simulation {
             return Table::default();
         };
         let title = format!(
-            "The store behind the cache: {} reads/s, {} hits, so {} reads/s reach it before",
+            "Backing store load: {} cache reads/s, {} hits, baseline of {} store reads/s",
             grouped(cache.reads_per_second as u64),
             percent(cache.hit_ratio),
             grouped((cache.reads_per_second * (1.0 - cache.hit_ratio)).round() as u64)
@@ -253,25 +265,22 @@ impl Simulation {
                 at(3_600.0),
             ]);
         }
-        table.note("factor: the store's reads over those before. A cold key misses once, then it is there;");
-        table.note("popular keys warm up first. Nothing is evicted in this reckoning.");
+        table.note("factor: store reads relative to the baseline. A cold key misses once and is then cached;");
+        table.note("popular keys warm up first. The model assumes no eviction.");
         table
     }
 
     fn sweep_table(&self) -> Table {
         let header = [
-            "PIECES",
-            "NUMBER",
+            "UNIT",
+            "COUNT",
             "PER NODE",
             "MAX/MEAN KEYS",
             "CV KEYS",
             "MAX/MEAN REQUESTS",
             "SNAPSHOT",
         ];
-        let mut table = Table::new(
-            "More slots or tokens: what they bring and what they weigh",
-            &header,
-        );
+        let mut table = Table::new("Balance and snapshot size by slot or token count", &header);
         for swept in &self.sweep {
             table.row([
                 swept.name.clone(),
@@ -283,34 +292,37 @@ impl Simulation {
                 bytes(swept.snapshot_bytes_estimate as f64),
             ]);
         }
-        table.note("tokens: per unit of weight. Four times the tokens halve the CV. Slots are dealt out and not");
         table.note(
-            "drawn: once a node has some dozens, what is left is chance among the keys themselves.",
+            "tokens: per unit of weight. Four times as many tokens halve the CV. Slots are \
+             assigned evenly:",
+        );
+        table.note(
+            "above a few dozen per node, the remaining imbalance comes from the keys themselves.",
         );
         table
     }
 
     fn hot_table(&self) -> Table {
         let hot = &self.hot_key;
-        let mut table = Table::new("The hottest key", &[]);
+        let mut table = Table::new("Hottest key", &[]);
         table.note(format!(
-            "{} gets {} of the requests: {:.2} x a node's fair share. Its owner {} cannot be below that,",
+            "{} gets {} of the requests: {:.2} x a node's fair share. Its owner {} has at least that load",
             hot.key,
             percent(hot.share),
             hot.floor,
             hot.owner
         ));
         table.note(format!(
-            "under any layout, however many slots or tokens; the busiest owner here is at {:.2} x.",
+            "with any layout and any number of slots or tokens; the busiest owner here is at {:.2} x.",
             hot.busiest
         ));
         table.note(if hot.floor >= 1.0 {
             format!(
-                "Only reading it from more places helps: from {} replicas or more, or from the clients' own memory.",
+                "To spread the load, read the key from at least {} replicas or cache it in the clients.",
                 hot.nodes_needed
             )
         } else {
-            "No key alone fills a node here.".to_owned()
+            "No single key exceeds a node's fair share.".to_owned()
         });
         table
     }
@@ -337,7 +349,7 @@ impl Simulation {
             shown.truncate(SHOWN_NODES / 2);
             shown.extend(tail);
             table.note(format!(
-                "{hidden} nodes between these are left out; -o json and -o csv have all"
+                "{hidden} nodes in the middle are omitted; -o json and -o csv list all nodes"
             ));
         }
         for share in shown {

@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TargetFault {
     /// Sorted, each once, of this table.
-    #[error("slots are not sorted, unique and of this ring")]
+    #[error("slots must be sorted, unique and within the ring")]
     Order,
     /// A handle nobody has.
     #[error("unknown handle {0}")]
     UnknownHandle(u16),
     /// Twice in one list.
-    #[error("handle {0} twice")]
+    #[error("duplicate handle {0}")]
     Twice(u16),
     /// A node without weight or that leaves.
-    #[error("handle {0} may not gain ranges")]
+    #[error("handle {0} is not eligible to receive slots")]
     NotEligible(u16),
     /// Shorter than it could be.
-    #[error("{found} replicas, {expected} are possible")]
+    #[error("found {found} replicas, expected {expected}")]
     Length {
         /// As is.
         found: usize,
@@ -27,7 +27,7 @@ pub enum TargetFault {
         expected: usize,
     },
     /// Fewer zones than it could have.
-    #[error("{found} zones, {expected} are possible")]
+    #[error("found {found} zones, expected {expected}")]
     Spread {
         /// As is.
         found: usize,
@@ -35,19 +35,19 @@ pub enum TargetFault {
         expected: usize,
     },
     /// The owner stays but is not first, or a new owner that did not hold the range.
-    #[error("its owner must stay first, or be replaced by a member of the old list")]
+    #[error("the owner must stay first or be replaced by an existing replica")]
     Owner,
     /// Nothing changes there.
-    #[error("the list is the one it has")]
+    #[error("the replica set is unchanged")]
     Unchanged,
     /// The replication changes, and the slot does not.
-    #[error("it is not in the target, though the replication of every range changes")]
+    #[error("the slot is missing, but a replication change must cover every slot")]
     Missing,
     /// A pin is not honoured.
-    #[error("it is pinned to handle {0}, which the list lacks")]
+    #[error("the replica set lacks pinned handle {0}")]
     Unpinned(u16),
     /// A leaving node still has a list.
-    #[error("handle {0} leaves, but would still hold the range")]
+    #[error("handle {0} is leaving, but would still hold the slot")]
     StillHeld(u16),
 }
 
@@ -55,16 +55,16 @@ pub enum TargetFault {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum EvidenceFault {
     /// A node of the barrier is missing, or one too many.
-    #[error("nodes are not those of the barrier")]
+    #[error("the reporting nodes differ from those that the step requires")]
     Nodes,
     /// Another life.
-    #[error("node {0} is of another incarnation")]
+    #[error("node {0} reported a different incarnation")]
     Incarnation(NodeId),
     /// Another session.
-    #[error("node {0} speaks of another session")]
+    #[error("node {0} reported a different session")]
     Session(NodeId),
     /// Not adopted.
-    #[error("node {node} acked epoch {found}, {wanted} is needed")]
+    #[error("node {node} acknowledged epoch {found}, expected at least {wanted}")]
     Epoch {
         /// Who.
         node: NodeId,
@@ -74,10 +74,10 @@ pub enum EvidenceFault {
         wanted: Epoch,
     },
     /// Who copies, or how many ranges, is not as in the target.
-    #[error("copies are not those of the target")]
+    #[error("the reported copies do not match the target placement")]
     Copies,
     /// The two ends disagree.
-    #[error("{0} and the owners it copies from do not agree")]
+    #[error("the report of {0} does not match those of its source owners")]
     Roots(NodeId),
 }
 
@@ -85,37 +85,40 @@ pub enum EvidenceFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WaveFault {
     /// Sorted, unique, of this ring, 1 to 64; of a failover 1 to 1,024.
-    #[error("slots are not sorted, unique, of this ring, and 1 to 64 (1 to 1,024 in a failover)")]
+    #[error("expected 1 to 64 sorted, unique slots within the ring (1 to 1,024 in a failover)")]
     Order,
     /// Not the first of the list.
-    #[error("the named owner does not own it")]
+    #[error("the given node is not the owner")]
     NotOwner,
     /// Not in the list.
-    #[error("the successor is no member of its list")]
+    #[error("the successor is not in the replica set")]
     NotMember,
     /// Not in the new list.
-    #[error("the successor is no member of its new list")]
+    #[error("the successor is not in the new replica set")]
     NotInTarget,
     /// Only before step 2 of a range whose owner leaves, or while nothing moves.
-    #[error("a running transition moves it")]
+    #[error("a transition is moving the slot")]
     Moving,
     /// F differs between owner and successor, is of another reign, or some are missing.
-    #[error("the successor does not hold what the owner sealed")]
+    #[error("the successor has not caught up to the owner's sealed position")]
     NotHeld,
     /// Another life than the member's.
-    #[error("sealed or confirmed in another incarnation")]
+    #[error("the seal or confirmation came from a different incarnation")]
     Incarnation,
     /// Failover of an owner that is not committed as down.
-    #[error("the owner is not down; a living owner hands over by itself")]
+    #[error("failover requires the owner to be down")]
     OwnerUp,
     /// Failover to a member that is committed as down.
     #[error("the successor is down")]
     SuccessorDown,
     /// A planned wave ends by what its owner sealed, a failover by what members refuse.
-    #[error("the wave is of the other kind: planned, or of a silent owner")]
+    #[error("the command does not match the batch's kind (planned handover or failover)")]
     OtherKind,
     /// Too few members refuse the old reign, or too few of their tails were read.
-    #[error("{found} of the {needed} members that must refuse the old reign and give their tails")]
+    #[error(
+        "only {found} of {needed} required replicas have fenced the old ownership term and \
+         supplied their latest writes"
+    )]
     Quorum {
         /// Members that count.
         found: u8,
@@ -128,15 +131,15 @@ pub enum WaveFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PermitFault {
     /// Grace runs.
-    #[error("its grace has {0} ms of ring time left")]
+    #[error("the grace period has {0} ms of ring time left")]
     Grace(u64),
     /// A transition touches the range.
-    #[error("a transition touches the range")]
+    #[error("a transition is moving the slot")]
     Moving,
     /// Evidence is not of the read set, too old, or of another life.
-    #[error("the read set has not all reported verified copies")]
+    #[error("not every replica in the read set has reported a verified copy")]
     Unverified,
     /// Fewer copies than min(rf, nodes with weight), or narrower spread.
-    #[error("too few copies elsewhere")]
+    #[error("too few replicas would remain")]
     TooFew,
 }

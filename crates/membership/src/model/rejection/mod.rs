@@ -1,4 +1,7 @@
 //! A command refused by `decide`: an answer, not a failure. Nothing was touched.
+//!
+//! Messages name no flags. The CLI adds those, and takes their values from a leading `node NAME` or a
+//! trailing `(slots LIST)`.
 
 mod fault;
 
@@ -16,10 +19,10 @@ pub use fault::{EvidenceFault, PermitFault, TargetFault, WaveFault};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// No `Init` yet.
-    #[error("the cluster is not initialised; run `annulus cluster init`")]
+    #[error("the cluster is not initialized; run `annulus cluster init`")]
     NotInitialised,
     /// Another cluster id.
-    #[error("the cluster is already initialised under another id")]
+    #[error("the cluster is already initialized with a different ID")]
     AlreadyInitialised,
     /// The command belongs to a level that the cluster has not reached.
     #[error(
@@ -32,25 +35,25 @@ pub enum Rejection {
         current: FeatureLevel,
     },
     /// Name is taken.
-    #[error("ring {ring} exists")]
+    #[error("ring {ring} already exists")]
     RingExists {
         /// Which.
         ring: RingName,
     },
     /// No such ring.
-    #[error("ring {ring} does not exist; `annulus ring list` shows those that do")]
+    #[error("ring {ring} does not exist; see `annulus ring list`")]
     UnknownRing {
         /// Which.
         ring: RingName,
     },
     /// Too many rings.
-    #[error("{limit} rings exist, which is the most one control plane serves")]
+    #[error("the cluster has reached its limit of {limit} rings")]
     TooManyRings {
         /// The limit.
         limit: usize,
     },
     /// k out of range.
-    #[error("slot bits {found}: 1 to 18 are possible")]
+    #[error("invalid slot bits {found}, expected 1 to 18")]
     SlotBits {
         /// As asked.
         found: u8,
@@ -59,23 +62,20 @@ pub enum Rejection {
     #[error("{0}")]
     Replication(String),
     /// A setting that only caches have.
-    #[error("{setting} is a setting of cache rings; create the ring with --kind cache, or without")]
+    #[error("{setting} applies only to cache rings")]
     NotACache {
         /// Which.
         setting: String,
     },
     /// A setting that only durable rings have.
-    #[error(
-        "{setting} is a setting of durable rings: what a cache serves too long is an old entry; \
-         create the ring without"
-    )]
+    #[error("{setting} applies only to durable rings; create the cache ring without it")]
     NotDurable {
         /// Which.
         setting: String,
     },
     /// So short that every election ends it, or so long that nobody waits for it.
     #[error(
-        "a safety window of {found_ms} ms; it is {} s to {} h, or none",
+        "invalid safety window of {found_ms} ms, expected {} s to {} h, or none",
         SAFETY_WINDOW_MS.start() / 1_000,
         SAFETY_WINDOW_MS.end() / 3_600_000
     )]
@@ -84,40 +84,37 @@ pub enum Rejection {
         found_ms: u64,
     },
     /// The change takes nobody for dead whose safety window is waited for.
-    #[error("change {change} waits for no safety window; nothing is to be done")]
+    #[error("change {change} is not waiting for a safety window")]
     NoWindow {
         /// Which.
         change: ChangeId,
     },
     /// A share of nothing, or of more than all.
-    #[error("hit ratio {found} of 1,000; it is 1 to 1,000")]
+    #[error("invalid hit ratio of {found} per 1,000, expected 1 to 1,000")]
     HitRatio {
         /// As given.
         found: u16,
     },
     /// rf 1 has no replica to move from one list to another safely yet.
-    #[error(
-        "a ring of rf 1 cannot move ranges yet; `annulus ring replication` gives it more replicas \
-         first"
-    )]
+    #[error("a ring with rf 1 cannot move slots until its replication factor is raised")]
     SingleReplica,
     /// Founding twice.
-    #[error("ring {ring} is founded already; `annulus node join` adds a node")]
+    #[error("ring {ring} is already bootstrapped; add a node with `annulus node join {ring} NODE`")]
     AlreadyFounded {
         /// Which.
         ring: RingName,
     },
     /// Not founded yet.
-    #[error("ring {ring} is not founded; `annulus ring found {ring}` does that")]
+    #[error("ring {ring} is not bootstrapped; run `annulus ring bootstrap {ring}`")]
     NotFounded {
         /// Which.
         ring: RingName,
     },
     /// Nobody to found with.
-    #[error("no node to found with: start agents, then name them or join them")]
+    #[error("no nodes to bootstrap the ring with; start their agents, then name or join the nodes")]
     NoFounders,
     /// A founder that is not what the proposer saw.
-    #[error("founder {node} is not registered as incarnation {incarnation}")]
+    #[error("initial member {node} is not registered as incarnation {incarnation}")]
     FounderChanged {
         /// Who.
         node: NodeId,
@@ -125,7 +122,7 @@ pub enum Rejection {
         incarnation: Incarnation,
     },
     /// Fewer nodes than rf.
-    #[error("{found} nodes with weight, rf is {rf}; --accept founds with fewer copies")]
+    #[error("rf {rf} needs {rf} nodes with a nonzero weight, found {found}")]
     TooFewNodes {
         /// Nodes with weight.
         found: usize,
@@ -133,9 +130,7 @@ pub enum Rejection {
         rf: u8,
     },
     /// Fewer zones than rf among the founders.
-    #[error(
-        "the nodes are in {found} zone(s), rf {rf} wants as many; --accept founds all the same"
-    )]
+    #[error("the nodes are in {found} zone(s), but rf {rf} needs {rf} for one replica per zone")]
     TooFewZones {
         /// Zones with weight.
         found: usize,
@@ -143,7 +138,7 @@ pub enum Rejection {
         rf: u8,
     },
     /// Every weight is 0.
-    #[error("every weight is 0: nobody could own anything")]
+    #[error("every weight is 0; at least one node needs a nonzero weight")]
     NoWeight,
     /// The id has no registered agent.
     #[error("node {node} is not registered; start its agent with an empty directory first")]
@@ -152,7 +147,7 @@ pub enum Rejection {
         node: NodeId,
     },
     /// Registered, and the leader has no link to it. An answer to `ring found` only, by the leader.
-    #[error("node {node} is not linked, {}; start its agent, or found without it", last_heard(*.silent_ms))]
+    #[error("node {node} is not connected ({}); start its agent, or bootstrap without it", last_heard(*.silent_ms))]
     NotLinked {
         /// Who.
         node: NodeId,
@@ -160,25 +155,28 @@ pub enum Rejection {
         silent_ms: Option<u64>,
     },
     /// Not a member.
-    #[error("node {node} is not a member; `annulus node list` shows the members")]
+    #[error("node {node} is not a member; see `annulus node list RING`")]
     NotMember {
         /// Who.
         node: NodeId,
     },
     /// Already a member, or about to be.
-    #[error("node {node} is a member or about to become one")]
+    #[error("node {node} is already a member or has a pending join")]
     AlreadyMember {
         /// Who.
         node: NodeId,
     },
     /// Already leaving.
-    #[error("node {node} is draining or about to")]
+    #[error("node {node} is already draining or has a pending drain")]
     AlreadyDraining {
         /// Who.
         node: NodeId,
     },
     /// A replacement takes the very ranges, so it must stand in the same zone.
-    #[error("{node} is in zone {zone} and {by} in {other}; join {by} and drain {node} instead")]
+    #[error(
+        "{node} is in zone {zone}, but its replacement {by} is in zone {other}; join {by} and \
+         drain {node} instead"
+    )]
     ReplacementZone {
         /// Who leaves.
         node: NodeId,
@@ -190,7 +188,7 @@ pub enum Rejection {
         other: Zone,
     },
     /// It could own nothing.
-    #[error("{by} has weight 0 and could take nothing over; start it with another weight")]
+    #[error("replacement {by} has weight 0 and cannot hold slots; start it with a nonzero weight")]
     ReplacementWeight {
         /// Who comes.
         by: NodeId,
@@ -198,8 +196,8 @@ pub enum Rejection {
     /// Every range has its one copy there: nobody stays to take the ranges over and to be copied
     /// from, so the replacement would wait for ever.
     #[error(
-        "{node} alone holds every range, so nobody could hand over to {by}; let one more node with \
-         weight join first, then replace it"
+        "{node} holds the only replica of every slot, so {by} has no other source to copy from; \
+         join another node with a nonzero weight first"
     )]
     ReplacesOnlyHolder {
         /// Who leaves.
@@ -209,7 +207,8 @@ pub enum Rejection {
     },
     /// Two nodes that give one address would answer for each other.
     #[error(
-        "{node} gives the address {endpoint}, which is that of {by}; start it with another --advertise"
+        "{node} advertises {endpoint}, which {by} already uses; restart it with a different \
+         advertised address"
     )]
     EndpointTaken {
         /// Who asks.
@@ -220,7 +219,7 @@ pub enum Rejection {
         by: NodeId,
     },
     /// Nothing to change.
-    #[error("the weight of {node} is {weight} already, or about to be")]
+    #[error("{node} already has weight {weight}, or a pending change sets it")]
     SameWeight {
         /// Who.
         node: NodeId,
@@ -229,7 +228,7 @@ pub enum Rejection {
     },
     /// Slots that are none.
     #[error(
-        "slots {slots}: expected 1 to {limit} stretches of slots from 0 to {last}, sorted and apart"
+        "invalid slots {slots}: expected 1 to {limit} sorted, separate intervals within 0 to {last}"
     )]
     BadSlots {
         /// As asked.
@@ -241,14 +240,17 @@ pub enum Rejection {
     },
     /// A pin to nobody.
     #[error(
-        "{node} has weight 0 and holds no ranges; `annulus node weight` gives it a share first"
+        "cannot pin slots to {node}, which has weight 0; run \
+         `annulus node weight RING {node} WEIGHT` first"
     )]
     PinWeight {
         /// Who.
         node: NodeId,
     },
     /// Nothing to change.
-    #[error("slots {slots} are pinned to {node} like that already, or about to be")]
+    #[error(
+        "slots {slots} are already pinned to {node} in this way, or a pending change pins them"
+    )]
     SamePins {
         /// Who.
         node: NodeId,
@@ -256,13 +258,13 @@ pub enum Rejection {
         slots: Spans,
     },
     /// Nothing to lift.
-    #[error("no such slot is pinned to {node}; `annulus ring show` lists the pins")]
+    #[error("no matching slot is pinned to {node}; `annulus ring show RING` lists the pins")]
     NotPinned {
         /// Who.
         node: NodeId,
     },
     /// Too many pins.
-    #[error("{found} pins, at most {limit} are possible; pin fewer slots")]
+    #[error("the ring would have {found} pins, at most {limit} are allowed; pin fewer slots")]
     TooManyPins {
         /// With those asked for.
         found: usize,
@@ -270,7 +272,10 @@ pub enum Rejection {
         limit: usize,
     },
     /// Two owners.
-    #[error("slot {slot} is pinned to {by} as its owner; `annulus ring unpin` lifts that first")]
+    #[error(
+        "slot {slot} is already pinned to owner {by}; `annulus ring unpin RING {by}` removes that \
+         node's pins"
+    )]
     OwnerPinned {
         /// Which.
         slot: Slot,
@@ -279,8 +284,8 @@ pub enum Rejection {
     },
     /// It would hold nothing, and must hold these.
     #[error(
-        "slots {slots} are pinned to {node}, which would hold no ranges; `annulus ring unpin` \
-         lifts the pins first"
+        "slots {slots} are pinned to {node}, which would no longer hold slots; run \
+         `annulus ring unpin RING {node}` first"
     )]
     Pinned {
         /// To whom.
@@ -290,9 +295,8 @@ pub enum Rejection {
     },
     /// Pins against rf and spread.
     #[error(
-        "slot {slot} would have no place for {node} in zone {zone}, to which it is pinned: its \
-         replicas are at most rf and spread over as many zones as possible; `annulus ring unpin` \
-         lifts pins"
+        "the pin of slot {slot} to {node} in zone {zone} would exceed rf or reduce zone spread; \
+         `annulus ring unpin RING {node}` removes that node's pins"
     )]
     NoRoomForPin {
         /// Which.
@@ -303,13 +307,13 @@ pub enum Rejection {
         zone: Zone,
     },
     /// Nothing to change.
-    #[error("the ring has rf {} w {} r {} already, or is about to", .to.rf, .to.w, .to.r)]
+    #[error("the ring already has rf {} w {} r {}, or a pending change sets them", .to.rf, .to.w, .to.r)]
     SameReplication {
         /// As asked.
         to: Replication,
     },
     /// Fewer nodes than replicas.
-    #[error("rf {rf} needs as many nodes with weight, there are {found}; join more first")]
+    #[error("rf {rf} needs {rf} nodes with a nonzero weight, found {found}; join more nodes first")]
     RfNeedsNodes {
         /// As asked.
         rf: u8,
@@ -317,7 +321,7 @@ pub enum Rejection {
         found: usize,
     },
     /// Nothing to change.
-    #[error("{node} is in zone {zone} already, or about to be")]
+    #[error("{node} is already in zone {zone}, or a pending change moves it there")]
     SameZone {
         /// Who.
         node: NodeId,
@@ -326,8 +330,8 @@ pub enum Rejection {
     },
     /// The only one of its zone, while there are no more zones than replicas.
     #[error(
-        "alone in zone {zone}, {node} would get a copy of every range; bring more nodes in there with \
-         it by one `annulus plan`, or --accept that"
+        "{node} would be alone in zone {zone} and get a replica of every slot; add several nodes \
+         to that zone in one plan"
     )]
     CarriesAll {
         /// Who.
@@ -336,15 +340,15 @@ pub enum Rejection {
         zone: Zone,
     },
     /// No member stands there.
-    #[error("no member that stays is in zone {zone}; `annulus node list` shows the zones")]
+    #[error("zone {zone} has no remaining members; `annulus node list RING` shows the zones")]
     UnknownZone {
         /// As asked.
         zone: Zone,
     },
     /// The zone's drain would shorten lists.
     #[error(
-        "without zone {zone} there are {left} node(s) with weight, rf is {rf}: lists would get \
-         shorter; join nodes in other zones first"
+        "draining zone {zone} would leave {left} node(s) with a nonzero weight, fewer than rf \
+         {rf}; join nodes in other zones first"
     )]
     ZoneShortens {
         /// Which.
@@ -356,8 +360,8 @@ pub enum Rejection {
     },
     /// The zone's drain would narrow the spread.
     #[error(
-        "without zone {zone} ranges would spread over {left} zone(s) instead of {now}; join nodes \
-         in another zone first, or --accept that"
+        "without zone {zone}, replicas would span {left} zone(s) instead of {now}; join nodes in \
+         another zone first"
     )]
     ZoneLost {
         /// Which.
@@ -369,8 +373,8 @@ pub enum Rejection {
     },
     /// Nobody who stays holds the range.
     #[error(
-        "every replica of slot {slot} is in zone {zone}: nobody who stays could take it over; let \
-         the other changes end first"
+        "every replica of slot {slot} is in zone {zone}, so no remaining node can take it over; \
+         wait for the other changes to finish"
     )]
     ZoneHoldsAll {
         /// Which.
@@ -379,24 +383,21 @@ pub enum Rejection {
         zone: Zone,
     },
     /// Silent for too long.
-    #[error(
-        "node {node} is down; bring it back first, or take it out with `annulus node remove --dead` \
-         if it is gone for good"
-    )]
+    #[error("node {node} is down; restart it, or force its removal if it is permanently lost")]
     NodeDown {
         /// Who.
         node: NodeId,
     },
     /// Only a member that is down is taken for dead.
-    #[error("node {node} is not down; `annulus node drain` takes a living member out")]
+    #[error("node {node} is not down; remove a live node with `annulus node drain RING {node}`")]
     NodeUp {
         /// Who.
         node: NodeId,
     },
     /// It is silent because it is looked after.
     #[error(
-        "node {node} is in maintenance, so its silence says nothing; end that with \
-         `annulus node maintain .. --end` first if it does not come back"
+        "node {node} is in maintenance and is expected to be unresponsive; end the maintenance \
+         first if it will not return"
     )]
     InMaintenance {
         /// Who.
@@ -404,8 +405,8 @@ pub enum Rejection {
     },
     /// An operator said that it is dead.
     #[error(
-        "node {node} is taken for dead and will be removed; withdraw that with `annulus node abort` \
-         if it is not, or start it with an empty directory once it is gone"
+        "node {node} was declared dead and is being removed; abort the removal, or restart the \
+         node with an empty directory afterwards"
     )]
     TakenForDead {
         /// Who.
@@ -413,8 +414,8 @@ pub enum Rejection {
     },
     /// No copy of these ranges is left that could be read.
     #[error(
-        "no other member of slot(s) {slots} of {node} is up; bring one of them back, or give up all that \
-         these ranges hold and let them begin anew, with `--begin-empty {}`",
+        "some slots of {node} have no other live replica; restart a replica, or give up their data \
+         and recreate them empty (slots {})",
         .slots.quote()
     )]
     NoSurvivor {
@@ -425,8 +426,8 @@ pub enum Rejection {
     },
     /// Ranges begin anew at members: newcomers join by a transition, which needs owners.
     #[error(
-        "no member with weight is up at which the ranges of {node} could begin anew; bring any back, or \
-         create another ring"
+        "cannot recreate {node}'s slots: no live node has a nonzero weight; restart a node, or \
+         create a new ring"
     )]
     NobodyToBegin {
         /// Who is dead.
@@ -434,10 +435,10 @@ pub enum Rejection {
     },
     /// Who wants ranges to begin anew names those of which nobody is up, and no other.
     #[error(
-        "slot {slot} is not lost with {node}: another member of it is up, or {node} is none; {}",
+        "cannot recreate slot {slot} empty: it has a live replica or is not on {node}; {}",
         match .nobody.is_empty() {
-            true => "leave `--begin-empty` out".to_owned(),
-            false => format!("say `--begin-empty {}`", .nobody.quote()),
+            true => "no slot needs to be recreated".to_owned(),
+            false => format!("name only those without a live replica (slots {})", .nobody.quote()),
         }
     )]
     Survivors {
@@ -450,8 +451,8 @@ pub enum Rejection {
     },
     /// Acknowledged writes may be gone with the dead; the operator must quote where.
     #[error(
-        "of {ranges} range(s) of {node} too few other members are up to prove that no acknowledged \
-         write is lost; bring another member back, or accept the loss with `--lost {}`",
+        "{ranges} slot(s) of {node} have too few live replicas to prove that no acknowledged write \
+         is lost; restart a replica, or accept the possible loss (slots {})",
         .slots.quote()
     )]
     MayLose {
@@ -464,8 +465,8 @@ pub enum Rejection {
     },
     /// Nobody can stand for its refusals but who knows that it is stopped.
     #[error(
-        "too few other members of slot(s) {slots} are left to refuse in the place of {node} what it \
-         may still serve; if its process is stopped, say so with `--stopped \"who says so, and why\"`"
+        "slot(s) {slots} have too few remaining replicas to fence {node}, which may still be \
+         serving; confirm that its process is stopped"
     )]
     NotStopped {
         /// Who is dead.
@@ -474,7 +475,7 @@ pub enum Rejection {
         slots: Spans,
     },
     /// A node that is merely restarted must not be removed.
-    #[error("{found} ms is too soon to take a silent node for dead by itself; at least {limit} ms")]
+    #[error("the automatic removal delay of {found} ms is too short, expected at least {limit} ms")]
     AutoRemoveTooSoon {
         /// As asked, in ms.
         found: u64,
@@ -483,38 +484,40 @@ pub enum Rejection {
     },
     /// It fell silent before it held what it was to gain.
     #[error(
-        "node {node} was silent for too long while it joined; join it again when its agent runs"
+        "node {node} was unresponsive for too long while joining; join it again when its agent is running"
     )]
     JoinerSilent {
         /// Who.
         node: NodeId,
     },
     /// Planning again ends with the switch.
-    #[error("the transition is at step {step}; from the switch on `annulus node abort` flips back")]
+    #[error(
+        "cannot replan at step {step}: after the switch, a transition can only finish or roll back"
+    )]
     TooLateToReplan {
         /// Where it is.
         step: Step,
     },
     /// Without the node the target would be the same.
-    #[error("node {node} is to hold nothing that could go elsewhere")]
+    #[error("nothing to replan: no slot assigned to node {node} can go to another node")]
     NothingToReplan {
         /// Who.
         node: NodeId,
     },
     /// The ring stands still.
-    #[error("movement is paused ({reason}); `annulus ring resume` lets it go on")]
+    #[error("movement is paused ({reason}); continue with `annulus ring resume RING`")]
     Paused {
         /// As the operator said.
         reason: String,
     },
     /// Nothing may be deleted.
-    #[error("deletion is on hold ({reason}); `annulus ring unhold` allows it again")]
+    #[error("deletion is on hold ({reason}); release the hold with `annulus ring unhold RING`")]
     Held {
         /// As the operator said.
         reason: String,
     },
     /// One step is no row.
-    #[error("{found} steps: 2 to {limit} are possible")]
+    #[error("invalid step count {found}, expected 2 to {limit}")]
     BadSteps {
         /// As asked.
         found: u32,
@@ -522,21 +525,21 @@ pub enum Rejection {
         limit: u32,
     },
     /// Not everything comes in parts.
-    #[error("a {kind} cannot be done by steps; a drain and another weight can")]
+    #[error("a {kind} cannot be split into steps; only drains and weight changes can")]
     NoSteps {
         /// Of what kind it is.
         kind: String,
     },
     /// Part of a row whose part before did not end well.
-    #[error("change {change}, the one before it in its row, was withdrawn or refused")]
+    #[error("the previous step, change {change}, was aborted or rejected")]
     RowBroken {
         /// Which.
         change: ChangeId,
     },
     /// A change of coordinates.
     #[error(
-        "from {what}, every key would get another place: a durable ring keeps its own for life; \
-         create a second ring, copy the data, and move your clients over"
+        "cannot convert a durable ring from {what}: every key would move; create a second ring, \
+         copy the data, and switch your clients to it"
     )]
     OtherCoordinates {
         /// From what to what.
@@ -544,26 +547,27 @@ pub enum Rejection {
     },
     /// No other layout is carried in snapshots.
     #[error(
-        "rings are laid out in slots; `{layout}` is known to the library and to `simulate` alone"
+        "clusters support only the slots layout; `{layout}` is available only in the library and \
+         the simulator"
     )]
     OnlySlots {
         /// As asked.
         layout: String,
     },
     /// Nothing to change.
-    #[error("the ring has this hash and layout already")]
+    #[error("the ring already has this hash and layout")]
     SameCoordinates,
     /// Slots are not renamed under what names them.
-    #[error("{what}; a conversion needs a ring at rest: wait for it, or abort it, and try again")]
+    #[error("cannot convert the ring while {what}; wait for it to finish or abort it, then retry")]
     NotAtRest {
         /// What is not.
         what: String,
     },
     /// Slots get other names just now.
-    #[error("the ring is being converted, which takes a moment; try again")]
+    #[error("the ring is being converted; retry shortly")]
     Converting,
     /// Finished, aborted, or another one.
-    #[error("no conversion that began with epoch {begun} runs")]
+    #[error("no conversion started at epoch {begun} is running")]
     NotConverting {
         /// As named.
         begun: Epoch,
@@ -575,7 +579,7 @@ pub enum Rejection {
         node: NodeId,
     },
     /// No time, or too much.
-    #[error("maintenance for {found} ms: 1 ms to {limit} ms (7 days) are possible")]
+    #[error("invalid maintenance duration of {found} ms, expected 1 ms to {limit} ms (7 days)")]
     MaintenanceTime {
         /// As asked.
         found: u64,
@@ -584,8 +588,8 @@ pub enum Rejection {
     },
     /// Too many away at once.
     #[error(
-        "without {node} slot {slot} has {up} member(s) that are up, {need} are needed; \
-         `annulus node ok-to-restart` shows who can go together, --accept takes the risk"
+        "without {node}, slot {slot} has {up} live replica(s) and needs {need}; \
+         `annulus node ok-to-restart RING` shows which nodes can stop together"
     )]
     TooManyAway {
         /// Who.
@@ -601,7 +605,7 @@ pub enum Rejection {
     #[error("movement is not paused")]
     NotPaused,
     /// Nothing to lift.
-    #[error("there is no hold on this ring")]
+    #[error("the ring has no deletion hold")]
     NotHeld,
     /// Empty, too long or not printable.
     #[error("the reason is empty, not printable, or longer than {limit} bytes")]
@@ -610,7 +614,7 @@ pub enum Rejection {
         limit: usize,
     },
     /// A member is in no state for this.
-    #[error("node {node} is {state}; a drain needs it active")]
+    #[error("node {node} is {state}; only an active node can be drained")]
     NotActive {
         /// Who.
         node: NodeId,
@@ -618,7 +622,10 @@ pub enum Rejection {
         state: annulus_ring::MemberState,
     },
     /// Join and agent disagree.
-    #[error("node {node} said zone {registered}, the join says {asked}; one of them is wrong")]
+    #[error(
+        "node {node} registered with zone {registered}, but the join specifies {asked}; correct \
+         one of them"
+    )]
     ZoneDiffers {
         /// Who.
         node: NodeId,
@@ -628,7 +635,10 @@ pub enum Rejection {
         asked: Zone,
     },
     /// Join and agent disagree.
-    #[error("node {node} said weight {registered}, the join says {asked}; one of them is wrong")]
+    #[error(
+        "node {node} registered with weight {registered}, but the join specifies {asked}; correct \
+         one of them"
+    )]
     WeightDiffers {
         /// Who.
         node: NodeId,
@@ -639,9 +649,8 @@ pub enum Rejection {
     },
     /// The agent was restarted with another zone or weight.
     #[error(
-        "node {node} registered with {what} {registered}, now it says {found}: start it with what it \
-         registered with; {}",
-        fact_advice(what)
+        "node {node} registered with {what} {registered}, but now reports {found}; restart it with \
+         {what} {registered}, then change it with `annulus node {what} RING {node} {found}`"
     )]
     FactsDiffer {
         /// Who.
@@ -664,9 +673,9 @@ pub enum Rejection {
     },
     /// An emptied disk, or a copy of the id elsewhere.
     #[error(
-        "node {node} is a member at {endpoint}, this directory is new: an emptied disk does not \
-         hold its ranges; give the old directory back, or take the member out with `annulus node \
-         remove --dead` as soon as it is down, then join it again"
+        "node {node} is already a member at {endpoint}, but this directory is new and lacks its \
+         data; restore the old directory, or force the member's removal once it is down and join \
+         it again"
     )]
     EmptiedDirectory {
         /// Who.
@@ -676,8 +685,8 @@ pub enum Rejection {
     },
     /// A birth of a life that has ended.
     #[error(
-        "node {node}: this directory is of incarnation {incarnation}, which was removed; start \
-         the agent with an empty directory"
+        "node {node}: this directory belongs to incarnation {incarnation}, which was removed; \
+         start the agent with an empty directory"
     )]
     RemovedIncarnation {
         /// Who.
@@ -696,21 +705,21 @@ pub enum Rejection {
         found: Incarnation,
     },
     /// Ring is full.
-    #[error("the ring has {limit} members, which is the most")]
+    #[error("the ring has reached its limit of {limit} members")]
     TooManyMembers {
         /// The limit.
         limit: usize,
     },
     /// Too many changes wait.
-    #[error("{limit} changes wait already; try again when some are done")]
+    #[error("the queue is full ({limit} changes); retry when some have finished")]
     QueueFull {
         /// The limit.
         limit: usize,
     },
     /// The drain would shorten lists.
     #[error(
-        "without {node} there are {left} node(s) with weight, rf is {rf}: lists would get shorter; \
-         join another node first"
+        "without {node}, {left} node(s) would have a nonzero weight, fewer than rf {rf}; join \
+         another node first"
     )]
     ShortensLists {
         /// Who.
@@ -722,7 +731,7 @@ pub enum Rejection {
     },
     /// The drain would narrow the spread.
     #[error(
-        "without {node} there is nobody in zone {zone}: ranges would spread over {left} zone(s) instead of \
+        "{node} is the last node in zone {zone}: replicas would span {left} zone(s) instead of \
          {now}; join a node in {zone} first"
     )]
     EmptiesZone {
@@ -736,7 +745,10 @@ pub enum Rejection {
         now: usize,
     },
     /// The operator looked at an older layout.
-    #[error("the layout changed: you saw layout epoch {expected}, it is {found}; look again")]
+    #[error(
+        "the layout changed: expected layout epoch {expected}, found {found}; review it with \
+         `annulus ring show RING`"
+    )]
     StaleLayout {
         /// As asked.
         expected: Epoch,
@@ -744,22 +756,22 @@ pub enum Rejection {
         found: Epoch,
     },
     /// One at a time.
-    #[error("transition {transition} runs; one runs per ring")]
+    #[error("transition {transition} is running, and a ring runs only one at a time")]
     TransitionRuns {
         /// Which.
         transition: TransitionId,
     },
     /// No such transition, or none.
-    #[error("no transition {transition} is running")]
+    #[error("transition {transition} is not running")]
     NoTransition {
         /// Which.
         transition: TransitionId,
     },
     /// Nothing to settle.
-    #[error("no transition is in its soak; settle ends a soak early")]
+    #[error("nothing to settle: no transition is in its soak period")]
     NothingToSettle,
     /// Another step.
-    #[error("the transition is at step {found}, the command expects {expected}")]
+    #[error("the transition is at step {found}, expected {expected}")]
     WrongStep {
         /// As the command says.
         expected: Step,
@@ -767,24 +779,22 @@ pub enum Rejection {
         found: Step,
     },
     /// Unknown change.
-    #[error("change {change} is unknown; `annulus ring show` lists the changes")]
+    #[error("change {change} is unknown; `annulus ring show RING` lists the changes")]
     UnknownChange {
         /// Which.
         change: ChangeId,
     },
     /// Ended already.
-    #[error("change {change} has ended")]
+    #[error("change {change} has already ended")]
     ChangeEnded {
         /// Which.
         change: ChangeId,
     },
     /// Withdrawn already, and on its way back from the switch.
-    #[error(
-        "the transition is flipping back already; its changes are aborted or queued at the end"
-    )]
+    #[error("the transition is already rolling back; its changes will then be aborted or requeued")]
     FlipsBack,
     /// A target that cannot be.
-    #[error("target refused at slot {slot}: {reason}")]
+    #[error("invalid target placement for slot {slot}: {reason}")]
     BadTarget {
         /// Where.
         slot: Slot,
@@ -792,28 +802,28 @@ pub enum Rejection {
         reason: TargetFault,
     },
     /// Computed on another layout, by another assigner, or for other changes.
-    #[error("the target was computed for another state; compute it again")]
+    #[error("the target placement is out of date; compute it again")]
     StaleTarget,
     /// Evidence is not what the step asks for.
-    #[error("evidence refused: {reason}")]
+    #[error("invalid evidence: {reason}")]
     Evidence {
         /// What is wrong.
         reason: EvidenceFault,
     },
     /// A wave runs.
-    #[error("hand-over wave {wave} runs; one runs per ring")]
+    #[error("handover batch {wave} is running, and a ring runs only one at a time")]
     WaveRuns {
         /// Which.
         wave: WaveId,
     },
     /// No such wave.
-    #[error("hand-over wave {wave} is not running")]
+    #[error("handover batch {wave} is not running")]
     NoWave {
         /// Which.
         wave: WaveId,
     },
     /// A wave that breaks a rule.
-    #[error("hand-over refused at slot {slot}: {reason}")]
+    #[error("cannot hand over slot {slot}: {reason}")]
     BadWave {
         /// Where.
         slot: Slot,
@@ -821,19 +831,21 @@ pub enum Rejection {
         reason: WaveFault,
     },
     /// Ranges whose owner leaves are handed over first.
-    #[error("{ranges} range(s) still have an owner that leaves")]
+    #[error("{ranges} slot(s) are still owned by an outgoing replica")]
     OwnersLeave {
         /// How many.
         ranges: u32,
     },
     /// The soak runs.
-    #[error("the soak has {left_ms} ms of ring time left; `annulus node settle` ends it")]
+    #[error(
+        "the soak has {left_ms} ms of ring time left; end it now with `annulus node settle RING`"
+    )]
     Soaking {
         /// How long.
         left_ms: u64,
     },
     /// No such retained copy.
-    #[error("node {node} keeps no copy of slot {slot} from that session")]
+    #[error("node {node} has no retained copy of slot {slot} from that session")]
     NoSuchCopy {
         /// Who.
         node: NodeId,
@@ -842,10 +854,10 @@ pub enum Rejection {
     },
     /// Nothing to discard.
     #[error(
-        "{} no copies of ranges that were given up; `annulus why-kept` shows those that are left",
+        "{} no retained copies to discard; see `annulus why-kept RING`",
         match node {
-            Some(node) => format!("node {node} keeps"),
-            None => "the ring keeps".to_owned(),
+            Some(node) => format!("node {node} has"),
+            None => "the ring has".to_owned(),
         }
     )]
     NothingRetained {
@@ -853,7 +865,7 @@ pub enum Rejection {
         node: Option<NodeId>,
     },
     /// Grace runs, a transition touches it, or too few copies elsewhere.
-    #[error("slot {slot} may not be deleted: {reason}")]
+    #[error("cannot delete the retained copy of slot {slot}: {reason}")]
     NotPermitted {
         /// Which.
         slot: Slot,
@@ -864,7 +876,9 @@ pub enum Rejection {
     #[error("a plan needs at least one change, such as `join n7`")]
     EmptyPlan,
     /// A plan of too much.
-    #[error("a plan of {found} changes; at most {limit} go into one, make several")]
+    #[error(
+        "the plan has {found} changes, at most {limit} are allowed; split it into several plans"
+    )]
     TooManyPlanned {
         /// As asked.
         found: usize,
@@ -873,8 +887,8 @@ pub enum Rejection {
     },
     /// The layout is about to change, or does.
     #[error(
-        "{count} change(s) wait or run, the first is {first}: a plan holds for one layout only; wait \
-         until they are done, or withdraw them with `annulus node abort`, then plan again"
+        "{count} pending change(s) would make the plan stale; wait for them or abort them, \
+         starting with `annulus node abort RING {first}`, then plan again"
     )]
     ChangesPending {
         /// The first of them.
@@ -884,22 +898,22 @@ pub enum Rejection {
     },
     /// One of its changes would wait for a transition of its own.
     #[error(
-        "{change} cannot go in one transition with the changes before it; plan it by itself when \
-         they are done"
+        "{change} cannot share a transition with the preceding changes; plan it separately when \
+         they finish"
     )]
     PlanSplits {
         /// Kind and node of the change.
         change: String,
     },
     /// Dropped, pushed out by newer ones, or never made.
-    #[error("plan {plan} is not kept; `annulus plan list` shows those that are")]
+    #[error("plan {plan} does not exist; see `annulus plan list RING`")]
     UnknownPlan {
         /// Which.
         plan: PlanId,
     },
     /// Twice is not once.
     #[error(
-        "plan {plan} was committed already and became change {change}; see `annulus plan show`"
+        "plan {plan} was already committed as change {change}; see `annulus plan show RING {plan}`"
     )]
     PlanCommitted {
         /// Which.
@@ -909,8 +923,8 @@ pub enum Rejection {
     },
     /// Made on another layout.
     #[error(
-        "plan {plan} was made on layout epoch {planned}, the ring is at {found}: plan again, and \
-         compare the two with `annulus plan diff`"
+        "plan {plan} was made at layout epoch {planned}, but the ring is now at {found}; plan \
+         again, then compare with `annulus plan diff RING {plan} PLAN`"
     )]
     StalePlan {
         /// Which.
@@ -921,7 +935,7 @@ pub enum Rejection {
         found: Epoch,
     },
     /// Made with other facts about a node.
-    #[error("plan {plan} counts on {node} as it had registered; it did so anew since: plan again")]
+    #[error("{node} registered again after plan {plan} was made; plan again")]
     PlanOutdated {
         /// Which.
         plan: PlanId,
@@ -929,7 +943,7 @@ pub enum Rejection {
         node: NodeId,
     },
     /// Too long a tick.
-    #[error("a tick of {found} ms; at most {limit}")]
+    #[error("invalid tick of {found} ms, expected at most {limit} ms")]
     TickTooLong {
         /// As asked.
         found: u64,
@@ -943,32 +957,19 @@ pub enum Rejection {
 
 fn last_heard(silent_ms: Option<u64>) -> String {
     match silent_ms {
-        Some(ms) => format!("last heard {} s ago", ms / 1000),
-        None => "last heard by no leader since this one leads".to_owned(),
-    }
-}
-
-fn fact_advice(what: &str) -> &'static str {
-    if what == "weight" {
-        "`annulus node weight` gives a member another weight"
-    } else {
-        "`annulus node zone` moves a member to another zone"
+        Some(ms) => format!("last heartbeat {} s ago", ms / 1000),
+        None => "no heartbeat received by this leader".to_owned(),
     }
 }
 
 impl From<ReplicationError> for Rejection {
     fn from(error: ReplicationError) -> Self {
-        let advice = match error {
-            ReplicationError::OutOfRange { .. } => "",
-            ReplicationError::ReadMissesWrite { .. } => {
-                "; --accept takes quorums that may lose writes"
+        Self::Replication(match error {
+            ReplicationError::NoMajority { .. } => format!("without a safety window, {error}"),
+            ReplicationError::OutOfRange { .. } | ReplicationError::ReadMissesWrite { .. } => {
+                error.to_string()
             }
-            ReplicationError::NoMajority { .. } => {
-                "; create the ring with --safety-window, which makes an owner that is cut off stop, \
-                 or --accept quorums that may split writes"
-            }
-        };
-        Self::Replication(format!("{error}{advice}"))
+        })
     }
 }
 

@@ -136,7 +136,7 @@ impl Cell {
         let waits = self.waits();
         let line = waits.iter().find(|line| names(line, node));
         let line = line.unwrap_or_else(|| panic!("{node} is waited for without a word: {waits:?}"));
-        let ends = [";", ", last", ", no link", ", so that"];
+        let ends = [";", ", last", ", not connected", " ("];
         let end = ends.into_iter().filter_map(|end| line.find(end)).min();
         let what = &line[..end.unwrap_or(line.len())];
         let word = |word| {
@@ -174,7 +174,7 @@ impl Cell {
             let buries = |change: &Change| change.buries().is_some_and(|(dead, _)| *dead == node);
             let mut changes = ring.changes.iter();
             let burial = changes.find(|(_, one)| !one.phase.ended() && buries(&one.change));
-            let withdraw = |line: &String| names(line, &node) && line.contains("withdraw");
+            let withdraw = |line: &String| names(line, &node) && line.contains("abort");
             match burial.map(|(change, _)| *change) {
                 None => self.buries(&node).unwrap(),
                 Some(change) if waits.iter().any(withdraw) => {

@@ -193,7 +193,8 @@ fn does_as_it_is_told(world: &mut World) {
     };
     let waits = annulus_membership::waiting_for(&world.state, ring, &world.reports, world.now_ms);
     let told = |node: &NodeId| {
-        let names = |wait: &String| wait.starts_with(&format!("{node} is taken for dead, but"));
+        let names =
+            |wait: &String| wait.starts_with(&format!("{node} was declared dead, but too few"));
         waits.iter().any(names)
     };
     let of_the_told = |(id, record): (&ChangeId, &ChangeRecord)| {
