@@ -225,7 +225,7 @@ fn answer<T>(
 ) -> Result<T, StoreError> {
     joined.unwrap_or_else(|error| {
         Err(StoreError::Backend {
-            doing: "run a call of the store",
+            doing: "run a store call",
             source: error.into(),
         })
     })

@@ -216,10 +216,10 @@ impl Throttles {
                             way,
                             bytes_per_second,
                             ?usual,
-                            "copies ease off: requests here take more than twice as long as before"
+                            "throttling transfers: request latency has more than doubled"
                         );
                     }
-                    Some(None) => info!(way, "copies go as fast as before"),
+                    Some(None) => info!(way, "restored the transfer rate"),
                     None => {}
                 }
             }

@@ -31,7 +31,7 @@ pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
                 if linked {
                     alone_at = None;
                     if shared.guard.isolate(false) {
-                        info!(epoch = %shared.guard.view().epoch(), "linked again");
+                        info!(epoch = %shared.guard.view().epoch(), "leader is reachable again");
                     }
                 } else {
                     alone_at.get_or_insert(Instant::now() + silence);
@@ -41,10 +41,11 @@ pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
                 alone_at = None;
                 if !shared.guard.isolate(true) && !shared.guard.terms().serves_when_isolated {
                     let epoch = shared.guard.view().epoch();
-                    warn!(%epoch, ?silence, "no leader is heard; its ring asks to serve nobody until one is");
+                    warn!(%epoch, ?silence, "leader is unreachable, rejecting requests until it is back, as the ring's \
+                     policy requires");
                 } else if let Some(window) = shared.guard.terms().safety_window {
                     let epoch = shared.guard.view().epoch();
-                    warn!(%epoch, ?silence, ?window, "no leader is heard; when its safety window is over this node serves nothing but old reads");
+                    warn!(%epoch, ?silence, ?window, "leader is unreachable, serving only stale reads once the safety window expires");
                 }
             }
         }
@@ -75,7 +76,7 @@ pub(crate) async fn tell_hits(shared: Arc<Shared>) {
             Ok(permille) => shared
                 .board
                 .hits(permille.map(|permille| (session, permille))),
-            Err(error) => warn!(%error, %session, "the hits of the warm-up are not known"),
+            Err(error) => warn!(%error, %session, "cannot read the warm-up hit rate"),
         }
     }
 }

@@ -101,22 +101,23 @@ enum LinkError {
     Dial(#[from] annulus_client::DialError),
     #[error("{code:?}: {message}")]
     Status { code: tonic::Code, message: String },
-    #[error("the server ended the link")]
+    #[error("the server closed the control stream")]
     Ended,
-    #[error("nothing was heard for {0:?}")]
+    #[error("no message from the server for {0:?}")]
     Silence(Duration),
     #[error("{0}")]
     Wire(#[from] WireError),
     #[error(transparent)]
     Step(#[from] StepError),
     #[error(
-        "cluster {found} answered, this directory belongs to cluster {expected}; check the endpoints"
+        "connected to cluster {found}, but this directory belongs to cluster {expected}; check \
+         the endpoints"
     )]
     Cluster {
         found: ClusterId,
         expected: ClusterId,
     },
-    #[error("the agent stops")]
+    #[error("the agent is shutting down")]
     Stopping,
 }
 
@@ -177,10 +178,12 @@ impl Link {
             let pause = match ended {
                 Ok(End::Again) => Duration::ZERO,
                 Ok(End::StepBack) => {
-                    warn!(node = %self.shared.config.node_id, %epoch, silent = ?ASIDE,
-                        "silent towards the control plane until other members own this node's ranges; if \
-                         `annulus status` names it as their owner for longer, stop it, take it out with \
-                         `annulus node remove --dead`, and start it with an empty directory");
+                    let (ring, node) = (&self.shared.config.ring, &self.shared.config.node_id);
+                    warn!(%node, %epoch, silent = ?ASIDE,
+                        "pausing heartbeats so that this node's slots fail over; if `annulus \
+                         status` still shows it as their owner afterwards, stop it, run \
+                         `annulus node remove {ring} {node} --dead`, and restart it with an \
+                         empty directory");
                     ASIDE
                 }
                 Ok(End::LeaderAt(Some(leader))) if hops < HOPS => {
@@ -190,7 +193,7 @@ impl Link {
                 }
                 Ok(End::LeaderAt(_)) => {
                     hops = 0;
-                    debug!(%endpoint, %epoch, "no leader is known there");
+                    debug!(%endpoint, %epoch, "server knows no leader");
                     retry.next_delay()
                 }
                 Ok(End::Refused {
@@ -200,7 +203,7 @@ impl Link {
                 }) => {
                     if name == SECOND_PROCESS && self.order(Order::StandAside).await.is_ok() {
                         // Two under one name would both be owner (ONE-OWNER).
-                        warn!(%endpoint, %epoch, "another process has this node's place; this one serves nothing");
+                        warn!(%endpoint, %epoch, "another process registered as this node, no longer serving requests");
                     }
                     let over = name == LIFE_IS_OVER;
                     let pause = match (over, last) {
@@ -209,7 +212,7 @@ impl Link {
                         (false, false) => retry.next_delay(),
                     };
                     if !over {
-                        warn!(%endpoint, %epoch, name, message, "the control plane refused this node");
+                        warn!(%endpoint, %epoch, name, message, "the control plane rejected this node");
                     } else if !told {
                         // Nothing is wrong, and nothing will come of asking again.
                         info!(
@@ -226,9 +229,9 @@ impl Link {
                 }
                 Err(error) => {
                     if welcomed {
-                        info!(%error, %endpoint, %epoch, "the link to the leader broke; going on without");
+                        info!(%error, %endpoint, %epoch, "lost the control stream to the leader, reconnecting");
                     } else {
-                        debug!(%error, %endpoint, %epoch, "no link there");
+                        debug!(%error, %endpoint, %epoch, "cannot open a control stream");
                     }
                     retry.next_delay()
                 }
@@ -292,7 +295,7 @@ impl Link {
         *welcomed = true;
         // A majority confirmed the leader after it had read the greeting.
         self.shared.guard.renewed(greeted);
-        info!(%endpoint, epoch = %self.shared.guard.view().epoch(), "linked to the leader");
+        info!(%endpoint, epoch = %self.shared.guard.view().epoch(), "connected to the leader");
         self.shared.metrics.linked.set(1);
         self.shared.leader.send_replace(Some(Leader {
             endpoint: endpoint.clone(),
@@ -332,7 +335,7 @@ impl Link {
             convert::cluster_id("cluster_id", &welcome.cluster_id).map_err(WireError::from)?;
         let known = self.shared.identity.get();
         if let Some(expected) = known.cluster_id.filter(|expected| *expected != found) {
-            error!(%found, %expected, "another cluster answered");
+            error!(%found, %expected, "server belongs to another cluster");
             return Err(LinkError::Cluster { found, expected });
         }
         if welcome.discard {
@@ -483,7 +486,7 @@ impl Link {
             // A new link begins with what is known already.
             Err(WireError::Decode(DecodeError::NotNewer { .. })) => Ok(()),
             Err(error) => {
-                error!(%error, epoch = %self.shared.guard.view().epoch(), "a view was refused; the last good one stays");
+                error!(%error, epoch = %self.shared.guard.view().epoch(), "rejected an invalid view, keeping the last valid one");
                 Err(error.into())
             }
         }

@@ -82,12 +82,13 @@ pub(crate) enum WireError {
     Decode(#[from] DecodeError),
     #[error("view: {0}")]
     Delta(#[from] DeltaError),
-    #[error("view: it says what changed since another one, and none came before")]
+    #[error("view: received a delta before any full snapshot")]
     NoBase,
     #[error("view: {0}")]
     Sense(#[from] SnapshotError),
     #[error(
-        "view of epoch {epoch}: {reigns} reigns and {changes} last changes for {named} slots, each below {slots}"
+        "view of epoch {epoch}: found {reigns} ownership terms and {changes} last-change \
+         epochs, expected {named} of each, for slots below {slots}"
     )]
     Tables {
         epoch: Epoch,
@@ -100,7 +101,9 @@ pub(crate) enum WireError {
     Convert(#[from] ConvertError),
     #[error("view: {0}; upgrade this node")]
     Kind(#[from] annulus_ring::UnknownKind),
-    #[error("wave {wave}: {positions} positions for {slots} slots")]
+    #[error(
+        "handover batch {wave}: found {positions} positions for {slots} slots, expected one per slot"
+    )]
     Wave {
         wave: u64,
         positions: usize,

@@ -180,10 +180,10 @@ async fn pass_on(
         }
         Ok(Err(CallError::Unavailable(_))) => return None,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "no answer in the time that it had".to_owned(),
+        Err(_) => "no response before the deadline".to_owned(),
     };
     // To read twice is harmless. A write was perhaps done.
-    let text = format!("passed on to {}: {error}", owner.node_id);
+    let text = format!("forwarded to {}: {error}", owner.node_id);
     (intent == Intent::Write).then(|| Status::unknown(text).into_http())
 }
 
@@ -217,7 +217,9 @@ async fn admit(
         .ok_or_else(|| missing(headers::RING))?;
     let own = guard.view().ring.clone();
     if ring.as_bytes() != own.as_str().as_bytes() {
-        let text = format!("this node serves ring {own}, and was asked for {ring:?}");
+        let text = format!(
+            "this node serves ring {own}, but the request is for {ring:?}; check the client's ring name"
+        );
         return Err(refused(Reason::Unavailable, Epoch(0), text).into());
     }
     let metadata = MetadataMap::from_headers(headers.clone());
@@ -229,7 +231,7 @@ async fn admit(
             return Err(refused(
                 Reason::Behind,
                 Epoch(0),
-                "this node has not heard of its ring yet",
+                "this node has not received its ring from the control plane yet; retry shortly",
             )
             .into());
         };

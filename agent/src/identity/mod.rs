@@ -70,7 +70,7 @@ pub struct CircleCut {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// An I/O error. Its kind is [`io::ErrorKind::Unsupported`] if a newer version wrote the directory.
-    #[error("agent directory: {doing} {path}: {source}", path = .path.display())]
+    #[error("agent directory: cannot {doing} {path}: {source}", path = .path.display())]
     Io {
         /// What was being done.
         doing: &'static str,
@@ -80,7 +80,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// Another process has the directory.
-    #[error("agent directory {path}: another process uses it; stop that one or name another directory", path = .path.display())]
+    #[error("agent directory {path} is in use by another process; stop that process or use another directory", path = .path.display())]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -94,7 +94,7 @@ pub enum IdentityError {
         why: String,
     },
     /// The directory belongs to another ring or node.
-    #[error("{path} belongs to {found}, this agent is {expected}; name another directory", path = .path.display())]
+    #[error("{path} belongs to {found}, but this agent is {expected}; use another directory", path = .path.display())]
     Foreign {
         /// The file.
         path: PathBuf,
@@ -126,7 +126,7 @@ impl IdentityFile {
     /// # Errors
     /// [`IdentityError`].
     pub fn open(dir: &Path, ring: &RingName, node_id: &NodeId) -> Result<Self, IdentityError> {
-        fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+        fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let lock = lock(dir)?;
         let path = dir.join(FILE);
         // A write that was cut short before its rename: never said to anybody.
@@ -139,7 +139,7 @@ impl IdentityFile {
         let known = match Disk::open(&path) {
             Ok(Some(found)) => {
                 if found.halved {
-                    warn!(path = %path.display(), "one of two copies is damaged; the other one serves");
+                    warn!(path = %path.display(), "one of the two identity records is damaged, using the other");
                 }
                 let identity = parse(&path, &found.record)?;
                 let (found_names, expected) =
@@ -157,7 +157,7 @@ impl IdentityFile {
                 }
             }
             Ok(None) => {
-                let why = "no record in it is whole".to_owned();
+                let why = "it contains no intact record".to_owned();
                 return Err(IdentityError::Damaged { path, why });
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

@@ -100,7 +100,9 @@ async fn pass_on(
 ) -> Result<Response<Body>, Status> {
     let unavailable = |why: String| {
         let own = &shared.config.node_id;
-        Status::unavailable(format!("{own} cannot pass it on to {receiver:?}: {why}"))
+        Status::unavailable(format!(
+            "{own} cannot forward the request to {receiver:?}: {why}"
+        ))
     };
     let node = receiver
         .to_str()
@@ -108,7 +110,7 @@ async fn pass_on(
         .and_then(|name| NodeId::new(name).ok());
     let view = shared.guard.view();
     let endpoint = node.as_ref().and_then(|node| view.endpoint(node));
-    let endpoint = endpoint.ok_or_else(|| unavailable("no member by that name".to_owned()))?;
+    let endpoint = endpoint.ok_or_else(|| unavailable("the ring has no such member".to_owned()))?;
     let channel = shared.channel(endpoint);
     let mut channel = channel.map_err(|error| unavailable(error.to_string()))?;
     let channel = channel.ready().await;
@@ -164,7 +166,7 @@ impl Shared {
                 message,
             }) => {
                 self.detours.note(source_node, message);
-                warn!(%slot, owner = %source_node, message, "the owner of a range cannot be reached");
+                warn!(%slot, owner = %source_node, message, "slot owner is unreachable");
             }
             // Whatever it says, it was reached; by which way is remembered until it is tried again.
             _ => {
@@ -178,7 +180,7 @@ impl Shared {
                     return;
                 }
                 if self.detours.all().remove(&source.node).is_some() {
-                    info!(%slot, owner = %source.node, "the owner can be reached again");
+                    info!(%slot, owner = %source.node, "slot owner is reachable again");
                 }
             }
         }

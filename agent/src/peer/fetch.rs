@@ -22,34 +22,34 @@ use crate::{
 /// Why nothing (more) came. Everything here is worth another try, some only under another view.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
-    #[error("slot {slot} has no owner to ask")]
+    #[error("slot {slot} has no owner to fetch from")]
     NoOwner { slot: Slot },
-    #[error("this node owns slot {slot} itself")]
+    #[error("cannot fetch slot {slot}: this node is its owner")]
     OwnOwner { slot: Slot },
-    #[error("slot {slot} has another owner since; asking that one")]
+    #[error("the owner of slot {slot} changed; retrying with the new owner")]
     OwnerGone { slot: Slot },
     #[error(transparent)]
     Dial(#[from] annulus_client::DialError),
-    #[error("{source_node} answered {code:?}: {message}")]
+    #[error("{source_node} returned {code:?}: {message}")]
     Answer {
         source_node: NodeId,
         code: Code,
         message: String,
     },
-    #[error("{source_node} is not reached: {message}")]
+    #[error("{source_node} is unreachable: {message}")]
     Unreached {
         source_node: NodeId,
         message: String,
     },
-    #[error("{source_node} ended the stream without a cut")]
+    #[error("{source_node} closed the stream before sending its final position")]
     Torn { source_node: NodeId },
-    #[error("{source_node} cut at {found}, which is not of reign {expected}")]
+    #[error("{source_node} sent position {found}, expected one in ownership term {expected}")]
     Reign {
         source_node: NodeId,
         found: Position,
         expected: annulus_ring::Epoch,
     },
-    #[error("message of {source_node}: {error}")]
+    #[error("invalid message from {source_node}: {error}")]
     Message {
         source_node: NodeId,
         error: ConvertError,
@@ -155,7 +155,7 @@ impl Source {
         if let Some(through) = self.through.as_ref().filter(|_| !broke)
             && status.code() == Code::Unavailable
         {
-            let message = format!("through {through}: {}", status.message());
+            let message = format!("via {through}: {}", status.message());
             return FetchError::Unreached {
                 source_node,
                 message,
@@ -406,7 +406,7 @@ impl Shared {
             }
             let count = strays.len();
             info!(%slot, %copy, count, owner = %source.node, reign = %source.stamp.reign,
-                "records of a deposed owner are given up");
+                "discarded divergent records from a previous owner");
             self.metrics.strays.inc_by(count as u64);
             self.store
                 .call(move |store| store.give_up(slot, copy, strays))

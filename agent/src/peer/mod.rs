@@ -143,7 +143,7 @@ impl PeerService {
         + 'static,
     ) -> Result<Response<ReceiverStream<Result<T, Status>>>, Status> {
         let permit = self.shared.serving.clone().acquire_owned().await;
-        let permit = permit.map_err(|_| Status::unavailable("this node stops"))?;
+        let permit = permit.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let (store, running) = self.shared.store.borrow().await;
         let runtime = tokio::runtime::Handle::current();
         // Two chunks under way are enough to keep reading and sending apart.
@@ -160,7 +160,9 @@ impl PeerService {
             let end = match work(&*store, &out) {
                 Err(error) => Err(broken(&error)),
                 // Cut short it would look whole: strays that were not named, say.
-                Ok(()) if over.is_cancelled() => Err(Status::aborted("the ring was converted")),
+                Ok(()) if over.is_cancelled() => Err(Status::aborted(
+                    "the ring was converted during the request; retry",
+                )),
                 Ok(()) => Ok(()),
             };
             drop((held, running));
@@ -314,7 +316,7 @@ fn told(held: v1::HeldRecord) -> Result<Told, convert::ConvertError> {
 
 fn checked_depth(depth: u32) -> Result<u32, Status> {
     if depth > MAX_DEPTH {
-        let message = format!("field depth is {depth}, at most {MAX_DEPTH}");
+        let message = format!("field depth is {depth}, expected at most {MAX_DEPTH}");
         return Err(Status::invalid_argument(message));
     }
     Ok(depth)
@@ -366,7 +368,7 @@ impl peer_server::Peer for PeerService {
         } = request.into_inner();
         if session == 0 {
             return Err(Status::invalid_argument(
-                "field session is 0, expected a session",
+                "field session is 0, expected a session ID",
             ));
         }
         // The wait comes first: a judgement holds for a moment only.
@@ -412,7 +414,9 @@ impl peer_server::Peer for PeerService {
         // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
         let fenced = self.shared.board.fenced_wave() == Some(wave);
         if !fenced {
-            let message = format!("wave {wave} does not drain here; ask again");
+            let message = format!(
+                "this node has not fenced and drained handover batch {wave}; retry shortly"
+            );
             return Err(Status::unavailable(message));
         }
         let from = from.map(Position::from);
@@ -433,7 +437,10 @@ impl peer_server::Peer for PeerService {
             held,
         } = request.into_inner();
         if held.len() > CHUNK_RECORDS {
-            let message = format!("{} records, at most {CHUNK_RECORDS}", held.len());
+            let message = format!(
+                "the request has {} records, expected at most {CHUNK_RECORDS}",
+                held.len()
+            );
             return Err(Status::invalid_argument(message));
         }
         let (_, names) = self.judge(stamp, slot, session, false).await?;
@@ -476,7 +483,7 @@ impl peer_server::Peer for PeerService {
         let depth = checked_depth(depth)?;
         let (_, _held) = self.judge(stamp, slot, session, session != 0).await?;
         let scan = self.shared.scans.acquire().await;
-        let _scan = scan.map_err(|_| Status::unavailable("this node stops"))?;
+        let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let leaves = move |store: &dyn RangeStore| {
             let cut = store.read_cut(Slot(slot))?;
             let leaves = Leaves::of(cut.records, depth)?;
@@ -548,7 +555,7 @@ impl peer_server::Peer for PeerService {
         let (slot, cut) = (Slot(slot), Position::from(cut));
         let adopted = self.shared.board.adopted_epoch();
         let scan = self.shared.scans.acquire().await;
-        let _scan = scan.map_err(|_| Status::unavailable("this node stops"))?;
+        let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let at: DigestAt = self
             .shared
             .store
@@ -563,7 +570,7 @@ impl peer_server::Peer for PeerService {
         // A comparison of live copies proves nothing of an epoch that it is older than, and the report
         // would say that it is not. Said here, as the asker would else wait for a proof that never comes.
         if session == LIVE && self.shared.board.adopted_epoch() != adopted {
-            let overtaken = "an epoch was adopted while the digest was made; ask again";
+            let overtaken = "the epoch changed while the digest was computed; retry";
             return Err(Status::out_of_range(overtaken));
         }
         // Told to the leader from this side too: neither end's word alone is evidence.

@@ -133,11 +133,13 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
                 match tokio::time::timeout(ANSWER, client.shadow(request)).await {
                     Ok(Ok(answer)) if answer.get_ref().same == Some(false) => error!(
                         slot = %read.slot, gainer = %peer.node_id, version = %read.version,
-                        "a gainer would have answered a read otherwise; it makes its copy anew"
+                        "shadow read mismatch, the incoming replica will copy the slot again"
                     ),
                     Ok(Ok(_)) => {}
-                    Ok(Err(status)) => debug!(gainer = %peer.node_id, %status, "no shadow read"),
-                    Err(_) => debug!(gainer = %peer.node_id, "no answer to a shadow read"),
+                    Ok(Err(status)) => {
+                        debug!(gainer = %peer.node_id, %status, "shadow read failed")
+                    }
+                    Err(_) => debug!(gainer = %peer.node_id, "shadow read timed out"),
                 }
             }
         }
@@ -191,7 +193,7 @@ impl Shared {
         });
         if !same {
             error!(%slot, %session, %version, owner = %source.node,
-                "the hidden copy lacks what the owner answered a read with; making it anew");
+                "staging replica lacks a record that the owner served, copying the slot again");
             self.metrics.shadows_differed.inc();
             self.doubts.add(session, slot);
         }

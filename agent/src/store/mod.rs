@@ -115,7 +115,7 @@ pub struct Watermark {
 #[non_exhaustive]
 pub enum StoreError {
     /// The copy does not exist (any more): promoted, dropped, or never opened.
-    #[error("slot {slot}: no {copy} here; it was promoted, dropped or never opened")]
+    #[error("slot {slot}: this node has no {copy}; it was promoted, dropped or never opened")]
     Missing {
         /// The slot asked for.
         slot: Slot,
@@ -123,7 +123,9 @@ pub enum StoreError {
         copy: Copy,
     },
     /// A digest at the copy's own watermark was asked, and records above it are stored.
-    #[error("slot {slot}: records above watermark {held:?} are stored; repair, then ask again")]
+    #[error(
+        "slot {slot}: writes are missing above watermark {held:?}; repair the replica, then retry"
+    )]
     Pending {
         /// The slot.
         slot: Slot,
@@ -131,7 +133,10 @@ pub enum StoreError {
         held: Option<Position>,
     },
     /// The store can no longer say what the copy was at so old a cut.
-    #[error("slot {slot}: cut {cut} is trimmed, the oldest is {oldest}; ask at a newer watermark")]
+    #[error(
+        "slot {slot}: position {cut} was trimmed, the oldest available is {oldest}; retry at a \
+     newer watermark"
+    )]
     CutTrimmed {
         /// The slot.
         slot: Slot,
@@ -141,7 +146,10 @@ pub enum StoreError {
         oldest: Position,
     },
     /// The copy has not got that far, or is in another reign.
-    #[error("slot {slot}: asked at {asked}, the copy holds {held:?}; ask again when it got there")]
+    #[error(
+        "slot {slot}: position {asked} was requested, but the replica is at {held:?}; retry when it \
+     has caught up"
+    )]
     NotThere {
         /// The slot.
         slot: Slot,

@@ -89,7 +89,7 @@ async fn look_after(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) 
     let wanted = shared.take_wanted();
     let due = match look(shared, &wanted, seen).await {
         Ok(due) => due,
-        Err(error) => return warn!(%error, "live copies could not be looked at"),
+        Err(error) => return warn!(%error, "cannot inspect live replicas"),
     };
     let count = due.len();
     shared
@@ -165,11 +165,11 @@ async fn look(
 async fn repair(shared: &Arc<Shared>, slot: Slot, from: Option<Position>) -> bool {
     let epoch = shared.guard.view().epoch();
     match shared.repair(slot, Copy::Live, from).await {
-        Ok(cut) => debug!(%slot, %epoch, ?from, %cut, "live copy repaired"),
+        Ok(cut) => debug!(%slot, %epoch, ?from, %cut, "repaired live replica"),
         // It became the owner's in between.
         Err(FetchError::OwnOwner { .. }) => {}
         Err(error) => {
-            warn!(%error, %slot, %epoch, "repair failed, trying again");
+            warn!(%error, %slot, %epoch, "repair failed, retrying");
             return false;
         }
     }
@@ -201,7 +201,7 @@ async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, B
             }
             // Not comparable just now: at the next look.
             Ok(false) => {}
-            Err(error) => debug!(%error, %slot, "comparison failed, trying again"),
+            Err(error) => debug!(%error, %slot, "digest comparison failed, retrying"),
         }
     }
 }
@@ -241,12 +241,12 @@ async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchErro
         error!(
             %slot, %epoch, cut = %here.cut,
             records = here.records, owner_records = there.records,
-            "a live copy differs from the owner's at the same cut"
+            "live replica differs from the owner at the same position"
         );
         shared.metrics.digests_differed.inc();
         match shared.mend(slot, Copy::Live).await? {
             Some(mended) => warn!(%slot, %epoch, fetched = mended.fetched,
-                given_up = mended.given_up, keys = ?mended.named, "what differed was put right"),
+                given_up = mended.given_up, keys = ?mended.named, "repaired divergent records"),
             // All of it, which does not take out what the owner lacks of this reign.
             None => drop(shared.repair(slot, Copy::Live, None).await?),
         }

@@ -15,9 +15,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 enum ReleaseError {
-    #[error("no leader is linked")]
+    #[error("no connection to the leader")]
     NoLeader,
-    #[error("the leader answered {code:?}: {message}")]
+    #[error("the leader returned {code:?}: {message}")]
     Answer { code: tonic::Code, message: String },
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -46,7 +46,7 @@ pub(crate) async fn release(shared: Arc<Shared>) {
             match shared.coordinates.meanwhile(deleted).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
-                    warn!(%error, %session, "retained copies are not deleted yet");
+                    warn!(%error, %session, "cannot delete retained replicas yet");
                     failed = true;
                 }
                 // Their slots have other names now; the next directive says them.
@@ -106,7 +106,7 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
         .store
         .call(move |store| store.drop_retained(session, &dropped))
         .await?;
-    info!(%session, count = slots.len(), leader = %leader.endpoint, "retained copies deleted under their permit");
+    info!(%session, count = slots.len(), leader = %leader.endpoint, "deleted retained replicas as authorized by the leader");
     shared.board.released(session, &slots);
     Ok(())
 }

@@ -159,7 +159,7 @@ impl Gain {
                 Err(error) => {
                     let pause = self.retry.next_delay();
                     let (slot, session, attempt) = (self.slot, self.session, self.attempt);
-                    warn!(%error, %slot, %session, attempt, ?step, ?pause, "gaining a range failed, trying again");
+                    warn!(%error, %slot, %session, attempt, ?step, ?pause, "slot transfer failed, retrying");
                     self.shared.metrics.attempts_failed.inc();
                     Next::Until(Instant::now() + pause)
                 }
@@ -195,7 +195,7 @@ impl Gain {
             biased;
             copied = self.copy_whole() => copied,
             Ok(_) = directives.wait_for(|directive| directive.paused) => {
-                debug!(slot = %self.slot, session = %self.session, "movement is paused, and this copy with it");
+                debug!(slot = %self.slot, session = %self.session, "slot transfer is waiting: the ring is paused");
                 return Ok(Next::Wait);
             }
         };
@@ -214,7 +214,7 @@ impl Gain {
                             standing.watermark = standing.watermark.max(Some(cut));
                         }
                     });
-                debug!(slot = %self.slot, session = %self.session, %cut, "range copied");
+                debug!(slot = %self.slot, session = %self.session, %cut, "copied slot");
                 Ok(Next::Now)
             }
             Err(error) => {
@@ -254,7 +254,7 @@ impl Gain {
         match self.shared.seed(slot, session, kept).await {
             Ok(seeded) => Ok(seeded.map(|(cut, mended)| {
                 let Mended { fetched, given_up, .. } = mended;
-                info!(%slot, %session, %kept, %cut, fetched, given_up, "range begun with a retained copy");
+                info!(%slot, %session, %kept, %cut, fetched, given_up, "seeded slot from a retained replica");
                 cut
             })),
             Err(error) => {
@@ -377,12 +377,12 @@ impl Gain {
         match self.shared.mend(slot, self.copy()).await {
             Ok(Some(mended)) => {
                 warn!(%slot, %session, fetched = mended.fetched, given_up = mended.given_up,
-                    keys = ?mended.named, "what differed was put right");
+                    keys = ?mended.named, "repaired divergent records");
                 Ok(true)
             }
             Ok(None) => Ok(false),
             Err(error) => {
-                warn!(%error, %slot, %session, "what differs cannot be told; copying the range again");
+                warn!(%error, %slot, %session, "cannot identify divergent records, copying the slot again");
                 Ok(false)
             }
         }
@@ -418,7 +418,7 @@ impl Gain {
             error!(
                 %slot, %session, attempt, cut = %here.cut,
                 records = here.records, owner_records = there.records,
-                "the copy differs from the owner's at the same cut"
+                "staging replica differs from the owner at the same position"
             );
             self.shared.metrics.digests_differed.inc();
             if !self.mend().await? {

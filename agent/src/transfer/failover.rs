@@ -41,7 +41,7 @@ pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
     let (count, from) = (wave.slots.len(), others.len());
     info!(
         wave = wave.id,
-        count, from, "tails are stored, ready to own"
+        count, from, "stored the other replicas' latest writes, ready for failover"
     );
     shared.board.succeeded(Some((wave.id, others)));
 }
@@ -51,7 +51,9 @@ async fn store(shared: &Arc<Shared>, wave: u64, node: &NodeId, slot: Slot) {
     loop {
         match step(shared, wave, node, slot).await {
             Ok(()) => return,
-            Err(error) => warn!(%error, %slot, %node, "a tail is not stored yet, trying again"),
+            Err(error) => {
+                warn!(%error, %slot, %node, "cannot fetch a replica's latest writes, retrying")
+            }
         }
         tokio::time::sleep(pauses.next_delay()).await;
     }

@@ -26,7 +26,7 @@ pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
     info!(
         wave = wave.id,
         count = wave.slots.len(),
-        "everything up to F is held, confirmed"
+        "caught up to the sealed position, confirmed handover"
     );
     shared.board.confirmed(Some((wave.id, wave.sealed)));
 }
@@ -37,7 +37,9 @@ async fn hold(shared: &Arc<Shared>, slot: Slot, f: Position) {
         match step(shared, slot, f).await {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => warn!(%error, %slot, %f, "F is not held yet, trying again"),
+            Err(error) => {
+                warn!(%error, %slot, %f, "not caught up to the sealed position, retrying")
+            }
         }
         tokio::time::sleep(pauses.next_delay()).await;
     }

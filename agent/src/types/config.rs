@@ -88,7 +88,7 @@ impl Default for CopyLimits {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// Nowhere to go.
-    #[error("control is empty: name at least one server of the control plane")]
+    #[error("control is empty: list at least one control-plane server")]
     NoControl,
     /// The link would be given up between two renewals.
     #[error("silence ({silence:?}) must be longer than renew ({renew:?})")]
@@ -99,7 +99,7 @@ pub enum ConfigError {
         renew: Duration,
     },
     /// A pause of nothing is a busy loop.
-    #[error("{field} is 0: give a duration")]
+    #[error("{field} is 0: set a positive duration")]
     Zero {
         /// Which field.
         field: &'static str,

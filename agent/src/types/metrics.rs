@@ -60,82 +60,91 @@ impl Metrics {
     /// Registers everything under the prefix `annulus_agent`.
     pub fn register(&self, registry: &mut Registry) {
         let of = registry.sub_registry_with_prefix("annulus_agent");
-        of.register("epoch", "Epoch adopted durably", self.epoch.clone());
+        of.register("epoch", "Latest durably adopted epoch", self.epoch.clone());
         of.register(
             "adoptions",
-            "Epochs adopted since the start",
+            "Epochs adopted since startup",
             self.adoptions.clone(),
         );
         of.register(
             "refused_requests",
-            "Requests refused, by reason",
+            "Requests rejected, by reason",
             self.refused.clone(),
         );
         of.register(
             "forwarded_requests",
-            "Requests sent on to the owner",
+            "Requests forwarded to the owner",
             self.forwarded.clone(),
         );
         of.register(
             "ranges_copied",
-            "Copies of ranges completed here",
+            "Slot transfers to this node that completed",
             self.ranges_copied.clone(),
         );
         of.register(
             "ranges_left",
-            "Ranges of the session to copy",
+            "Slots left to copy in the current session",
             self.ranges_left.clone(),
         );
         let bytes = Unit::Bytes;
         let (copied, served) = (self.copied_bytes.clone(), self.served_bytes.clone());
-        of.register_with_unit("copied", "Payload copied in", bytes.clone(), copied);
-        of.register_with_unit("served", "Payload sent to other nodes", bytes, served);
+        of.register_with_unit(
+            "copied",
+            "Payload bytes received from other nodes",
+            bytes.clone(),
+            copied,
+        );
+        of.register_with_unit("served", "Payload bytes sent to other nodes", bytes, served);
         of.register(
             "attempts_failed",
-            "Tries at a range that failed",
+            "Failed slot transfer attempts",
             self.attempts_failed.clone(),
         );
         of.register(
             "strays",
-            "Records of deposed owners given up",
+            "Divergent records from previous owners that were discarded",
             self.strays.clone(),
         );
         of.register(
             "copies_eased",
-            "1 while copies go slower for the sake of requests",
+            "1 while transfers are throttled to protect request latency",
             self.eased.clone(),
         );
         of.register(
             "mended_records",
-            "Records put right after a comparison with the owner",
+            "Records repaired after a comparison with the owner",
             self.mended.clone(),
         );
         of.register(
             "ranges_seeded",
-            "Copies begun with what was kept of the range",
+            "Transfers seeded from a retained replica",
             self.seeded.clone(),
         );
         of.register(
             "digests_differed",
-            "Digests unlike the owner's",
+            "Digests that differed from the owner's",
             self.digests_differed.clone(),
         );
         of.register(
             "shadow_reads_differed",
-            "Reads that a hidden copy would have answered otherwise",
+            "Shadow reads for which a staging replica differed from the owner",
             self.shadows_differed.clone(),
         );
         of.register(
             "lagging_copies",
-            "Copies with a hole or an old base",
+            "Replicas with missing writes or an outdated ownership term",
             self.lagging.clone(),
         );
         of.register(
             "unheld_ranges",
-            "Listed ranges without a copy here",
+            "Assigned slots without a local replica",
             self.unheld.clone(),
         );
-        of.register("linked", "1 while a leader is linked", self.linked.clone());
+        of.register(
+            "linked",
+            "1 while connected to the leader",
+            self.linked.clone(),
+        );
     }
 
     pub(crate) fn count_refusal(&self, reason: &'static str) {

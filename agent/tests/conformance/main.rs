@@ -134,9 +134,9 @@ fn a_failure_says_what_was_promised_and_what_came() {
     for part in [
         "0 checks passed, 0 skipped, 1 failed",
         name,
-        "promised: a watermark advances over positions without a hole",
+        "rule:     a watermark advances only over contiguous positions",
         "expected: 1, 3 and 6 are held: Some(Position { reign: Epoch(1), seq: 1 })",
-        "came:     Some(Position { reign: Epoch(1), seq: 6 })",
+        "found:    Some(Position { reign: Epoch(1), seq: 6 })",
     ] {
         assert!(told.contains(part), "{part:?} is missing in: {told}");
     }

@@ -36,7 +36,7 @@ pub enum Error {
     #[error(transparent)]
     Refused(annulus_client::Error),
     /// A write of a batch was refused until the deadline. Nothing of it was done.
-    #[error("{node} at {endpoint} refused it {refused}")]
+    #[error("{node} at {endpoint} rejected the write {refused}")]
     RefusedWrite {
         /// Who was asked last.
         node: NodeId,
@@ -294,7 +294,7 @@ impl KvClient {
                 epoch: Epoch(response.epoch),
             }),
             Some(pb::write_result::Result::Refused(refused)) => Err(call_error(refused.into())),
-            None => Err(CallError::Unknown("the node's answer says nothing".into())),
+            None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
 
@@ -349,7 +349,7 @@ impl KvClient {
                 epoch: Epoch(response.epoch),
             }),
             Some(pb::get_response::Result::Refused(refused)) => Err(call_error(refused.into())),
-            None => Err(CallError::Unknown("the node's answer says nothing".into())),
+            None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
 

@@ -120,7 +120,7 @@ pub enum LoadError {
         error: crate::limits::LimitError,
     },
     /// No writer.
-    #[error("0 writers; give at least 1")]
+    #[error("writers is 0, expected at least 1")]
     NoWriters,
     /// More than 100 per cent.
     #[error("{setting} is {found}, at most 100 is allowed")]
@@ -131,7 +131,9 @@ pub enum LoadError {
         found: u8,
     },
     /// Too short to say which write it is of.
-    #[error("values of {found} bytes, at least {MIN_VALUE_BYTES} are needed to tell writes apart")]
+    #[error(
+        "the value size is {found} bytes, at least {MIN_VALUE_BYTES} are needed to distinguish writes"
+    )]
     ShortValue {
         /// As given.
         found: usize,
@@ -436,7 +438,7 @@ impl Load {
                         }
                         Err(error) if is_over() => {
                             let key = history.key.escape_ascii().to_string();
-                            tracing::warn!(%key, %error, "a key was not read in the final check");
+                            tracing::warn!(%key, %error, "the final check could not read a key");
                             return 1;
                         }
                         Err(_) => sleep(Duration::from_millis(50)).await,

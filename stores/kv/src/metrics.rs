@@ -49,22 +49,22 @@ impl Metrics {
         );
         of.register(
             "replication_backlog",
-            "Writes in queues to members",
+            "Writes queued for replication",
             self.backlog.clone(),
         );
         of.register(
             "replicated_writes",
-            "Writes sent to members",
+            "Writes sent to replicas",
             self.replicated.clone(),
         );
         of.register(
             "replication_refused",
-            "Writes refused",
+            "Replicated writes that were rejected",
             self.replicate_refused.clone(),
         );
         of.register(
             "confirm_rounds",
-            "Messages about reigns",
+            "Ownership confirmation requests",
             self.confirm_rounds.clone(),
         );
         of.register(
@@ -72,7 +72,11 @@ impl Metrics {
             "Synced commits of the store",
             store.commits.clone(),
         );
-        of.register("commit_jobs", "Jobs in them", store.jobs.clone());
+        of.register(
+            "commit_jobs",
+            "Jobs included in synced commits",
+            store.jobs.clone(),
+        );
     }
 
     pub(crate) fn count(&self, op: &'static str, result: &'static str) {

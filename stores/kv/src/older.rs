@@ -39,9 +39,9 @@ pub(crate) type Found = std::sync::Mutex<HashMap<Slot, Epoch>>;
 /// A member that is ahead of this node in a reign of this node's own.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the data directory of {own} is older than what {own} acknowledged: {member} holds range {slot} up to \
-     {there}, and this one does not. It is a copy, or a disk that was put back; {own} steps back until other \
-     members own its ranges, and is then given what it lacks"
+    "the data directory of {own} is older than what {own} acknowledged: {member} holds slot \
+     {slot} up to {there}, but {own} does not. The directory was copied or restored from a \
+     backup; {own} waits for its slots to fail over, then catches up"
 )]
 struct Older {
     own: NodeId,
@@ -115,7 +115,7 @@ impl Node {
                 Ok(highest) => highest,
                 Err(why) => {
                     tracing::debug!(epoch = %view.epoch(), peer = %peer.node_id, %why,
-                        "a member does not say how far it is");
+                        "replica did not report its position");
                     continue;
                 }
             };
@@ -158,8 +158,8 @@ impl Node {
         drop(found);
         few.map_or(Ok(()), |slot| {
             Err(Cause::Unavailable(format!(
-                "after its start this node asks the other members of range {slot} how far they are, and too \
-                 few answer: try again shortly"
+                "this node has just started, and too few replicas of slot {slot} have reported \
+                 their positions; retry shortly"
             )))
         })
     }
@@ -201,7 +201,7 @@ impl Node {
                 slots: slots.iter().map(|slot| slot.0).collect(),
             };
             let answer = tokio::time::timeout(patience, client.how_far(request)).await;
-            let results = match answer.map_err(|_| format!("no answer in {patience:?}"))? {
+            let results = match answer.map_err(|_| format!("no response within {patience:?}"))? {
                 Ok(response) => response.into_inner().results,
                 // A member of an older release: it is there, and cannot tell.
                 Err(status) if status.code() == tonic::Code::Unimplemented => {
@@ -211,7 +211,7 @@ impl Node {
             };
             if results.len() != slots.len() {
                 return Err(format!(
-                    "{} results for {} slots",
+                    "received {} results for {} slots",
                     results.len(),
                     slots.len()
                 ));

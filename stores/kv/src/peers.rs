@@ -245,7 +245,7 @@ impl Node {
                     link.queue().put_back(batch);
                     if !broken {
                         tracing::warn!(epoch = %self.epoch(), peer = %link.node, %why,
-                            "a member does not take writes, trying again");
+                            "replication to a peer failed, retrying");
                     }
                     broken = true;
                     let ceiling = backoff.next_ceiling();
@@ -311,10 +311,14 @@ impl Node {
         let results = match tokio::time::timeout(CALL, client.replicate(request)).await {
             Ok(Ok(response)) => response.into_inner().results,
             Ok(Err(status)) => return Err((back(sent), explain::status(&status))),
-            Err(_) => return Err((back(sent), format!("no answer in {CALL:?}"))),
+            Err(_) => return Err((back(sent), format!("no response within {CALL:?}"))),
         };
         if results.len() != sent.len() {
-            let text = format!("{} results for {} writes", results.len(), sent.len());
+            let text = format!(
+                "received {} results for {} writes",
+                results.len(),
+                sent.len()
+            );
             return Err((back(sent), text));
         }
         self.metrics.replicated.inc_by(count);
@@ -326,7 +330,7 @@ impl Node {
                 (Some(refused), _) => {
                     let refused = Refused::from(refused);
                     tracing::debug!(epoch = %view.epoch(), peer = %link.node,
-                        slot = %write.lane.slot, %refused, "a replicated write was refused");
+                        slot = %write.lane.slot, %refused, "replicated write was rejected");
                     if matches!(&refused.cause, Cause::Invalid { name, .. } if name == POSITION_TAKEN)
                     {
                         self.step_back(&refused.to_string());
@@ -363,7 +367,7 @@ impl Node {
             // Dropping the questions is an answer too: "not confirmed".
             if let Err(why) = self.ask_batch(&link, asks).await {
                 tracing::debug!(epoch = %self.epoch(), peer = %link.node, %why,
-                    "a member does not confirm reigns");
+                    "ownership confirmation request failed");
             }
         }
     }
@@ -373,7 +377,7 @@ impl Node {
         let endpoint = view
             .endpoint(&link.node)
             .cloned()
-            .ok_or("no member any more")?;
+            .ok_or("the peer is no longer a member")?;
         // Many reads of one slot are one question.
         let mut items: Vec<(Slot, Epoch, Epoch)> = asks
             .iter()
@@ -404,13 +408,13 @@ impl Node {
         let mut client = ReplicaClient::new(channel);
         let results = tokio::time::timeout(CALL, client.confirm_reign(request))
             .await
-            .map_err(|_| format!("no answer in {CALL:?}"))?
+            .map_err(|_| format!("no response within {CALL:?}"))?
             .map_err(|status| explain::status(&status))?
             .into_inner()
             .results;
         if results.len() != items.len() {
             return Err(format!(
-                "{} results for {} slots",
+                "received {} results for {} slots",
                 results.len(),
                 items.len()
             ));

@@ -48,7 +48,9 @@ impl Node {
         let admission = self
             .wait(deadline, self.confirm(admission))
             .await
-            .map_err(|late| unavailable(format!("too few members confirmed the reign {late}")))??;
+            .map_err(|late| {
+                unavailable(format!("too few replicas confirmed ownership {late}"))
+            })??;
         let answer = self.look_up(admission.slot, key, &admission)?;
         let found = answer
             .record

@@ -47,7 +47,7 @@ impl Node {
         let refuse = |cause: Cause| cause.at(admission.epoch);
         let no_copy = || {
             refuse(Cause::Unavailable(format!(
-                "no live copy of slot {slot} here"
+                "this node has no live replica of slot {slot}"
             )))
         };
         let (held, acknowledged) = self.store.standing(slot).ok_or_else(no_copy)?;
@@ -76,7 +76,7 @@ impl Node {
         self.pending.fetch_add(open_ends.len(), Ordering::Relaxed);
         let former = lane.open(reign, held, &open_ends);
         drop(opening);
-        let lost = Cause::Unknown("the slot began a new reign".into()).at(admission.epoch);
+        let lost = Cause::Unknown("the slot began a new ownership term".into()).at(admission.epoch);
         former
             .iter()
             .for_each(|write| self.fail(write, lost.clone()));
@@ -91,7 +91,7 @@ impl Node {
         }
         if !open_ends.is_empty() {
             tracing::debug!(epoch = %admission.epoch, %slot, %reign, records = open_ends.len(),
-                "records that may not be acknowledged are sent again");
+                "resending records that may be unacknowledged");
         }
         Ok(lane)
     }
@@ -157,12 +157,12 @@ impl Node {
                 Ok(admission) => {
                     if let Err(refused) = self.open_lane(&Arc::new(admission)).await {
                         tracing::warn!(epoch = %view.epoch(), %slot, %refused,
-                            "an owned slot does not open");
+                            "cannot open an owned slot");
                     }
                 }
                 // Sealed, or changed meanwhile: it is opened by the request that is admitted.
                 Err(refusal) => {
-                    tracing::debug!(epoch = %view.epoch(), %slot, %refusal, "not opened yet");
+                    tracing::debug!(epoch = %view.epoch(), %slot, %refusal, "deferred opening a slot");
                 }
             }
         }

@@ -19,25 +19,27 @@ pub struct Refused {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
     /// The range changed after the sender's epoch.
-    #[error("the range changed since the sender's epoch, now on {nodes:?}: refresh, route anew")]
+    #[error(
+        "the slot changed after the sender's epoch and is now on {nodes:?}; refresh the ring and retry"
+    )]
     Stale {
         /// The range's list now, owner first; may be empty.
         nodes: Vec<NodeId>,
     },
     /// The node has not heard of the sender's epoch yet.
-    #[error("the sender's epoch is newer: try again shortly")]
+    #[error("the sender's epoch is newer than this node's; retry shortly")]
     Behind,
     /// The range is being handed over.
-    #[error("the range is sealed for a hand-over: try again shortly")]
+    #[error("the slot is sealed for a handover; retry shortly")]
     Sealed,
     /// Somebody else owns the range.
-    #[error("not the owner, ask {}", owner.as_ref().map_or("the ring", NodeId::as_str))]
+    #[error("this node is not the owner; send the request to {}", owner.as_ref().map_or("the slot's current owner", NodeId::as_str))]
     NotOwner {
         /// Who does, where the node knows.
         owner: Option<NodeId>,
     },
     /// The node is in none of the range's sets, or not in this session.
-    #[error("not a member of the range: refresh and route anew")]
+    #[error("this node is not a replica of the slot; refresh the ring and retry")]
     NotMember,
     /// Nothing is wrong with the request.
     #[error("{0}")]
@@ -195,9 +197,9 @@ impl From<pb::Refused> for Refused {
                 message: invalid.message,
             },
             // A reason from the future may be one where something was done.
-            None => {
-                Cause::Unknown("refused for a reason that this version does not know".to_owned())
-            }
+            None => Cause::Unknown(
+                "rejected for a reason unknown to this version; upgrade the client".to_owned(),
+            ),
         };
         cause.at(Epoch(message.epoch))
     }

@@ -113,8 +113,8 @@ impl Node {
             all &= holds.ok_or_else(|| Cause::Invalid {
                 name: POSITION_TAKEN.to_owned(),
                 message: format!(
-                    "another record of range {slot} has position {version} here: the sender's data directory \
-                     is older than what it acknowledged"
+                    "this node has a different record at position {version} of slot {slot}: the \
+                     sender's data directory is older than what it acknowledged"
                 ),
             })?;
         }
@@ -127,12 +127,16 @@ impl Node {
         let view = self.guard.view();
         let (name, message) = if ring != view.ring.as_str() {
             let own = &view.ring;
-            let message = format!("this node serves ring {own}, the request is for ring {ring:?}");
+            let message = format!(
+                "this node serves ring {own}, but the request is for ring {ring:?}; check the \
+             advertised addresses"
+            );
             ("WrongRing", message)
         } else if receiver != view.node.as_str() {
             let own = &view.node;
             let message = format!(
-                "this node is {own}, the request is for {receiver:?}: two members give one address"
+                "this node is {own}, but the request is for {receiver:?}; check whether both \
+                 advertise the same address"
             );
             ("WrongNode", message)
         } else {
@@ -161,12 +165,13 @@ impl Node {
         let message = match owner {
             Some(owner) if owner.node_id.as_str() != sender.name => {
                 format!(
-                    "{} owns slot {slot} here, not {}",
+                    "{} owns slot {slot} in this node's view, not {}",
                     owner.node_id, sender.name
                 )
             }
             Some(owner) if owner.endpoint.as_str() != sender.endpoint => format!(
-                "{} listens at {} here, the sender at {}: one of two processes of that name",
+                "{} is registered at {}, but the sender is at {}; check for two processes with \
+                 the same node ID",
                 owner.node_id, owner.endpoint, sender.endpoint
             ),
             // Judged by the guard, which knows the better word.
@@ -291,7 +296,7 @@ fn read(item: pb::ReplicateItem) -> Result<(Lot, Record, Option<Position>), Caus
     limits::check_write(&item.key, item.value.as_deref())?;
     let version = item.version.ok_or_else(|| Cause::Invalid {
         name: "NoVersion".to_owned(),
-        message: "a replicated write carries no version".to_owned(),
+        message: "the replicated write has no version".to_owned(),
     })?;
     let lot = Lot {
         slot: Slot(item.slot),

@@ -55,7 +55,7 @@ pub enum StartError {
     #[error(transparent)]
     Agent(#[from] AgentError),
     /// The address is taken, or not this machine's.
-    #[error("listen on {address}: {source}")]
+    #[error("cannot listen on {address}: {source}")]
     Listen {
         /// The address as given.
         address: SocketAddr,
@@ -63,7 +63,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// The address listened on is no endpoint that others could use.
-    #[error("listening on {address}, which others cannot reach; set advertise ({source})")]
+    #[error("other nodes cannot reach the listen address {address}; set advertise ({source})")]
     Advertise {
         /// The address listened on.
         address: SocketAddr,
@@ -71,7 +71,10 @@ pub enum StartError {
         source: NameError,
     },
     /// The address names no machine: 0.0.0.0 or the like.
-    #[error("listening on {address}, which names no machine to others; set advertise")]
+    #[error(
+        "the listen address {address} is a wildcard; set advertise to an address that other nodes \
+     can reach"
+    )]
     Unspecified {
         /// The address listened on.
         address: SocketAddr,
@@ -199,7 +202,7 @@ impl Server {
                 .with_graceful_shutdown(stopped)
                 .await
             {
-                tracing::error!(%error, "the metrics server ended");
+                tracing::error!(%error, "metrics server stopped");
             }
         }));
     }
@@ -328,10 +331,10 @@ where
             biased;
             served = serving => {
                 if let Err(error) = served {
-                    tracing::error!(%error, "the server ended");
+                    tracing::error!(%error, "server stopped");
                 }
             }
-            () = patience => tracing::warn!("requests were still under way when the node stopped"),
+            () = patience => tracing::warn!("requests were still in flight at shutdown"),
         }
     })
 }

@@ -51,18 +51,21 @@ impl Head {
         let stamp = stamp.ok_or_else(|| {
             invalid(
                 "NoStamp",
-                "the request carries no stamp; set ring, generation, epoch".into(),
+                "the request has no stamp; set ring, generation and epoch".into(),
             )
         })?;
         if stamp.ring != view.ring.as_str() {
             let message = format!(
-                "this node serves ring {}, the request is for {:?}",
+                "this node serves ring {}, but the request is for {:?}; check the client's ring name",
                 view.ring, stamp.ring
             );
             return Err(invalid("WrongRing", message));
         }
         if stamp.hops > MAX_HOPS {
-            let message = format!("{} hops, at most {MAX_HOPS} are allowed", stamp.hops);
+            let message = format!(
+                "the request took {} hops, at most {MAX_HOPS} are allowed",
+                stamp.hops
+            );
             return Err(invalid("TooManyHops", message));
         }
         let timeout = match timeout_ms {
@@ -111,7 +114,8 @@ impl KvService {
     fn place(&self, key: &[u8]) -> Result<Place, Refused> {
         let view = self.0.guard.view();
         view.locate(key).ok_or_else(|| {
-            let text = "this node has not heard of the ring's lists yet".to_owned();
+            let text =
+                "this node has not received the ring's replica sets yet; retry shortly".to_owned();
             Cause::Unavailable(text).at(view.epoch())
         })
     }
@@ -123,7 +127,7 @@ impl KvService {
     ) -> Result<KvClient<tonic::transport::Channel>, String> {
         let endpoint = view
             .endpoint(node)
-            .ok_or_else(|| format!("{node} is no member"))?;
+            .ok_or_else(|| format!("{node} is not a member"))?;
         let channel = self
             .0
             .channels
@@ -243,14 +247,14 @@ impl KvService {
         // The owner answers by itself at the deadline; a little later nothing is to be expected.
         let patience = head.deadline + Duration::from_secs(1);
         let unknown = |text: String| {
-            let refused = Cause::Unknown(format!("passed on to {owner}: {text}")).at(view.epoch());
+            let refused = Cause::Unknown(format!("forwarded to {owner}: {text}")).at(view.epoch());
             Some(write_response(view.epoch().0, Err(refused)))
         };
         match tokio::time::timeout_at(patience, answer).await {
             Ok(Ok(response)) => Some(response.into_inner()),
             Ok(Err(status)) if explain::never_sent(&status) => None,
             Ok(Err(status)) => unknown(explain::status(&status)),
-            Err(_) => unknown("no answer".to_owned()),
+            Err(_) => unknown("no response".to_owned()),
         }
     }
 
@@ -263,7 +267,7 @@ impl KvService {
             pb::ReadMode::Exact => self.0.read_exact(place, stamp, key, head.deadline).await,
             pb::ReadMode::Any => self.0.read_any(place, stamp, key).await,
             pb::ReadMode::Unspecified => {
-                let message = "the request says neither exact nor any".to_owned();
+                let message = "the request has no read mode; set it to exact or any".to_owned();
                 Err(Cause::Invalid {
                     name: "NoMode".to_owned(),
                     message,

@@ -78,8 +78,8 @@ pub enum OpenError {
     },
     /// Something in the file is not as it was written.
     #[error(
-        "store {path} is damaged: {reason}; nothing of it is served. Remove this node as dead \
-         (`annulus node remove RING NODE --dead`), and join it again with an empty directory"
+        "store {path} is damaged and cannot be served: {reason}. Remove this node with `annulus \
+         node remove RING NODE --dead`, then join it again with an empty directory"
     )]
     Corrupt {
         /// Which file.
@@ -98,7 +98,10 @@ pub enum OpenError {
         found: u64,
     },
     /// A copy's row makes no sense.
-    #[error("store {path}: the row of area {area} is damaged; rebuild this node")]
+    #[error(
+        "store {path}: the catalog row of area {area} is damaged; rebuild this node from an empty \
+     directory"
+    )]
     Damaged {
         /// Which file.
         path: String,
@@ -536,7 +539,7 @@ fn open_whole(path: &Path) -> Result<Database, OpenError> {
             });
         }
         // It has not foreseen all damage.
-        Err(_) => "the engine cannot read it".to_owned(),
+        Err(_) => "the storage engine cannot read it".to_owned(),
     };
     Err(OpenError::Corrupt {
         path: shown,

@@ -156,7 +156,9 @@ impl Node {
         let refuse = |cause: Cause| cause.at(self.epoch());
         let pending = self.pending.load(Ordering::Relaxed);
         if pending + items.len() > MAX_PENDING {
-            let text = format!("{pending} writes wait for their acknowledgement here");
+            let text = format!(
+                "{pending} writes are already awaiting acknowledgement on this node; retry shortly"
+            );
             return Err(refuse(Cause::Unavailable(text)));
         }
         let admission = Arc::new(self.guard.admit(place, stamp, Intent::Write).await?);
@@ -165,7 +167,7 @@ impl Node {
         // must not get one after that.
         if Instant::now() >= deadline {
             return Err(refuse(Cause::Unavailable(
-                "the deadline passed before it began".into(),
+                "the deadline passed before the write started".into(),
             )));
         }
         let writes = self
@@ -259,7 +261,7 @@ impl Node {
         if let Some(admission) = satisfied {
             if let Err(refusal) = admission.may_answer() {
                 let refused = Refused::from(refusal);
-                let text = format!("held, and not acknowledged: {refused}");
+                let text = format!("stored but not acknowledged: {refused}");
                 drop(state);
                 self.fail(write, Cause::Unknown(text).at(refused.epoch));
                 return;

@@ -16,7 +16,7 @@ pub enum CacheError {
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// The ring names a node of which no server address was given.
-    #[error("node {node} of the ring has no server address here; give one")]
+    #[error("no server address is configured for node {node}; add one")]
     UnknownServer {
         /// Which.
         node: NodeId,
@@ -26,7 +26,7 @@ pub enum CacheError {
     Server(#[from] ServerError),
     /// Some of the servers that may serve the key did not take the write or the invalidation: what
     /// they hold of it may be old. Try again, or let its TTL end it.
-    #[error("{done} of {of} servers took it; the last that did not: {source}")]
+    #[error("{done} of {of} servers applied the request; last error: {source}")]
     Partial {
         /// Took it.
         done: usize,
@@ -125,7 +125,7 @@ impl CacheClient {
             });
             if let Err(error) = given {
                 // The reader has its answer; the gainer stays a little colder.
-                tracing::debug!(%error, %node, "an entry was not given to a gainer");
+                tracing::debug!(%error, %node, "cannot write an entry to an incoming replica");
             }
         }
     }

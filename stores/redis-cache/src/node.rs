@@ -47,7 +47,7 @@ pub enum StartError {
     #[error(transparent)]
     Agent(#[from] AgentError),
     /// The address to listen on.
-    #[error("listen on {address}: {source}")]
+    #[error("cannot listen on {address}: {source}")]
     Listen {
         /// As configured.
         address: SocketAddr,
@@ -55,7 +55,10 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// The address names no machine: 0.0.0.0 or the like.
-    #[error("listening on {address}, which names no machine to others; set advertise")]
+    #[error(
+        "the listen address {address} is a wildcard; set advertise to an address that other nodes \
+     can reach"
+    )]
     Unspecified {
         /// As listened on.
         address: SocketAddr,
@@ -136,7 +139,7 @@ impl RedisNode {
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             let serving = server.serve_with_incoming_shutdown(incoming, stopped.cancelled());
             if let Err(error) = serving.await {
-                tracing::error!(%error, "the server ended");
+                tracing::error!(%error, "server stopped");
             }
         });
         Ok(Self {

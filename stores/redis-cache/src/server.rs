@@ -37,7 +37,7 @@ return 1
 
 /// Why a server did not do what was asked.
 #[derive(Debug, thiserror::Error)]
-#[error("redis server {url}: {doing}: {source}")]
+#[error("redis server {url}: cannot {doing}: {source}")]
 pub struct ServerError {
     url: String,
     doing: &'static str,
@@ -81,7 +81,7 @@ impl Server {
         };
         let client = Client::open(url.as_str()).map_err(|source| ServerError {
             url: shown.clone(),
-            doing: "read its address",
+            doing: "parse its address",
             source,
         })?;
         Ok(Self {
@@ -239,7 +239,7 @@ impl Server {
 
     /// Whether a key is there: a lookup that counts among the server's hits or misses.
     pub(crate) fn has(&self, key: &[u8]) -> Result<bool, ServerError> {
-        self.with("look a key up", |connection| {
+        self.with("look up a key", |connection| {
             cmd("EXISTS").arg(key).query(connection)
         })
     }

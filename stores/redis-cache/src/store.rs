@@ -84,14 +84,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn failed(error: ServerError) -> StoreError {
     StoreError::Backend {
-        doing: "ask the redis server",
+        doing: "query the redis server",
         source: error.into(),
     }
 }
 
 fn unsynced(error: io::Error) -> StoreError {
     StoreError::Backend {
-        doing: "sync the file of copies",
+        doing: "sync copies.json",
         source: error.into(),
     }
 }
@@ -209,7 +209,7 @@ impl RedisStore {
         }
         info!(
             slots = orphaned.len(),
-            count, "entries of slots held no more are deleted"
+            count, "deleted the entries of unassigned slots"
         );
         Ok(())
     }
@@ -360,7 +360,7 @@ impl RangeStore for RedisStore {
             let entry = value.as_ref().and_then(Entry::from_bytes);
             let Some(entry) = entry else {
                 let key = key.escape_ascii();
-                let what = format!("the entry that came for key {key}");
+                let what = format!("the entry received for key {key}");
                 return Err(StoreError::Damaged { slot, what });
             };
             entries.push((key, entry));
@@ -368,7 +368,7 @@ impl RangeStore for RedisStore {
         let restored = self.inner.server.restore(&entries).map_err(failed)?;
         if restored.unreadable > 0 {
             let count = restored.unreadable;
-            warn!(%slot, count, "entries of a newer server version cannot be read here: misses");
+            warn!(%slot, count, "cannot restore entries from a newer server version, they will be cache misses");
         }
         Ok(())
     }
@@ -393,7 +393,8 @@ impl RangeStore for RedisStore {
     ) -> Result<DigestAt, StoreError> {
         Err(StoreError::Backend {
             doing: "digest",
-            source: "a redis server has no digests; create the ring with --kind cache".into(),
+            source: "a redis server does not support digests; create the ring with --kind cache"
+                .into(),
         })
     }
 

@@ -73,7 +73,7 @@ impl Adopter {
             };
             self.shared.store.call_alone(split).await?;
         }
-        info!(epoch = %view.epoch(), hash = %to.hash, slot_bits = to.slot_bits, "copies are renamed");
+        info!(epoch = %view.epoch(), hash = %to.hash, slot_bits = to.slot_bits, "converted replicas to the new slot layout");
         // Seals are of reigns that are over, and of slots that are no more.
         self.remember(move |known| {
             known.cut = Some(to);

@@ -65,7 +65,7 @@ impl Adopter {
         if lifted {
             self.quiet = None;
             self.obey(view, own);
-            info!(wave = over, epoch = %view.epoch(), "wave over, its seals are lifted");
+            info!(wave = over, epoch = %view.epoch(), "handover batch ended, unsealed its slots");
         }
         if self
             .shared
@@ -136,7 +136,7 @@ impl Adopter {
             slot.index() < slots && own.is_some() && view.lookup.sets(*slot).owner() == own
         });
         if !owned {
-            warn!(wave = wave.id, epoch = %view.epoch(), "asked to hand over what it does not own");
+            warn!(wave = wave.id, epoch = %view.epoch(), "asked to hand over slots that this node does not own");
             return Ok(());
         }
         if !known.seals.contains_key(&wave.id) {
@@ -151,7 +151,7 @@ impl Adopter {
             })
             .await?;
             self.obey(view, own);
-            info!(wave = id, count = wave.slots.len(), epoch = %view.epoch(), "sealed, draining");
+            info!(wave = id, count = wave.slots.len(), epoch = %view.epoch(), "sealed slots, draining requests");
         }
         let quiet = self.shared.guard.quiet(wave.slots.clone());
         let wave = wave.clone();
@@ -169,7 +169,7 @@ impl Adopter {
             info!(
                 wave = wave.id,
                 count = positions.len(),
-                "sealed and drained"
+                "sealed slots and drained requests"
             );
             self.shared.board.sealed(Some((wave.id, positions)));
         }
@@ -207,7 +207,7 @@ impl Adopter {
                 known.seals.insert(id, fences);
             })
             .await?;
-            info!(wave = id, count, epoch = %view.epoch(), owner = %wave.owner, "owner is refused");
+            info!(wave = id, count, epoch = %view.epoch(), owner = %wave.owner, "fenced the owner for failover");
         }
         let obeyed = self.obey(view, own);
         let drained = self.shared.guard.drained(fenced, obeyed.seq);
@@ -241,7 +241,7 @@ impl Adopter {
                 .call(move |store| store.drop_staging(session))
                 .await?;
             self.gone.remove(&session);
-            info!(%session, everyone = %directive.everyone_adopted, "staging of a closed session dropped");
+            info!(%session, everyone = %directive.everyone_adopted, "deleted the staging replicas of a closed session");
         }
         Ok(())
     }

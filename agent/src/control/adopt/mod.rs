@@ -60,9 +60,15 @@ pub(crate) enum StepError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("copies are of 2^{from} slots, the ring has 2^{to}: slots are never merged; ask why")]
+    #[error(
+        "this node stores 2^{from} slots but the ring has 2^{to}, and slots cannot be merged; check \
+     that the data directory belongs to this ring"
+    )]
     Merged { from: u8, to: u8 },
-    #[error("told to discard, but {live} live copies are held; stop this node and ask why")]
+    #[error(
+        "the leader asked this node to discard its data, but it holds {live} live replicas, \
+     expected none; stop the node and check `annulus status`"
+    )]
     LiveData { live: usize },
     #[error("a blocking task failed: {0}")]
     Join(#[from] tokio::task::JoinError),
@@ -177,7 +183,7 @@ impl Adopter {
             };
             if let Err(error) = done {
                 let epoch = self.shared.guard.view().epoch();
-                error!(%error, %epoch, "a step failed and will be tried again");
+                error!(%error, %epoch, "epoch adoption step failed, retrying");
                 self.retry = Some(Box::pin(tokio::time::sleep(AGAIN)));
             }
         }
@@ -257,7 +263,7 @@ impl Adopter {
         let known = self.remember(crate::identity::Identity::be_reborn).await?;
         self.gone.clear();
         self.shared.board.session(None);
-        info!(birth = %format_args!("{:032x}", known.birth), "data set aside, a new life begins");
+        info!(birth = %format_args!("{:032x}", known.birth), "set old data aside, starting a new incarnation");
         self.serve_nothing();
         Ok(())
     }
@@ -282,7 +288,7 @@ impl Adopter {
             .as_ref()
             .map(|now| (now.view.generation(), now.view.epoch()));
         if place < (known.generation, known.adopted) || held.is_some_and(|held| place < held) {
-            warn!(epoch = %view.epoch(), adopted = %known.adopted, "an older view was dropped");
+            warn!(epoch = %view.epoch(), adopted = %known.adopted, "ignored an outdated view");
             return Ok(());
         }
         let done = match self.former_cut(&view) {
@@ -316,7 +322,7 @@ impl Adopter {
         for slot in unheld.difference(&self.unheld) {
             error!(
                 %slot, epoch = %view.epoch(),
-                "listed for a range of which no copy is held; it is refused, not served empty"
+                "no local replica of an assigned slot, rejecting its requests"
             );
         }
         self.shared
@@ -329,7 +335,7 @@ impl Adopter {
         self.unheld = Arc::new(unheld);
         self.shared.guard.set_terms(view.terms);
         let adopted = self.obey(view, own);
-        debug!(epoch = %view.epoch(), step = ?adopted.step(), "view adopted, draining");
+        debug!(epoch = %view.epoch(), step = ?adopted.step(), "adopted view, draining requests");
         // Everything that changed since the last ack, also under views that were skipped.
         let changed = changed_since(&view.last_changes, known.adopted);
         // Each waits for what is older than its own change: a write admitted since may be one that no
@@ -367,7 +373,7 @@ impl Adopter {
                 .any(|member| member.endpoint == *endpoint)
         });
         if was_member && own.is_none() {
-            warn!(epoch = %view.epoch(), "no longer a member; asking the leader what becomes of it");
+            warn!(epoch = %view.epoch(), "no longer a member, reconnecting to the leader for instructions");
             self.shared.rejected.notify_one();
         }
         Ok(())
@@ -394,7 +400,7 @@ impl Adopter {
                 .store
                 .call(move |store| store.promote(session, &slots))
                 .await?;
-            info!(%session, epoch = %view.epoch(), count, "copies promoted");
+            info!(%session, epoch = %view.epoch(), count, "promoted staging replicas");
         }
         if let Some((session, slots)) = plan.demote {
             let count = slots.len();
@@ -402,11 +408,11 @@ impl Adopter {
                 .store
                 .call(move |store| store.demote(session, &slots))
                 .await?;
-            info!(%session, epoch = %view.epoch(), count, "flipping back: copies hidden again");
+            info!(%session, epoch = %view.epoch(), count, "rolling back, demoted replicas to staging");
         }
         let (found, begin) = (plan.found, plan.begin);
         if !found.is_empty() {
-            info!(epoch = %view.epoch(), count = found.len(), "founding, or beginning anew: empty copies opened");
+            info!(epoch = %view.epoch(), count = found.len(), "created empty replicas for bootstrapped or recreated slots");
         }
         let founding = !found.is_empty();
         if founding || !begin.is_empty() {
@@ -439,7 +445,7 @@ impl Adopter {
         if !slots.is_empty() {
             let (epoch, acked) = (self.epoch(), self.acked());
             let some = &slots[..slots.len().min(8)];
-            warn!(%epoch, %acked, count = slots.len(), ?some, "requests of before are still in flight");
+            warn!(%epoch, %acked, count = slots.len(), ?some, "requests from an earlier epoch are still in flight");
         }
     }
 
@@ -502,7 +508,7 @@ impl Adopter {
             status.adopted = epoch;
             status.member = own.is_some();
         });
-        info!(%epoch, step = ?snapshot.transition.as_ref().map(|one| one.step), "epoch acked");
+        info!(%epoch, step = ?snapshot.transition.as_ref().map(|one| one.step), "acknowledged epoch");
         if std::mem::take(&mut self.renamed) {
             // A new link begins with everything that there is to say.
             self.shared.rejected.notify_one();
@@ -523,9 +529,9 @@ impl Adopter {
                 .call(move |store| store.retain(session, &slots))
                 .await?;
             if session == SessionId(0) {
-                error!(%epoch, count, "copies are no longer listed, by no transition that is known; kept unread");
+                error!(%epoch, count, "replicas were unassigned by an unknown transition, retaining them");
             } else {
-                info!(%session, %epoch, count, "copies retained until a permit releases them");
+                info!(%session, %epoch, count, "retaining replicas until their deletion is authorized");
             }
         }
         Ok(())
@@ -635,7 +641,7 @@ impl Adopter {
                 .store
                 .call(move |store| store.open_staging(session, 1, &missing))
                 .await?;
-            info!(%session, count, "staging opened");
+            info!(%session, count, "created staging replicas");
         }
         for slot in gained {
             let holding = held.staging.get(&(session, *slot));

@@ -13,14 +13,14 @@ pub(super) fn each_call_twice(bench: &Bench<'_>) -> Done {
         let once = Picture::of(&*store)?;
         match call.effect {
             Effect::Always => continue,
-            Effect::Nothing => same(&format!("the copies after {}", call.name), &before, &once)?,
+            Effect::Nothing => same(&format!("the replicas after {}", call.name), &before, &once)?,
             Effect::Once => {}
         }
         if let Err(error) = (call.make)(&*store) {
-            let expected = format!("{}, made again: Ok", call.name);
+            let expected = format!("{}, repeated: Ok", call.name);
             return Err(Stop::broken(expected, format!("{error:?}")));
         }
-        let what = format!("the copies after {}, made again", call.name);
+        let what = format!("the replicas after {}, repeated", call.name);
         same(&what, once, Picture::of(&*store)?)?;
     }
     Ok(())

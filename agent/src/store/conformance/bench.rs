@@ -32,7 +32,7 @@ impl Stop {
 impl From<StoreError> for Stop {
     fn from(error: StoreError) -> Self {
         Self::broken(
-            "no error, as the calls before were legal",
+            "no error, because all previous calls were valid",
             format!("{error} ({error:?})"),
         )
     }

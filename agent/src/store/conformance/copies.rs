@@ -33,7 +33,7 @@ pub(super) fn holdings_say_attempt_and_marker(bench: &Bench<'_>) -> Done {
         live,
     ];
     same(
-        "(slot, copy, attempt, complete), before and after the marker",
+        "(slot, replica, attempt, complete), before and after the marker",
         expected,
         told,
     )
@@ -42,15 +42,15 @@ pub(super) fn holdings_say_attempt_and_marker(bench: &Bench<'_>) -> Done {
 pub(super) fn promote_brings(bench: &Bench<'_>) -> Done {
     let store = bench.staged()?;
     store.promote(SESSION, &[SLOT])?;
-    same("copies held", vec![Copy::Live], held(&*store, SLOT)?)?;
+    same("replicas held", vec![Copy::Live], held(&*store, SLOT)?)?;
     same("the staged key", bytes("v"), store.read(SLOT, b"k")?)?;
     same("its position", Some(at(1, 1)), mark(&*store, Copy::Live)?)
 }
 
 pub(super) fn promote_needs_a_copy(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
-    missing("promote of nothing", store.promote(SESSION, &[SLOT]))?;
-    same("copies held", vec![], held(&*store, SLOT)?)
+    missing("promote without a replica", store.promote(SESSION, &[SLOT]))?;
+    same("replicas held", vec![], held(&*store, SLOT)?)
 }
 
 pub(super) fn demote_keeps(bench: &Bench<'_>) -> Done {
@@ -58,17 +58,21 @@ pub(super) fn demote_keeps(bench: &Bench<'_>) -> Done {
     store.promote(SESSION, &[SLOT])?;
     store.merge(SLOT, Copy::Live, vec![put("since", at(1, 2), "w")], None)?;
     store.demote(SESSION, &[SLOT])?;
-    same("copies held", vec![STAGING], held(&*store, SLOT)?)?;
+    same("replicas held", vec![STAGING], held(&*store, SLOT)?)?;
     let complete = store.holdings()?.iter().all(|holding| holding.complete);
     same("complete", true, complete)?;
     same("its watermark", Some(at(1, 2)), mark(&*store, STAGING)?)?;
     store.promote(SESSION, &[SLOT])?;
     same(
-        "what was staged, promoted again",
+        "staged records after a second promote",
         bytes("v"),
         store.read(SLOT, b"k")?,
     )?;
-    same("what came since", bytes("w"), store.read(SLOT, b"since")?)
+    same(
+        "records written since",
+        bytes("w"),
+        store.read(SLOT, b"since")?,
+    )
 }
 
 pub(super) fn retain_keeps(bench: &Bench<'_>) -> Done {
@@ -76,7 +80,7 @@ pub(super) fn retain_keeps(bench: &Bench<'_>) -> Done {
     store.merge(SLOT, Copy::Live, vec![put("k", at(1, 1), "v")], None)?;
     store.retain(SESSION, &[SLOT])?;
     let retained = Copy::Retained(SESSION);
-    same("copies held", vec![retained], held(&*store, SLOT)?)?;
+    same("replicas held", vec![retained], held(&*store, SLOT)?)?;
     same("its watermark", Some(at(1, 1)), mark(&*store, retained)?)
 }
 
@@ -86,15 +90,19 @@ pub(super) fn retained_by_name(bench: &Bench<'_>) -> Done {
     store.retain(SESSION, &[SLOT, OTHER])?;
     store.drop_retained(SessionId(6), &[SLOT, OTHER])?;
     let copy = vec![Copy::Retained(SESSION)];
-    let what = "slot 3 after the permit of another session";
+    let what = "slot 3 after drop_retained of another session";
     same(what, copy.clone(), held(&*store, SLOT)?)?;
     store.drop_retained(SESSION, &[OTHER])?;
     same(
-        "slot 3 after the permit of slot 4",
+        "slot 3 after drop_retained of slot 4",
         copy,
         held(&*store, SLOT)?,
     )?;
-    same("slot 4 after its permit", vec![], held(&*store, OTHER)?)
+    same(
+        "slot 4 after its drop_retained",
+        vec![],
+        held(&*store, OTHER)?,
+    )
 }
 
 pub(super) fn drop_staging_takes(bench: &Bench<'_>) -> Done {
@@ -109,7 +117,7 @@ pub(super) fn drop_staging_takes(bench: &Bench<'_>) -> Done {
     same("staging of another session", other, held(&*store, SIXTH)?)?;
     let retained = vec![Copy::Retained(SESSION)];
     same("what the session retained", retained, held(&*store, OTHER)?)?;
-    same("a live copy", vec![Copy::Live], held(&*store, SLOT)?)
+    same("a live replica", vec![Copy::Live], held(&*store, SLOT)?)
 }
 
 pub(super) fn absent_passed_over(bench: &Bench<'_>) -> Done {

@@ -20,7 +20,7 @@ pub(super) fn after_each_call(bench: &Bench<'_>) -> Done {
             // Undone whole; the agent makes it again.
             (call.make)(&*store)?;
         }
-        let what = format!("the copies after {} and a crash", call.name);
+        let what = format!("the replicas after {} and a crash", call.name);
         same(&what, after, Picture::of(&*store)?)?;
     }
     Ok(())
@@ -80,7 +80,7 @@ fn interrupted(
         }
         if answer.is_ok() {
             let what = format!(
-                "{} answered Ok after {writes} writes, then a crash",
+                "{} returned Ok after {writes} writes, then a crash",
                 call.name
             );
             return same(&what, after, &found);
@@ -94,7 +94,7 @@ fn interrupted(
         }
     }
     Err(Stop::broken(
-        format!("{} gets through in {MOST_WRITES} writes", call.name),
+        format!("{} completes within {MOST_WRITES} writes", call.name),
         "it was stopped each time",
     ))
 }

@@ -15,7 +15,11 @@ fn told(store: &dyn Subject, copy: Copy) -> Result<([u8; 32], u64), StoreError> 
 
 pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
-    same("of nothing", sum(&[]), told(&*store, Copy::Live)?)?;
+    same(
+        "the digest of an empty replica",
+        sum(&[]),
+        told(&*store, Copy::Live)?,
+    )?;
     let first = vec![
         put("a", at(1, 1), "1"),
         put("b", at(1, 2), "2"),
@@ -24,12 +28,12 @@ pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     store.merge(SLOT, Copy::Live, first, None)?;
     let newest = [put("a", at(1, 3), "3"), put("b", at(1, 2), "2")];
     same(
-        "of a@1:3 and b@1:2",
+        "the digest of a@1:3 and b@1:2",
         sum(&newest),
         told(&*store, Copy::Live)?,
     )?;
     let cut = store.digest(SLOT, Copy::Live, None)?.cut;
-    same("and its cut", at(1, 3), cut)
+    same("the digest's cut", at(1, 3), cut)
 }
 
 pub(super) fn ignores_arrival(bench: &Bench<'_>) -> Done {
@@ -93,7 +97,11 @@ fn shown(digest: [u8; 32]) -> String {
 pub(super) fn tells_tombstones(bench: &Bench<'_>) -> Done {
     let gone = tombstone("k", at(1, 1));
     let of_tombstone = alone(bench, gone.clone())?;
-    same("of a tombstone alone", sum(&[gone]), of_tombstone)?;
+    same(
+        "the digest of a single tombstone",
+        sum(&[gone]),
+        of_tombstone,
+    )?;
     let of_empty = alone(bench, put("k", at(1, 1), ""))?;
     if of_tombstone == of_empty {
         return Err(Stop::broken(
@@ -107,11 +115,19 @@ pub(super) fn tells_tombstones(bench: &Bench<'_>) -> Done {
 pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     let expected = sum(&[put("k", at(1, 1), "v")]);
     let store = bench.staged()?;
-    same("of a staging copy", expected, told(&*store, STAGING)?)?;
+    same(
+        "the digest of a staging replica",
+        expected,
+        told(&*store, STAGING)?,
+    )?;
     store.promote(SESSION, &[SLOT])?;
     store.retain(SESSION, &[SLOT])?;
     let retained = Copy::Retained(SESSION);
-    same("of a retained copy", expected, told(&*store, retained)?)
+    same(
+        "the digest of a retained replica",
+        expected,
+        told(&*store, retained)?,
+    )
 }
 
 pub(super) fn waits_for_holes(bench: &Bench<'_>) -> Done {
@@ -172,13 +188,13 @@ pub(super) fn at_an_older_cut(bench: &Bench<'_>) -> Done {
     }
     if answered == 0 {
         return Err(Stop::broken(
-            "a digest at a cut three writes old, at the second question at the latest",
-            "StoreError::CutTrimmed at four questions in turn",
+            "a digest at a cut three writes old, by the second request",
+            "StoreError::CutTrimmed for four consecutive requests",
         ));
     }
     store.begin_reign(&[(SLOT, Epoch(9))])?;
     let was = records(store.read_cut(SLOT)?)?;
     let told = store.digest(SLOT, Copy::Live, Some(at(9, 0)))?;
     let came = (told.digest, told.records);
-    same("at the base of a new reign", sum(&was), came)
+    same("at the base of a new ownership term", sum(&was), came)
 }

@@ -16,7 +16,7 @@ pub(super) fn begins_empty(bench: &Bench<'_>) -> Done {
         let store = bench.staged()?;
         store.open_staging(session, attempt, &[SLOT])?;
         let copy = Copy::Staging(session);
-        let what = format!("copies held after session {session}, attempt {attempt} was opened");
+        let what = format!("replicas held after session {session}, attempt {attempt} was opened");
         same(&what, vec![copy], held(&*store, SLOT)?)?;
         let holding = store.holdings()?[0];
         let came = (holding.watermark, holding.complete);
@@ -70,7 +70,7 @@ pub(super) fn late_record(bench: &Bench<'_>) -> Done {
         store.merge(SLOT, STAGING, late(), None),
     )?;
     same(
-        "the late key in the live copy",
+        "the late key in the live replica",
         None,
         store.read(SLOT, b"late")?,
     )?;
@@ -80,17 +80,17 @@ pub(super) fn late_record(bench: &Bench<'_>) -> Done {
         "a record after drop_staging",
         store.merge(SLOT, STAGING, late(), None),
     )?;
-    same("copies held", vec![], held(&*store, SLOT)?)?;
+    same("replicas held", vec![], held(&*store, SLOT)?)?;
     let store = bench.empty()?;
     missing(
-        "a record for no copy",
+        "a record for a missing replica",
         store.merge(SLOT, STAGING, late(), None),
     )?;
     missing(
-        "a record for no live copy",
+        "a record for a missing live replica",
         store.merge(SLOT, Copy::Live, late(), None),
     )?;
-    same("copies held", vec![], held(&*store, SLOT)?)
+    same("replicas held", vec![], held(&*store, SLOT)?)
 }
 
 pub(super) fn late_marker(bench: &Bench<'_>) -> Done {
@@ -98,7 +98,7 @@ pub(super) fn late_marker(bench: &Bench<'_>) -> Done {
     store.drop_staging(SESSION)?;
     let marked = store.mark_complete(SLOT, SESSION, at(1, 9));
     missing("a marker after drop_staging", marked)?;
-    same("copies held", vec![], held(&*store, SLOT)?)?;
+    same("replicas held", vec![], held(&*store, SLOT)?)?;
     let store = bench.staged()?;
     store.promote(SESSION, &[SLOT])?;
     let marked = store.mark_complete(SLOT, SESSION, at(1, 9));

@@ -51,10 +51,10 @@ pub(super) fn deals_out(bench: &Bench<'_>) -> Done {
     let mark = store.watermark(SLOT, Copy::Live)?;
     store.split(3, by_last_byte(SLOT))?;
     let whole = held(&*store, SLOT)?;
-    same("copies of the split slot's number", Vec::new(), whole)?;
+    same("replicas of the split slot's number", Vec::new(), whole)?;
     for half in [Slot(2 * OTHER.0), Slot(2 * OTHER.0 + 1)] {
         let staged = held(&*store, half)?;
-        same("staging of a session of before", Vec::new(), staged)?;
+        same("staging of an earlier session", Vec::new(), staged)?;
     }
     let came = records(store.read_cut(EVEN)?)?;
     same("the first half", even, came)?;
@@ -76,7 +76,7 @@ pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     store.split(3, by_last_byte(SLOT))?;
     let mut listed = 0;
     for half in [EVEN, ODD] {
-        same("copies of a half", kept.clone(), held(&*store, half)?)?;
+        same("replicas of a half", kept.clone(), held(&*store, half)?)?;
         listed += store.versions(half, KEPT, None)?.count();
     }
     same("records of both retained halves", before, listed)
@@ -97,7 +97,7 @@ pub(super) fn only_once(bench: &Bench<'_>) -> Done {
     let before = (half(&*store, EVEN)?, half(&*store, ODD)?);
     store.split(3, by_last_byte(SLOT))?;
     let after = (half(&*store, EVEN)?, half(&*store, ODD)?);
-    same("the halves, split again into as many", before, after)
+    same("the halves after a repeated split", before, after)
 }
 
 pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
@@ -124,7 +124,7 @@ pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
         let live = || vec![Copy::Live];
         let done = whole.is_empty() && halves == (live(), live());
         if answer.is_ok() {
-            let what = format!("a split answered Ok after {writes} writes, then a crash");
+            let what = format!("a split returned Ok after {writes} writes, then a crash");
             return same(&what, true, done);
         }
         let undone = whole == live() && halves == (Vec::new(), Vec::new());
@@ -134,7 +134,7 @@ pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
         }
     }
     Err(Stop::broken(
-        format!("a split gets through in {MOST_WRITES} writes"),
+        format!("a split completes within {MOST_WRITES} writes"),
         "it was stopped each time",
     ))
 }

@@ -75,7 +75,7 @@ pub(super) const STORY: &[Call] = &[
         lasts: true,
         make: |store| store.write(Slot(0), b"k", Some(b"v")).map(drop),
     },
-    call("merge above a hole", |store| {
+    call("merge above a gap", |store| {
         let records = vec![put("c", at(1, 3), "3"), put("d", at(1, 4), "4")];
         store.merge(Slot(0), Copy::Live, records, None)
     }),
@@ -112,11 +112,11 @@ pub(super) const STORY: &[Call] = &[
     call("mark_complete", |store| {
         store.mark_complete(Slot(2), GAIN, at(1, 4))
     }),
-    call("mark_complete of an empty copy", |store| {
+    call("mark_complete of an empty replica", |store| {
         store.mark_complete(Slot(3), GAIN, at(1, 0))
     }),
     call("promote", |store| store.promote(GAIN, &[Slot(2), Slot(3)])),
-    fleeting("begin_reign of what was gained", |store| {
+    fleeting("begin_reign of an incoming replica", |store| {
         store.begin_reign(&[(Slot(2), Epoch(5)), (Slot(3), Epoch(5))])
     }),
     call("demote", |store| store.demote(GAIN, &[Slot(2), Slot(3)])),

@@ -23,12 +23,12 @@ pub(super) fn find_the_newest(bench: &Bench<'_>) -> Done {
         store.find(SLOT, Copy::Live, b"gone")?,
     )?;
     same(
-        "find of no key",
+        "find of a missing key",
         None,
         store.find(SLOT, Copy::Live, b"other")?,
     )?;
     missing(
-        "find without a live copy",
+        "find without a live replica",
         bench.staged()?.find(SLOT, Copy::Live, b"k"),
     )
 }
@@ -68,7 +68,7 @@ pub(super) fn versions_of_all(bench: &Bench<'_>) -> Done {
         same("versions above 1:1", above, came)?;
     }
     let absent = live.versions(SLOT, STAGING, None).map(drop);
-    missing("versions of no copy", absent)
+    missing("versions of a missing replica", absent)
 }
 
 pub(super) fn records_of_all(bench: &Bench<'_>) -> Done {
@@ -92,9 +92,9 @@ pub(super) fn records_of_all(bench: &Bench<'_>) -> Done {
     };
     let expected = vec![put("a", at(1, 2), "new"), tombstone("c", at(1, 3))];
     let steps: [(Copy, &str); 3] = [
-        (STAGING, "records of a staging copy"),
-        (Copy::Live, "records of a live copy"),
-        (Copy::Retained(SESSION), "records of a retained copy"),
+        (STAGING, "records of a staging replica"),
+        (Copy::Live, "records of a live replica"),
+        (Copy::Retained(SESSION), "records of a retained replica"),
     ];
     for (copy, what) in steps {
         match copy {
@@ -109,7 +109,7 @@ pub(super) fn records_of_all(bench: &Bench<'_>) -> Done {
     }
     match store.records(SLOT, STAGING) {
         Ok(None) => Ok(()),
-        other => missing("records of no copy", other.map(drop)),
+        other => missing("records of a missing replica", other.map(drop)),
     }
 }
 
@@ -117,14 +117,20 @@ pub(super) fn fork_is_what_was_raised(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     let records = vec![put("a", at(1, 1), "v"), put("b", at(1, 2), "v")];
     store.merge(SLOT, Copy::Live, records, None)?;
-    for what in ["the fork of reign 2", "the fork, begun again"] {
+    for what in [
+        "the fork of ownership term 2",
+        "the fork after a repeated begin_reign",
+    ] {
         store.begin_reign(&[(SLOT, Epoch(2))])?;
         // A store need not know.
         if let Some(fork) = store.fork(SLOT)? {
             same(what, at(1, 2), fork)?;
         }
     }
-    missing("the fork of no live copy", bench.staged()?.fork(SLOT))
+    missing(
+        "the fork of a missing live replica",
+        bench.staged()?.fork(SLOT),
+    )
 }
 
 fn stray(key: &str, version: Position) -> Stray {
@@ -157,12 +163,16 @@ pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
         store.read(SLOT, b"older")?,
         store.find(SLOT, Copy::Live, b"older")?,
     );
-    same("what stands instead", bytes("kept"), read)?;
+    same("the replacement record", bytes("kept"), read)?;
     same("and its version", Some(kept.clone()), older)?;
-    same("a stray", None, store.find(SLOT, Copy::Live, b"none")?)?;
+    same(
+        "a divergent record",
+        None,
+        store.find(SLOT, Copy::Live, b"none")?,
+    )?;
     let newer = put("newer", at(1, 4), "stays");
     same(
-        "what is newer",
+        "a newer record",
         Some(newer.clone()),
         store.find(SLOT, Copy::Live, b"newer")?,
     )?;
@@ -174,14 +184,14 @@ pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
     };
     let expected = digest(&*never)?;
     same(
-        "the digest of a store without strays",
+        "the digest of a store without divergent records",
         expected,
         digest(&*store)?,
     )?;
     let absent = store.give_up(SLOT, STAGING, vec![stray("k", at(1, 1))]);
-    missing("strays of no copy", absent)?;
+    missing("divergent records of a missing replica", absent)?;
     match store.read(SLOT, b"newer")? {
         Some(_) => Ok(()),
-        None => Err(Stop::broken("the live copy as it was", "nothing")),
+        None => Err(Stop::broken("the live replica as it was", "nothing")),
     }
 }

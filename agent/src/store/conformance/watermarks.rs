@@ -32,25 +32,25 @@ pub(super) fn hole_is_reported(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     let pending = || store.watermark(SLOT, Copy::Live).map(|mark| mark.pending);
     store.merge(SLOT, Copy::Live, vec![put("a", at(1, 1), "v")], None)?;
-    same("pending without a hole", false, pending()?)?;
+    same("pending without a gap", false, pending()?)?;
     store.merge(SLOT, Copy::Live, vec![put("c", at(1, 3), "v")], None)?;
     same("pending with 2 missing", true, pending()?)?;
     store.merge(SLOT, Copy::Live, vec![put("b", at(1, 2), "v")], None)?;
-    same("pending after 2 came", false, pending()?)
+    same("pending after 2 arrived", false, pending()?)
 }
 
 pub(super) fn waits_for_the_base(bench: &Bench<'_>) -> Done {
     let store = bench.staging()?;
     store.merge(SLOT, STAGING, vec![put("a", at(1, 1), "v")], None)?;
     let before = mark(&*store, STAGING)?;
-    same("a staging copy whose base is not there", None, before)?;
+    same("a staging replica whose base is not there", None, before)?;
     let store = bench.live()?;
     let first = vec![put("a", at(1, 1), "v"), put("b", at(1, 2), "v")];
     store.merge(SLOT, Copy::Live, first, None)?;
     store.merge(SLOT, Copy::Live, vec![put("c", at(2, 1), "v")], None)?;
     let came = mark(&*store, Copy::Live)?;
     same(
-        "2:1 came, the base of reign 2 did not",
+        "2:1 arrived, the base of ownership term 2 did not",
         Some(at(1, 2)),
         came,
     )?;
@@ -72,7 +72,11 @@ pub(super) fn never_goes_back(bench: &Bench<'_>) -> Done {
     let stray = vec![put("b", at(1, 2), "v"), put("c", at(1, 3), "v")];
     store.merge(SLOT, Copy::Live, stray, Some(at(1, 9)))?;
     let came = mark(&*store, Copy::Live)?;
-    same("a late repair of reign 1 at 2:1", Some(at(2, 1)), came)?;
+    same(
+        "a late repair of ownership term 1 at 2:1",
+        Some(at(2, 1)),
+        came,
+    )?;
     store.merge(
         SLOT,
         Copy::Live,
@@ -101,21 +105,29 @@ pub(super) fn marker_moves_it(bench: &Bench<'_>) -> Done {
     store.merge(SLOT, STAGING, records, None)?;
     store.mark_complete(SLOT, SESSION, at(1, 2))?;
     let came = mark(&*store, STAGING)?;
-    same("a copy cut at 1:2 with 1:3 held", Some(at(1, 3)), came)
+    same("a replica cut at 1:2 with 1:3 held", Some(at(1, 3)), came)
 }
 
 pub(super) fn reign_begins(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
     store.open_live(&[SLOT])?;
-    same("a new live copy", None, mark(&*store, Copy::Live)?)?;
+    same("a new live replica", None, mark(&*store, Copy::Live)?)?;
     store.begin_reign(&[(SLOT, Epoch(3))])?;
-    same("reign 3", Some(at(3, 0)), mark(&*store, Copy::Live)?)?;
+    same(
+        "ownership term 3",
+        Some(at(3, 0)),
+        mark(&*store, Copy::Live)?,
+    )?;
     store.merge(SLOT, Copy::Live, vec![put("a", at(3, 1), "v")], None)?;
     for reign in [3, 2] {
         store.begin_reign(&[(SLOT, Epoch(reign))])?;
-        let what = format!("reign {reign} begun at 3:1");
+        let what = format!("ownership term {reign} begun at 3:1");
         same(&what, Some(at(3, 1)), mark(&*store, Copy::Live)?)?;
     }
     store.begin_reign(&[(SLOT, Epoch(5))])?;
-    same("reign 5", Some(at(5, 0)), mark(&*store, Copy::Live)?)
+    same(
+        "ownership term 5",
+        Some(at(5, 0)),
+        mark(&*store, Copy::Live)?,
+    )
 }

@@ -248,14 +248,14 @@ impl KvClient {
             }
             Err(_) => {
                 return all(count, || {
-                    Came::Unknown(at(lot, "no answer in the time given"))
+                    Came::Unknown(at(lot, "no response before the deadline"))
                 });
             }
         };
         self.note(&lot.target, response.epoch);
         if response.results.len() != count {
             let found = response.results.len();
-            let what = format!("{found} results for {count} writes");
+            let what = format!("received {found} results for {count} writes");
             return all(count, || Came::Unknown(at(lot, &what)));
         }
         let epoch = Epoch(response.epoch);
@@ -301,7 +301,7 @@ fn came(lot: &Lot, result: pb::WriteResult, epoch: Epoch) -> Came {
                 _ => Came::Again(refuse(refused)),
             }
         }
-        None => Came::Unknown("the node's answer says nothing".to_owned()),
+        None => Came::Unknown("the node's response is empty".to_owned()),
     }
 }
 

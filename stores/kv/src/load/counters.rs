@@ -168,7 +168,7 @@ impl Counters {
                 text
             }
         };
-        tracing::error!(violation = %text, "the load found a violation");
+        tracing::error!(violation = %text, "the load generator found a consistency violation");
         let mut violations = lock(&self.violations);
         if violations.len() < VIOLATIONS_KEPT {
             violations.push(text.clone());

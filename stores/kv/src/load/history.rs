@@ -111,7 +111,7 @@ impl History {
         let before = std::mem::replace(&mut self.version, version);
         if version <= before {
             return Verdict::Wrong(format!(
-                "key {}: a write got version {version}, {before} was given before",
+                "key {}: a write got version {version}, expected one above {before}",
                 self.key.escape_ascii()
             ));
         }

@@ -145,7 +145,7 @@ impl Writer {
     /// Nothing was done. A short pause, so that a ring that refuses everything is not hammered.
     async fn refused(&self, at: usize, error: &Error) {
         let key = self.histories[at].key.escape_ascii();
-        tracing::debug!(%key, %error, "an operation was refused");
+        tracing::debug!(%key, %error, "operation was rejected");
         sleep(IDLE).await;
     }
 }

@@ -48,7 +48,7 @@ impl Reading {
             .ok_or_else(missing)?
             .ok_or_else(|| StoreError::Damaged {
                 slot,
-                what: format!("the row of area {}", id.0),
+                what: format!("the catalog row of area {}", id.0),
             })?;
         Ok(Self {
             id,

@@ -154,7 +154,7 @@ impl Drop for Writer {
 }
 
 fn full() -> StoreError {
-    let source = format!("{QUEUE} jobs wait for the disk already");
+    let source = format!("the write queue is full ({QUEUE} jobs); retry shortly");
     StoreError::Backend {
         doing: "queue a write",
         source: source.into(),
@@ -169,7 +169,7 @@ impl Drop for LastWords<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let fault = StoreFault::panicked();
-            tracing::error!(error = %fault, "the writer panicked, the store takes nothing more");
+            tracing::error!(error = %fault, "the writer panicked, rejecting all further writes");
             self.0.break_with(fault);
         }
     }
@@ -255,7 +255,7 @@ impl Desk {
                 Err((fault, unanswered)) => {
                     // Nothing after a failed sync can be trusted, so nothing more is tried: every
                     // job from here on is refused until the process is started again.
-                    tracing::error!(error = %fault, "storage failed, the store takes nothing more");
+                    tracing::error!(error = %fault, "storage failed, rejecting all further writes");
                     self.shared.break_with(fault.clone());
                     for done in unanswered {
                         done(Err(fault.clone().into()));
