@@ -99,7 +99,7 @@ impl AdminConfig {
             self.dial.check(endpoint)?;
         }
         if self.deadline.is_zero() || self.try_timeout.is_zero() {
-            let why = "zero leaves no time for an answer";
+            let why = "must be greater than zero";
             return Err(ConfigError::Setting {
                 setting: "deadline and try_timeout",
                 why,

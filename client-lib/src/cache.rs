@@ -31,13 +31,13 @@ const LITTER_AFTER: Duration = Duration::from_secs(600);
 pub(crate) enum LoadError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} has {found} bytes, at most {limit} are read", path.display())]
+    #[error("{} has {found} bytes, the limit is {limit}", path.display())]
     TooLong {
         path: PathBuf,
         found: u64,
         limit: usize,
     },
-    #[error("{} is no snapshot: {source}", path.display())]
+    #[error("{} is not a snapshot file: {source}", path.display())]
     Torn {
         path: PathBuf,
         source: prost::DecodeError,
@@ -106,7 +106,7 @@ impl Cache {
                 Ok(Some((held, written))) => {
                     board.loaded(held, written);
                     tracing::info!(ring = %self.ring, epoch = %held.epoch, path = %path.display(),
-                        "started from the last file");
+                        "loaded the cached snapshot");
                     return;
                 }
                 Ok(None) => {}
@@ -114,10 +114,10 @@ impl Cache {
                     if error.is_damage() {
                         board.update(|status| status.damaged_file_count += 1);
                         if let Err(error) = fs::rename(&path, self.aside()) {
-                            tracing::warn!(ring = %self.ring, %error, "cannot keep a damaged file aside");
+                            tracing::warn!(ring = %self.ring, %error, "cannot rename the damaged cache file");
                         }
                     }
-                    tracing::warn!(ring = %self.ring, %error, "the last file is not used");
+                    tracing::warn!(ring = %self.ring, %error, "ignoring the cached snapshot");
                     board.trouble(error);
                 }
             }
@@ -134,7 +134,7 @@ impl Cache {
         let previous = self.previous();
         let _ = fs::remove_file(&previous);
         if let Err(error) = fs::hard_link(self.path(), &previous) {
-            tracing::debug!(ring = %self.ring, %error, "the file before the newest is not kept");
+            tracing::debug!(ring = %self.ring, %error, "cannot keep the previous cache file");
         }
     }
 
@@ -142,24 +142,13 @@ impl Cache {
     /// starts from it goes by that. Blocking; synced when it returns.
     pub(crate) fn store(&self, message: &v1::SnapshotBytes, known: SystemTime) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let temporary = self.temporary();
-        let written = File::create(&temporary)
-            .and_then(|mut file| {
-                file.write_all(&message.encode_to_vec())?;
-                file.set_modified(known)?;
-                file.sync_all()
-            })
-            .and_then(|()| {
-                self.age();
-                fs::rename(&temporary, self.path())
-            });
-        if let Err(error) = written {
-            // What was there before is still whole; the half-written one is of no use.
-            let _ = fs::remove_file(&temporary);
-            return Err(error);
-        }
-        // Without this the name may be back at the old file after a power cut, or at none.
-        File::open(&self.dir)?.sync_all()
+        let written = annulus_util::write_atomically(&self.path(), &self.temporary(), |file| {
+            file.write_all(&message.encode_to_vec())?;
+            file.set_modified(known)?;
+            self.age();
+            Ok(())
+        });
+        written.map(drop)
     }
 
     /// Removes what writers left that died in the middle.
@@ -268,7 +257,7 @@ pub(crate) async fn keep(
             Err(error) => {
                 let path = cache.path();
                 tracing::warn!(path = %path.display(), epoch = %held.epoch, %error,
-                    "cannot keep the snapshot on disk");
+                    "cannot write the snapshot cache");
                 board.update(|status| status.cache_failed_count += 1);
                 board.trouble(format!("cannot write {}: {error}", path.display()));
             }

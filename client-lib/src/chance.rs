@@ -38,3 +38,21 @@ impl Chance {
         self.with(|rng| rng.random())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_that_fail_together_retry_at_different_times() {
+        let ceiling = Duration::from_millis(1_600);
+        let mut delays: Vec<_> = (0..100)
+            .map(|seed| Chance::new(Some(seed)).up_to(ceiling))
+            .collect();
+        delays.sort();
+        assert!(
+            delays[10] < ceiling / 4 && delays[90] > ceiling * 3 / 4 && delays[99] <= ceiling,
+            "{delays:?}"
+        );
+    }
+}

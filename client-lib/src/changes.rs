@@ -160,7 +160,7 @@ impl Changes {
 
 /// Calls back until it is dropped; made by [`Client::on_ranges`].
 #[derive(Debug)]
-#[must_use = "nobody is called back once it is dropped"]
+#[must_use = "callbacks stop when this is dropped"]
 pub struct Callback(JoinHandle<()>);
 
 impl Drop for Callback {

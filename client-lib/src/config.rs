@@ -90,7 +90,7 @@ impl Config {
         let setting = |setting, why| Err(ConfigError::Setting { setting, why });
         match (self.endpoints.is_empty(), &self.file) {
             (true, None) => return Err(ConfigError::NoEndpoints),
-            (false, Some(_)) => return setting("file", "needs no endpoints: give it or them"),
+            (false, Some(_)) => return setting("file", "cannot be combined with endpoints"),
             _ => {}
         }
         for endpoint in &self.endpoints {

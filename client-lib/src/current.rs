@@ -225,7 +225,7 @@ impl Current {
     ) -> Result<(EpochRef, v1::SnapshotBytes), SnapshotRefused> {
         let mut door = self.door();
         let nothing = DeltaError::Shape {
-            what: "nothing is held that it could start from",
+            what: "the client has no base snapshot",
         };
         let held = door.held.as_ref().ok_or(nothing)?;
         let base = Held {

@@ -31,7 +31,7 @@ impl Default for DialSettings {
 
 /// An endpoint that no connection can be made to, whoever listens.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("endpoint {endpoint} cannot be dialled: {why}; expected host:port")]
+#[error("cannot connect to endpoint {endpoint}: {why}; expected host:port")]
 pub struct DialError {
     /// The endpoint as given.
     pub endpoint: Endpoint,
@@ -108,7 +108,7 @@ impl Dial {
         address: transport::Endpoint,
     ) -> Result<Channel, DialError> {
         if tokio::runtime::Handle::try_current().is_err() {
-            let why = "no tokio runtime here".to_owned();
+            let why = "not inside a tokio runtime".to_owned();
             return Err(DialError {
                 endpoint: endpoint.clone(),
                 why,

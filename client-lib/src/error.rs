@@ -18,7 +18,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Endpoint(#[from] DialError),
     /// Nobody to ask.
-    #[error("no endpoint of the control plane was given; name at least one as host:port")]
+    #[error("no control-plane endpoint is configured; give at least one as host:port")]
     NoEndpoints,
     /// The file that everything is to be routed by cannot be used.
     #[error("{0}")]
@@ -32,7 +32,7 @@ pub enum ConfigError {
         why: &'static str,
     },
     /// The watch needs a runtime to live in.
-    #[error("not called within a tokio runtime, in which the watch would run")]
+    #[error("the client must be started inside a tokio runtime")]
     NoRuntime,
 }
 
@@ -44,7 +44,7 @@ pub enum LookupError {
     #[error("no snapshot yet; wait for the first one with `ready`")]
     NoSnapshot,
     /// What is held is older than the longest age that the caller set.
-    #[error("the held snapshot is older than `max_age`; no server has confirmed it since")]
+    #[error("the current snapshot is older than `max_age`; no server has confirmed it since")]
     TooOld,
     /// The range has no owner at this epoch.
     #[error(transparent)]
@@ -59,7 +59,7 @@ pub enum LookupError {
 #[non_exhaustive]
 pub enum Error {
     /// No control plane answered before the deadline, and there was no file to start from.
-    #[error("ring {ring}: no snapshot before the deadline; last trouble: {last_error}")]
+    #[error("ring {ring}: no snapshot before the deadline; last error: {last_error}")]
     NoSnapshot {
         /// Which ring.
         ring: RingName,
@@ -80,7 +80,9 @@ pub enum Error {
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// Nodes kept saying that they do not serve the key, or that we are behind.
-    #[error("{node} at epoch {seen} does not serve this for epoch {held}, after {tries} tries")]
+    #[error(
+        "{node} rejected the request: it was routed by epoch {held}, and the node is at epoch {seen} ({tries} attempts)"
+    )]
     Stale {
         /// Who said so last.
         node: NodeId,
@@ -92,7 +94,9 @@ pub enum Error {
         tries: u32,
     },
     /// The node is at an older epoch and did not catch up in time.
-    #[error("{node} is still at epoch {seen}, the request needs {held}, after {tries} tries")]
+    #[error(
+        "{node} is still at epoch {seen}, but the request needs epoch {held} ({tries} attempts)"
+    )]
     Behind {
         /// Which node.
         node: NodeId,
@@ -104,7 +108,9 @@ pub enum Error {
         tries: u32,
     },
     /// The range stayed sealed: a hand-over did not end in time.
-    #[error("{node} has sealed the range at epoch {held}, after {tries} tries")]
+    #[error(
+        "{node} rejected the request: the slot is sealed for a handover at epoch {held} ({tries} attempts)"
+    )]
     Sealed {
         /// Which node.
         node: NodeId,
@@ -114,9 +120,7 @@ pub enum Error {
         tries: u32,
     },
     /// Nobody who may serve the key could be reached; nothing was done.
-    #[error(
-        "{node} at {endpoint} does not serve this at epoch {held}, after {tries} tries: {source}"
-    )]
+    #[error("{node} at {endpoint} is unavailable at epoch {held} ({tries} attempts): {source}")]
     Unavailable {
         /// Who was asked last.
         node: NodeId,
@@ -130,7 +134,9 @@ pub enum Error {
         source: BoxError,
     },
     /// An attempt may have been carried out; ask before doing it again.
-    #[error("{node} gave no answer at epoch {held}, it may have done it, {tries} tries: {source}")]
+    #[error(
+        "{node} did not respond at epoch {held} and may have applied the request ({tries} attempts): {source}"
+    )]
     Unknown {
         /// Who was asked last.
         node: NodeId,
@@ -142,7 +148,7 @@ pub enum Error {
         source: BoxError,
     },
     /// The key is asked for more often than the router's [`crate::Heat`] allows; nothing was sent.
-    #[error("the key was asked for {requests} times within a window, which is over the limit")]
+    #[error("the key exceeded the hot-key limit with {requests} requests in one window")]
     TooHot {
         /// In the present window.
         requests: u64,

@@ -58,7 +58,7 @@ impl Followed {
         match file.take() {
             // The folder of the last good snapshots had the same, or a newer one.
             Err(error) if error.is_old_news() => {
-                tracing::info!(ring = %file.current.ring(), %error, "routing goes on by what is held");
+                tracing::info!(ring = %file.current.ring(), %error, "keeping the current snapshot");
             }
             taken => taken?,
         }
@@ -69,7 +69,7 @@ impl Followed {
     fn take(&self) -> Result<(), LoadError> {
         if let Some((held, written)) = load(&self.path, &self.current)? {
             self.board.loaded(held, written);
-            tracing::info!(ring = %self.current.ring(), epoch = %held.epoch, "routing by a file");
+            tracing::info!(ring = %self.current.ring(), epoch = %held.epoch, "loaded the snapshot file");
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Followed {
                     }
                     this.board.trouble(&error);
                 }
-                tracing::warn!(ring = %this.current.ring(), %error, "the new file is not used");
+                tracing::warn!(ring = %this.current.ring(), %error, "ignoring the new snapshot file");
             }
         }
     }

@@ -131,7 +131,7 @@ impl RingChannel {
     async fn route(self, mut request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let RouteBy { key, kind } = request.extensions_mut().remove().ok_or_else(|| {
             Status::invalid_argument(
-                "the request's extensions have no RouteBy: say which key it is about",
+                "the request has no routing key; add a RouteBy to its extensions",
             )
         })?;
         let timeout = request.headers().get("grpc-timeout");

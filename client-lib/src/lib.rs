@@ -56,7 +56,6 @@ pub mod grpc;
 pub mod heat;
 pub mod router;
 
-mod backoff;
 mod cache;
 mod chance;
 mod changes;

@@ -76,7 +76,7 @@ pub enum CallError {
         epoch: Epoch,
     },
     /// The range is being handed over; soon there is an owner again.
-    #[error("the range is sealed")]
+    #[error("the slot is sealed for a handover")]
     Sealed,
     /// The node does not serve this key.
     #[error("not the owner at epoch {epoch}")]
@@ -319,7 +319,7 @@ impl Router {
                     return Ok(answer);
                 }
                 Ok(Err(error)) => error,
-                Err(_) => CallError::Unknown("no answer in the time that it had".into()),
+                Err(_) => CallError::Unknown("the attempt timed out".into()),
             };
             trip.go_on(target, error).await?;
         }

@@ -16,7 +16,7 @@ pub(crate) async fn refuse(current: Arc<Current>, board: Arc<Board>, longest: Du
         let is_old = board.age().is_some_and(|age| age > longest);
         if is_old != current.is_withheld() {
             let epoch = current.held().map(|held| held.epoch.0);
-            tracing::warn!(ring = %current.ring(), epoch, is_old, "what is held is too old, or no longer");
+            tracing::warn!(ring = %current.ring(), epoch, is_old, "snapshot staleness changed");
             current.withhold(is_old);
         }
         sleep((longest / LOOKS).max(Duration::from_millis(10))).await;

@@ -11,6 +11,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use annulus_proto::{MAX_MESSAGE_BYTES, v1};
 use annulus_ring::{Endpoint, Epoch, Generation};
+use annulus_util::Backoff;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -18,7 +19,6 @@ use tokio::{
 use tonic::{Status as Answer, Streaming, codec::CompressionEncoding, transport::Channel};
 
 use crate::{
-    backoff::Backoff,
     chance::Chance,
     config::{Config, parse_endpoint},
     current::{Current, EpochRef, SnapshotRefused},
@@ -58,7 +58,7 @@ pub(crate) struct Watcher {
 /// Why a stream is over.
 #[derive(Debug, thiserror::Error)]
 enum End {
-    #[error("cannot be dialled: {0}")]
+    #[error("is unreachable: {0}")]
     Dial(#[from] crate::dial::DialError),
     #[error("gave no answer within {0:?}")]
     NoAnswer(Duration),
@@ -66,9 +66,9 @@ enum End {
     Broken(Answer),
     #[error("ended the stream")]
     Closed,
-    #[error("was silent for {0:?}")]
+    #[error("sent nothing for {0:?}")]
     Silent(Duration),
-    #[error("said bye: {}", bye(*.reason))]
+    #[error("closed the watch: {}", bye(*.reason))]
     Bye {
         reason: v1::bye::Reason,
         hints: Vec<Endpoint>,
@@ -77,7 +77,7 @@ enum End {
     },
     #[error("sent a snapshot that was refused")]
     Refused,
-    #[error("has not got epoch {0}, which a node has")]
+    #[error("has not reached epoch {0}, which a data node reported")]
     Late(Epoch),
 }
 
@@ -88,12 +88,12 @@ fn explain(answer: &Answer) -> String {
 fn bye(reason: v1::bye::Reason) -> &'static str {
     match reason {
         v1::bye::Reason::Unspecified => "no reason given",
-        v1::bye::Reason::Shutdown => "it stops",
+        v1::bye::Reason::Shutdown => "it is shutting down",
         v1::bye::Reason::Behind => "it has lost its leader",
         v1::bye::Reason::UnknownRing => {
-            "the ring is not known there; `annulus ring list` shows all"
+            "the ring does not exist; `annulus ring list` shows all rings"
         }
-        v1::bye::Reason::Ahead => "it has not reached our epoch yet",
+        v1::bye::Reason::Ahead => "it is behind this client's epoch",
     }
 }
 
@@ -175,7 +175,7 @@ impl Watcher {
             }
             // Hints of a hinted server are not followed: two that name each other would keep
             // everybody from the rest of the list.
-            let mut pause = backoff.next(&self.chance);
+            let mut pause = self.chance.up_to(backoff.next_ceiling());
             if let End::Bye {
                 reason,
                 hints: given,
@@ -391,14 +391,14 @@ impl Watcher {
                 self.board.refused(&refused, endpoint);
                 let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
                 if refused.is_old_news() {
-                    tracing::debug!(%ring, %endpoint, %epoch, "passed over a snapshot that is not newer");
+                    tracing::debug!(%ring, %endpoint, %epoch, "skipped a snapshot that is not newer");
                     return None;
                 }
                 if refused.fork().is_some() {
                     tracing::error!(%ring, %endpoint, %epoch, error = %refused, "FORK");
                 } else {
                     tracing::warn!(%ring, %endpoint, %epoch, error = %refused,
-                        "refused a snapshot; routing goes on by the held one");
+                        "rejected a snapshot, keeping the current one");
                 }
                 Some(End::Refused)
             }

@@ -39,7 +39,7 @@ pub enum AdminError {
         tried: Vec<(Endpoint, String)>,
     },
     /// A server's answer is damaged.
-    #[error("{endpoint} gave a broken answer: {what}")]
+    #[error("{endpoint} returned an invalid response: {what}")]
     Broken {
         /// Whose.
         endpoint: Endpoint,
@@ -61,7 +61,7 @@ impl AdminError {
 
 fn list(tried: &[(Endpoint, String)]) -> String {
     if tried.is_empty() {
-        return "no server was asked in the time given".to_owned();
+        return "the deadline passed before any server was called".to_owned();
     }
     let each = tried
         .iter()
@@ -100,7 +100,7 @@ pub(super) enum Verdict {
 pub(super) fn judge(status: &Status) -> Verdict {
     if explain::is_no_grpc(status) {
         let why = explain::status(status);
-        return Verdict::NotDone(format!("what answers there speaks no gRPC ({why})"));
+        return Verdict::NotDone(format!("not a gRPC server ({why})"));
     }
     if explain::is_transport(status) {
         let why = explain::status(status);

@@ -7,6 +7,7 @@ use std::{
 };
 
 use annulus_ring::Endpoint;
+use annulus_util::Backoff;
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
@@ -17,7 +18,7 @@ use super::{
     AdminClient, AdminError, Wire,
     error::{NOT_INITIALISED, Verdict, judge},
 };
-use crate::{backoff::Backoff, deadline::Deadline};
+use crate::deadline::Deadline;
 
 /// One RPC of the generated client.
 pub(super) type Method<Q, A> = fn(Wire, Request<Q>) -> Pending<Response<A>>;
@@ -153,7 +154,7 @@ impl AdminClient {
                     if !queue.is_empty() {
                         next_at = Some(Instant::now());
                     } else if next_at.is_none() && rounds < manner.rounds() {
-                        next_at = Some(Instant::now() + backoff.next(&self.chance));
+                        next_at = Some(Instant::now() + self.chance.up_to(backoff.next_ceiling()));
                     } else if next_at.is_none() && under_way.is_empty() {
                         return Err(tried.into_error(manner));
                     }

@@ -6,11 +6,11 @@ use annulus_ring::{
     Availability, Epoch, Handle, Member, NodeId, Slot, bounded,
     forward::{Answer, Facts, Hint, Next, decide},
 };
+use annulus_util::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CallError, CallKind, Choice, Reach, Router, Stamp, Target};
 use crate::{
-    backoff::Backoff,
     deadline::Deadline,
     error::{BoxError, Error, LookupError},
     route::Route,
@@ -165,7 +165,7 @@ impl<'a> Trip<'a> {
             self.router.failed.remember(&target.node_id);
         }
         let (answer, hint) = self.judge(&error);
-        let pause = self.backoff.next(client.chance());
+        let pause = client.chance().up_to(self.backoff.next_ceiling());
         let facts = Facts {
             asked: target.stamp.epoch,
             held: client.held().map_or(Epoch(0), |held| held.epoch),
@@ -238,7 +238,7 @@ impl<'a> Trip<'a> {
         let client = &self.router.client;
         while !self.router.may_try_again() {
             self.left_out += 1;
-            let pause = self.backoff.next(client.chance());
+            let pause = client.chance().up_to(self.backoff.next_ceiling());
             let most = self.router.config.max_tries.get();
             if self.tries + self.left_out >= most || self.deadline.left() <= pause {
                 return false;

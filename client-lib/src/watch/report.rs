@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_proto::{convert::MAX_READER_EPOCHS, v1};
 use annulus_ring::{Checksum, Endpoint, Epoch};
+use annulus_util::Backoff;
 use bytes::Bytes;
 use tokio::{
     sync::watch,
@@ -12,7 +13,6 @@ use tokio::{
 
 use super::WatchClient;
 use crate::{
-    backoff::Backoff,
     chance::Chance,
     current::{Current, EpochRef},
     status::{Board, Fork},
@@ -86,7 +86,7 @@ impl Reports {
                 lost.reset();
                 AGAIN / 2 + self.chance.up_to(AGAIN / 2)
             } else {
-                lost.next(&self.chance)
+                self.chance.up_to(lost.next_ceiling())
             };
         }
         std::future::pending().await
@@ -119,9 +119,9 @@ impl Reports {
         match timeout(self.patience, self.client.report_applied(request)).await {
             Ok(Ok(response)) if response.get_ref().fork => {
                 tracing::error!(%ring, %endpoint, epoch = %held.epoch, checksum = ?held.checksum,
-                    "FORK: the server knows this epoch under another checksum");
+                    "FORK: the server has a different checksum for this epoch");
                 self.board.trouble(format!(
-                    "FORK: {endpoint} knows epoch {} under another checksum than {}",
+                    "FORK: {endpoint} has epoch {} with a checksum other than {}",
                     held.epoch, held.checksum
                 ));
                 self.board.update(|status| {
@@ -137,11 +137,11 @@ impl Reports {
             Ok(Ok(_)) => true,
             Ok(Err(answer)) => {
                 let why = crate::explain::status(&answer);
-                tracing::debug!(%ring, %endpoint, epoch = %held.epoch, why, "report not taken");
+                tracing::debug!(%ring, %endpoint, epoch = %held.epoch, why, "the epoch report was rejected");
                 false
             }
             Err(_) => {
-                tracing::debug!(%ring, %endpoint, epoch = %held.epoch, "report not answered");
+                tracing::debug!(%ring, %endpoint, epoch = %held.epoch, "the epoch report timed out");
                 false
             }
         }

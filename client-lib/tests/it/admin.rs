@@ -390,7 +390,7 @@ async fn c55_a_port_of_something_else_is_passed_and_named() {
             panic!("{error:?}")
         };
         assert_eq!(tried[0].0.as_str(), web);
-        assert!(error.to_string().contains("no gRPC"), "{error}");
+        assert!(error.to_string().contains("not a gRPC server"), "{error}");
         let short = client(&[web], 0).with_deadline(Duration::from_millis(300));
         let error = short.join_node(join()).await.unwrap_err();
         assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
