@@ -55,7 +55,7 @@ pub enum ConvertError {
         expected: &'static str,
     },
     /// Numbers that must rise do not.
-    #[error("field {field} has {found} out of order or twice")]
+    #[error("field {field}: {found} is out of order or duplicated")]
     Order {
         /// Which field.
         field: &'static str,

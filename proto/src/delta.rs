@@ -41,8 +41,8 @@ pub struct Held<'a> {
 pub enum DeltaError {
     /// It starts from a snapshot that is not the one held.
     #[error(
-        "delta from epoch {found_generation}/{found} ({found_checksum}), held is \
-         {held_generation}/{held} ({held_checksum})"
+        "delta is based on epoch {found_generation}/{found} ({found_checksum}), but the current \
+         snapshot is {held_generation}/{held} ({held_checksum})"
     )]
     Base {
         /// Generation that it names.

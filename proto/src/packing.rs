@@ -19,10 +19,10 @@ pub(crate) enum Damage {
 impl Damage {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Width => "handles of a width outside 1 to 16 bits",
-            Self::Length => "not as many bytes as its handles take",
-            Self::Padding => "bits set behind the last handle",
-            Self::Hole => "a missing handle before a present one",
+            Self::Width => "handle width is outside 1 to 16 bits",
+            Self::Length => "byte length does not match the number of handles",
+            Self::Padding => "nonzero padding after the last handle",
+            Self::Hole => "gap in a replica set",
         }
     }
 }

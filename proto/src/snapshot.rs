@@ -127,7 +127,7 @@ pub enum DecodeError {
         limit: usize,
     },
     /// The bytes are not those that were sent.
-    #[error("snapshot: sections hash to {found}, the message says {expected}")]
+    #[error("snapshot checksum mismatch: sections hash to {found}, expected {expected}")]
     Checksum {
         /// What the bytes hash to.
         found: Checksum,
@@ -145,7 +145,7 @@ pub enum DecodeError {
         expected: u32,
     },
     /// Another control plane answered.
-    #[error("snapshot is of cluster {found}, expected {expected}; check the endpoints")]
+    #[error("snapshot belongs to cluster {found}, expected {expected}; check the endpoints")]
     Cluster {
         /// As found.
         found: ClusterId,
@@ -153,7 +153,7 @@ pub enum DecodeError {
         expected: ClusterId,
     },
     /// Another ring was sent.
-    #[error("snapshot is of ring {found}, expected {expected}")]
+    #[error("snapshot belongs to ring {found}, expected {expected}")]
     Ring {
         /// As found.
         found: String,
@@ -173,7 +173,10 @@ pub enum DecodeError {
         held: Epoch,
     },
     /// The alarm: one epoch with two checksums (EPOCH-UNIQUE is broken).
-    #[error("FORK: snapshot epoch {generation}/{epoch} hashes to {found}, the one held to {held}")]
+    #[error(
+        "FORK: snapshot epoch {generation}/{epoch} has checksum {found}, but the local copy of that \
+     epoch has {held}"
+    )]
     Fork {
         /// Their generation.
         generation: Generation,
@@ -186,8 +189,8 @@ pub enum DecodeError {
     },
     /// The next epoch does not follow from the one held (EPOCH-CHAIN is broken).
     #[error(
-        "snapshot epoch {generation}/{epoch} names predecessor {found}, the one held hashes to \
-         {held}"
+        "snapshot epoch {generation}/{epoch} names predecessor {found}, but the current \
+         snapshot has checksum {held}"
     )]
     Predecessor {
         /// Its generation.
@@ -208,7 +211,7 @@ pub enum DecodeError {
         source: annulus_ring::hash::UnknownHash,
     },
     /// The circle cannot be cut here: upgrade this program.
-    #[error("snapshot epoch {epoch}: layout {found} is not known here; upgrade this program")]
+    #[error("snapshot epoch {epoch}: unknown layout {found}; upgrade this program")]
     UnknownLayout {
         /// Its epoch.
         epoch: Epoch,
@@ -218,8 +221,8 @@ pub enum DecodeError {
     /// A member in a state that is not known here counts as not serving, yet it is listed
     /// for reads: upgrade this program.
     #[error(
-        "snapshot epoch {epoch}: slot {slot} is read at {node}, whose state {found} is not known \
-         here; upgrade this program"
+        "snapshot epoch {epoch}: slot {slot} is read from {node}, which has unknown state \
+         {found}; upgrade this program"
     )]
     UnknownState {
         /// Its epoch.

@@ -247,7 +247,7 @@ fn a_delta_is_refused_for_what_it_is() {
     ] {
         assert!(matches!(refused, DeltaError::Base { .. }), "{refused}");
         assert!(
-            refused.to_string().starts_with("delta from epoch "),
+            refused.to_string().starts_with("delta is based on epoch "),
             "{refused}"
         );
     }
@@ -267,37 +267,37 @@ fn a_delta_is_refused_for_what_it_is() {
         bent(|delta| delta.removed = ids.iter().map(|id| (*id).to_owned()).collect())
     };
     for (refused, what) in [
-        (bent(|delta| delta.format = 2), "another format"),
+        (bent(|delta| delta.format = 2), "format differs"),
         (
             bent(|delta| delta.header = vec![0xff].into()),
-            "a header that is none",
+            "malformed header",
         ),
         (
             bent(|delta| delta.header = vec![].into()),
-            "another k or rf",
+            "k or rf differs",
         ),
         (
             bent(|delta| delta.members.push(vec![0xff].into())),
-            "a member that is none",
+            "malformed member",
         ),
         (
             bent(|delta| delta.members = vec![vec![].into(), vec![].into()]),
             "out of order",
         ),
         (removed(&["b", "a"]), "out of order"),
-        (removed(&["nobody"]), "that the base has not"),
-        (pairs(|pairs| pairs.gaps = vec![5, 0]), "a slot twice"),
-        (pairs(|pairs| pairs.gaps = vec![5, 2_043]), "out of bounds"),
+        (removed(&["nobody"]), "not in the base"),
+        (pairs(|pairs| pairs.gaps = vec![5, 0]), "duplicate slot"),
+        (pairs(|pairs| pairs.gaps = vec![5, 2_043]), "out of range"),
         (
             pairs(|pairs| pairs.gaps = vec![5, u32::MAX]),
-            "out of bounds",
+            "out of range",
         ),
         (
             pairs(|pairs| pairs.gaps = vec![1; 2_049]),
             "more pairs than slots",
         ),
         (pairs(|pairs| pairs.bits = 0), "width"),
-        (pairs(|pairs| pairs.bits = 3), "bytes"),
+        (pairs(|pairs| pairs.bits = 3), "byte length"),
     ] {
         assert!(matches!(refused, DeltaError::Shape { .. }), "{refused}");
         assert!(refused.to_string().contains(what), "{refused}: {what}");

@@ -137,7 +137,7 @@ fn c46_truncated_and_reordered_sections_are_refused() {
     });
     assert_eq!(
         error.to_string(),
-        "snapshot section 6: nothing belongs here"
+        "snapshot section 6: unexpected extra section"
     );
 }
 

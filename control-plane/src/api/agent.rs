@@ -74,8 +74,8 @@ enum End {
 }
 
 impl End {
-    fn refused(error: ApiError, last: bool) -> Self {
-        let status = Status::from(error);
+    fn refused(error: impl Into<Status>, last: bool) -> Self {
+        let status = error.into();
         let name = cause(&status)
             .map(|refused| refused.name)
             .unwrap_or_default();
@@ -85,18 +85,16 @@ impl End {
             r#final: last,
         })
     }
-}
 
-impl From<GreetError> for End {
-    fn from(error: GreetError) -> Self {
+    fn handshake_failed(error: GreetError, ring: &str) -> Self {
         match error {
-            // A ring may be created yet.
-            GreetError::Refused(rejection @ Rejection::UnknownRing { .. }) => {
-                Self::refused(rejection.into(), false)
+            GreetError::Refused(rejection) => {
+                // A ring may be created yet.
+                let last = !matches!(rejection, Rejection::UnknownRing { .. });
+                Self::refused(ApiError::from(rejection).for_ring(ring), last)
             }
-            GreetError::Refused(rejection) => Self::refused(rejection.into(), true),
             GreetError::Unavailable(error) => {
-                tracing::warn!(%error, "a greeting could not be recorded");
+                tracing::warn!(%error, "cannot commit an agent's registration");
                 Self::Leader
             }
         }
@@ -115,7 +113,7 @@ async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Ou
             tracing::warn!(
                 name = refused.name,
                 reason = refused.message,
-                "link refused"
+                "rejected agent connection"
             );
             context.metrics.links_refused.inc();
             to_agent::Message::Refused(refused)
@@ -139,7 +137,10 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
             message: Some(from_agent::Message::Hello(hello)),
         }))) => hello,
         Ok(Ok(Some(_))) => {
-            let error = ApiError::field("message", "the first one on a link is a Hello");
+            let error = ApiError::field(
+                "message",
+                "the first message on a control stream must be Hello",
+            );
             return End::refused(error, true);
         }
         Ok(Ok(None) | Err(_)) | Err(_) => return End::Gone,
@@ -152,7 +153,7 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
     }
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
-        Err(error) => return End::refused(error.into(), true),
+        Err(error) => return End::refused(ApiError::from(error), true),
     };
     match open(context, &hello).await {
         Ok((entered, term, incarnation, discard)) => {
@@ -219,7 +220,9 @@ async fn open(
         incarnation: hello.incarnation,
         empty: hello.empty,
     };
-    let welcome = greeting::greet(context, &hello.ring, &greeted).await?;
+    let welcome = greeting::greet(context, &hello.ring, &greeted)
+        .await
+        .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
     let now_ms = context.clock.now_ms();
     if !welcome.discard
         && !entered.welcome(
@@ -234,7 +237,7 @@ async fn open(
     tracing::info!(
         ring = %hello.ring, node = %hello.node_id, incarnation = %welcome.incarnation,
         endpoint = %hello.endpoint, empty = hello.empty, adopted = %hello.adopted_epoch,
-        discard = welcome.discard, "agent is linked"
+        discard = welcome.discard, "agent connected"
     );
     Ok((entered, term, welcome.incarnation, welcome.discard))
 }
@@ -247,7 +250,8 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
         .read(|state, _| state.rings.contains_key(ring));
     if !known {
         let rejection = Rejection::UnknownRing { ring: ring.clone() };
-        return Err(End::refused(rejection.into(), false));
+        let status = ApiError::from(rejection).for_ring(hello.ring.as_str());
+        return Err(End::refused(status, false));
     }
     let patience = Instant::now() + OPENING;
     let mut looks = context.links.looks();
@@ -397,7 +401,7 @@ impl Session {
                 () = tokio::time::sleep_until(self.heard + silent) => {
                     tracing::warn!(
                         ring = %self.hello.ring, node = %self.hello.node_id,
-                        "link is closed: the agent fell silent"
+                        "closing control stream: agent is unresponsive"
                     );
                     return End::Gone;
                 }
@@ -516,7 +520,11 @@ impl Session {
         self.heard = Instant::now();
         if self.is_taken_for_dead() {
             let node = self.hello.node_id.clone();
-            return Some(End::refused(Rejection::TakenForDead { node }.into(), false));
+            let error = ApiError::from(Rejection::TakenForDead { node });
+            return Some(End::refused(
+                error.for_ring(self.hello.ring.as_str()),
+                false,
+            ));
         }
         let now_ms = self.context.clock.now_ms();
         let stands = match message.message {
@@ -533,7 +541,7 @@ impl Session {
                 Err(error) => return Some(End::refused(error, true)),
             },
             Some(from_agent::Message::Hello(_)) | None => {
-                let reason = "a Hello is only the first one on a link";
+                let reason = "only the first message on a control stream may be Hello";
                 return Some(End::refused(ApiError::field("message", reason), true));
             }
         };

@@ -32,7 +32,8 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
     let node = |node: &str| convert::node_id("node", node);
     let zone = |zone: &str| convert::zone("zone", zone);
     let small = |field: &'static str, value: u32| {
-        u8::try_from(value).map_err(|_| ApiError::field(field, format!("{value}, at most 7")))
+        u8::try_from(value)
+            .map_err(|_| ApiError::field(field, format!("found {value}, expected at most 7")))
     };
     Ok(match message {
         Message::Join(join) => Change::Join {

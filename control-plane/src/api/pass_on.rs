@@ -173,7 +173,7 @@ fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError 
     }
     let leader = leader.endpoint.clone();
     let reason = match status.code() {
-        Code::DeadlineExceeded | Code::Cancelled => "no answer within the deadline".to_owned(),
+        Code::DeadlineExceeded | Code::Cancelled => "no response within the deadline".to_owned(),
         Code::Unimplemented => return ApiError::LeaderTooOld(leader),
         _ => status.message().to_owned(),
     };
@@ -282,25 +282,25 @@ fn trouble(
 ) -> Option<String> {
     let status = match answer {
         Ok(status) => status,
-        Err(why) => return Some(format!("does not answer ({why}); start it")),
+        Err(why) => return Some(format!("is unreachable ({why}); start it")),
     };
     let found = status.freshness.map_or(0, |freshness| freshness.server_id);
     if found != id {
         return Some(format!(
-            "is not what answers there: that is server {found}; correct the addresses"
+            "is not at this address, where server {found} responds; correct the addresses"
         ));
     }
     if status.servers.is_empty() {
         return Some(
-            "says that it belongs to no cluster: it was started without its own data directory; \
-             give it that one back, and do not run `annulus cluster init`"
+            "belongs to no cluster: it was started without its own data directory; restart it with \
+             that directory, and do not run `annulus cluster init`"
                 .to_owned(),
         );
     }
     // A server that has not applied its cluster's name yet is no stranger.
     let foreign = ours.is_some_and(|ours| *ours != status.cluster_id);
     (foreign && !status.cluster_id.is_empty()).then(|| {
-        "belongs to another cluster: it was started with another's data directory".to_owned()
+        "belongs to another cluster; restart it with its original data directory".to_owned()
     })
 }
 
@@ -314,7 +314,7 @@ pub(crate) async fn probe(context: &Context, endpoint: &str) -> Result<v1::Clust
     match tokio::time::timeout(PROBE, client.get_cluster_status(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {} ms", PROBE.as_millis())),
+        Err(_) => Err(format!("no response within {} ms", PROBE.as_millis())),
     }
 }
 
@@ -338,8 +338,8 @@ mod tests {
         assert_eq!(found(Ok(answer(2, b"ours", 3))), None);
         assert_eq!(found(Ok(answer(2, b"", 3))), None, "not applied yet");
         for (answer, word) in [
-            (Err("refused".to_owned()), "does not answer (refused)"),
-            (Ok(answer(3, b"ours", 3)), "that is server 3"),
+            (Err("refused".to_owned()), "is unreachable (refused)"),
+            (Ok(answer(3, b"ours", 3)), "server 3 responds"),
             (Ok(answer(2, b"", 0)), "belongs to no cluster"),
             (Ok(answer(2, b"theirs", 3)), "another cluster"),
         ] {

@@ -25,7 +25,7 @@ pub(super) fn report(
             let limit = ring.slots.slot_count();
             return Err(ApiError::field(
                 "slots.slot",
-                format!("{index}, the ring has {limit}"),
+                format!("found {index}, but the ring has {limit} slots, numbered from 0"),
             ));
         }
         let standing = standing(ring, node, session, slot)?;
@@ -80,7 +80,7 @@ fn hits(message: v1::SessionHits) -> Result<(SessionId, u16), ApiError> {
         Ok(permille) if permille <= 1_000 => Ok((SessionId(message.session), permille)),
         _ => Err(ApiError::field(
             "hits.permille",
-            format!("{found}, at most 1000"),
+            format!("found {found}, expected at most 1000"),
         )),
     }
 }
@@ -137,7 +137,7 @@ fn wave(message: v1::WaveReport) -> Result<(WaveId, Vec<Position>), ApiError> {
         let found = message.positions.len();
         return Err(ApiError::field(
             "positions",
-            format!("{found}, at most {MAX_WAVE}"),
+            format!("found {found}, expected at most {MAX_WAVE}"),
         ));
     }
     let positions = message.positions.into_iter().map(Position::from).collect();
@@ -149,7 +149,7 @@ fn succeeded(message: v1::Succeeded) -> Result<(WaveId, Vec<NodeId>), ApiError> 
         let found = message.read.len();
         return Err(ApiError::field(
             "read",
-            format!("{found}, at most {MAX_MEMBERS}"),
+            format!("found {found}, expected at most {MAX_MEMBERS}"),
         ));
     }
     let read = message

@@ -59,8 +59,8 @@ pub(crate) enum ApiError {
     },
     /// Founded already, and this server does not know.
     #[error(
-        "server {member} belongs to a cluster of these very servers, and server {own}, which was \
-         asked, does not know it: it was started without its own data directory; give it that one back"
+        "server {member} already belongs to a cluster of these servers, but server {own} has no \
+         record of it; restart server {own} with its original data directory"
     )]
     Forgotten {
         /// Who was asked.
@@ -69,7 +69,9 @@ pub(crate) enum ApiError {
         member: u64,
     },
     /// Not kept.
-    #[error("ring {ring} keeps no epoch {epoch}; kept are {oldest} to {newest}")]
+    #[error(
+        "epoch {epoch} of ring {ring} is not stored; choose an epoch from {oldest} to {newest}"
+    )]
     UnknownEpoch {
         /// Which ring.
         ring: RingName,
@@ -82,7 +84,8 @@ pub(crate) enum ApiError {
     },
     /// Too few servers answer.
     #[error(
-        "no quorum: {reachable} of {total} reachable, not answering: {silent}; start them, or read with local mode"
+        "no quorum: {reachable} of {total} reachable, no response from {silent}; start those \
+         servers, or use a local read"
     )]
     NoQuorum {
         /// Answering, this one among them.
@@ -94,7 +97,8 @@ pub(crate) enum ApiError {
     },
     /// Enough servers answer, nobody leads.
     #[error(
-        "no leader: {reachable} of {total} reachable, an election is under way; nothing was changed, try again"
+        "no leader: {reachable} of {total} reachable, an election is in progress; nothing was \
+         changed, try again"
     )]
     NoLeader {
         /// Answering, this one among them.
@@ -103,10 +107,12 @@ pub(crate) enum ApiError {
         total: usize,
     },
     /// A call that was passed on already came to a server that does not lead.
-    #[error("the leader changed while the call was passed on; nothing was changed, try again")]
+    #[error(
+        "the leader changed while the request was being forwarded; nothing was changed, try again"
+    )]
     LeaderMoved,
     /// The leader did not answer.
-    #[error("the leader at {leader} did not answer: {reason}; try again")]
+    #[error("the leader at {leader} did not respond: {reason}; try again")]
     LeaderSilent {
         /// Its endpoint.
         leader: String,
@@ -118,12 +124,12 @@ pub(crate) enum ApiError {
     LeaderTooOld(String),
     /// No cluster yet.
     #[error(
-        "this server belongs to no cluster: `annulus cluster init` founds one, once; if it belonged \
-         to one, it was started without its own data directory"
+        "this server belongs to no cluster; run `annulus cluster init` once to create one, or, \
+         if the server was in a cluster before, restart it with its original data directory"
     )]
     NotInitialised,
     /// It may have been done.
-    #[error("the outcome is unknown: {0}; ask again with the same request id")]
+    #[error("the outcome is unknown: {0}; retry with the same request id")]
     Unknown(String),
     /// Too many at once.
     #[error(transparent)]
@@ -145,7 +151,7 @@ pub(crate) enum ApiError {
         supported: FeatureLevel,
     },
     /// This server ends.
-    #[error("this server stops: {0}; use another server")]
+    #[error("this server is shutting down: {0}; use another server")]
     Stopping(String),
     /// What another server answered, as it stands.
     #[error("{0}")]
@@ -396,7 +402,10 @@ impl From<ProposeError> for ApiError {
             ProposeError::Unknown { reason } => Self::Unknown(reason),
             ProposeError::TooLarge { bytes, limit } => Self::Field {
                 field: "request",
-                reason: format!("makes an entry of {bytes} bytes, at most {limit} are possible"),
+                reason: format!(
+                    "needs a log entry of {bytes} bytes, but the limit is {limit}; split the \
+                 request"
+                ),
             },
             ProposeError::Fatal { reason } => Self::Stopping(reason),
         }

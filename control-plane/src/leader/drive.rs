@@ -166,10 +166,10 @@ impl Driver {
         self.running.clear();
         self.tasks = JoinSet::new();
         let Some(term) = term else {
-            tracing::info!("does not lead any more: links are told where the leader is");
+            tracing::info!("not the leader, redirecting agents");
             return;
         };
-        tracing::info!(term, "leads: waits for data nodes to link and report");
+        tracing::info!(term, "became leader, waiting for agents to connect");
         self.make_ready(term);
     }
 
@@ -258,7 +258,7 @@ impl Driver {
             };
             let planned = raft::spawn_blocking(work).await;
             let planned = planned.unwrap_or_else(|error| {
-                tracing::error!(%error, "planning ended early");
+                tracing::error!(%error, "planning task failed");
                 None
             });
             Done::Planned(name, planned)
@@ -358,7 +358,7 @@ impl Driver {
                     self.counted = until;
                 }
             }
-            Err(error) => tracing::error!(%error, "a task of the driver ended early"),
+            Err(error) => tracing::error!(%error, "reconciler task failed"),
         }
     }
 }
@@ -367,15 +367,15 @@ impl Driver {
 fn report(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     match answer {
         Ok(Outcome::Applied(applied)) => {
-            tracing::info!(%ring, epoch = %applied.epoch, kind, "step is done");
+            tracing::info!(%ring, epoch = %applied.epoch, kind, "step committed");
             false
         }
         Ok(Outcome::Rejected(rejection)) => {
-            tracing::warn!(%ring, kind, %rejection, "step was refused");
+            tracing::warn!(%ring, kind, %rejection, "step rejected");
             true
         }
         Err(error) => {
-            tracing::warn!(%ring, kind, %error, "step was not proposed");
+            tracing::warn!(%ring, kind, %error, "cannot propose step");
             true
         }
     }

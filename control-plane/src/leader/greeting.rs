@@ -65,7 +65,7 @@ pub(crate) async fn greet(
     }
     // Somebody else changed the roster in between, each time: the agent tries again.
     Err(GreetError::Unavailable(ProposeError::Unknown {
-        reason: "the roster kept changing".to_owned(),
+        reason: "the node's registration kept changing".to_owned(),
     }))
 }
 

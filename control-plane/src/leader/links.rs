@@ -54,12 +54,12 @@ struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LinkError {
     /// Not the leader of this term any more.
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeading,
     /// Another process speaks under the id.
     #[error(
-        "node {node} is linked from {first}, heard {heard_ms_ago} ms ago, and a second process \
-         speaks for it from {second}: one of them must stop"
+        "node {node} is already connected from {first} (last heartbeat {heard_ms_ago} ms ago), \
+         and a second process uses its ID from {second}; stop one of them"
     )]
     SecondProcess {
         /// Who.

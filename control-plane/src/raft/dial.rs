@@ -15,7 +15,7 @@ pub struct Dial(Arc<Connect>);
 
 /// An address that is none.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("cannot dial {address}: {reason}")]
+#[error("cannot connect to {address}: {reason}")]
 pub struct DialError {
     /// What was asked for.
     pub address: String,

@@ -12,10 +12,10 @@ pub enum ProposeError {
         waited_ms: u64,
     },
     /// This server belongs to no cluster yet.
-    #[error("the cluster is not initialised; run `annulus cluster init` once, against any server")]
+    #[error("the cluster is not initialized; run `annulus cluster init` once, against any server")]
     NotInitialised,
     /// The leader could not be asked. Nothing was appended: try again.
-    #[error("the leader at {leader} could not be asked: {reason}; nothing was changed, try again")]
+    #[error("cannot reach the leader at {leader}: {reason}; nothing was changed, try again")]
     Unavailable {
         /// Its endpoint.
         leader: String,
@@ -23,7 +23,7 @@ pub enum ProposeError {
         reason: String,
     },
     /// It may have been appended: ask again with the same request id.
-    #[error("the outcome is unknown: {reason}; ask again with the same request id")]
+    #[error("the outcome is unknown: {reason}; retry with the same request id")]
     Unknown {
         /// What happened.
         reason: String,
@@ -39,7 +39,7 @@ pub enum ProposeError {
         limit: u64,
     },
     /// This server's raft has ended; the process is about to.
-    #[error("this server stops: {reason}")]
+    #[error("this server is shutting down: {reason}")]
     Fatal {
         /// Why.
         reason: String,
@@ -59,10 +59,10 @@ pub enum ReadError {
         waited_ms: u64,
     },
     /// This server belongs to no cluster yet.
-    #[error("the cluster is not initialised; run `annulus cluster init` once, against any server")]
+    #[error("the cluster is not initialized; run `annulus cluster init` once, against any server")]
     NotInitialised,
     /// This server's raft has ended; the process is about to.
-    #[error("this server stops: {reason}")]
+    #[error("this server is shutting down: {reason}")]
     Fatal {
         /// Why.
         reason: String,
@@ -73,7 +73,7 @@ pub enum ReadError {
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 pub enum InitError {
     /// It is a cluster already.
-    #[error("this server belongs to a cluster already; nothing was changed")]
+    #[error("this server already belongs to a cluster; nothing was changed")]
     AlreadyInitialised,
     /// The list is empty, or names an id or an endpoint twice, or id 0, or not this server.
     #[error("cannot create a cluster from these servers: {reason}")]
@@ -83,8 +83,8 @@ pub enum InitError {
     },
     /// A server did not note that it belongs to the new cluster.
     #[error(
-        "server {server} at {endpoint} does not take part ({reason}); no cluster was founded; \
-         ask the same server again when it does"
+        "server {server} at {endpoint} could not join ({reason}); no cluster was created; fix \
+         that server, then send the request to this server again"
     )]
     NotEnlisted {
         /// Which.
@@ -96,14 +96,15 @@ pub enum InitError {
     },
     /// Founded, but the first entry has no known outcome yet: asking again is harmless.
     #[error(
-        "the servers were told, but no leader came up in time ({reason}); are all of them running? ask again"
+        "no leader was elected in time ({reason}); check that all servers are running, then \
+         retry"
     )]
     Unknown {
         /// What happened.
         reason: String,
     },
     /// This server's raft has ended; the process is about to.
-    #[error("this server stops: {reason}")]
+    #[error("this server is shutting down: {reason}")]
     Fatal {
         /// Why.
         reason: String,
@@ -114,7 +115,8 @@ pub enum InitError {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Another process holds the directory.
-    #[error("{dir} is locked by another process (waited {waited_ms} ms): one server, one directory; stop the other process or choose another directory", dir = dir.display())]
+    #[error("{dir} is locked by another process (waited {waited_ms} ms); stop that process or choose \
+     another directory", dir = dir.display())]
     Locked {
         /// Which directory.
         dir: PathBuf,
@@ -122,7 +124,8 @@ pub enum StartError {
         waited_ms: u64,
     },
     /// The directory is another server's.
-    #[error("{dir} belongs to server {found}, this is server {expected}: point each server at its own directory", dir = dir.display())]
+    #[error("{dir} belongs to server {found}, but this is server {expected}; give each server its own \
+     directory", dir = dir.display())]
     OtherServer {
         /// Which directory.
         dir: PathBuf,
@@ -140,7 +143,8 @@ pub enum StartError {
         reason: String,
     },
     /// Something in it is not as it was written.
-    #[error("{path} is damaged: {reason}; this server does not start with it. Remedy: keep the directory for inspection, remove this server from the cluster and add a new one under a new id with an empty directory", path = path.display())]
+    #[error("{path} is damaged: {reason}; keep the directory for inspection, and replace this server \
+     with one that has a new id and an empty directory", path = path.display())]
     Damaged {
         /// The file or directory.
         path: PathBuf,
@@ -148,7 +152,7 @@ pub enum StartError {
         reason: String,
     },
     /// The file system refused.
-    #[error("{path}: {reason}; check that the directory exists, is writable and has room", path = path.display())]
+    #[error("{path}: {reason}; check that the directory exists, is writable and has free space", path = path.display())]
     Io {
         /// Where.
         path: PathBuf,
@@ -164,7 +168,7 @@ pub enum StartError {
         reason: String,
     },
     /// openraft refused what was stored or configured.
-    #[error("raft does not start: {reason}")]
+    #[error("cannot start Raft: {reason}")]
     Raft {
         /// What it said.
         reason: String,

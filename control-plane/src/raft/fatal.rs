@@ -16,7 +16,7 @@ impl FatalBell {
         self.0.send_if_modified(|rung| {
             let first = rung.is_none();
             if first {
-                tracing::error!(reason, "this server stops");
+                tracing::error!(reason, "this server is shutting down");
                 *rung = Some(reason);
             }
             first

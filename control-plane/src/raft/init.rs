@@ -53,7 +53,7 @@ pub(super) async fn init(
             }
         }
         Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-            return Err(bad("this server is not among them".to_owned()));
+            return Err(bad("the list must include this server".to_owned()));
         }
         Err(RaftError::Fatal(error)) => {
             return Err(InitError::Fatal {
@@ -147,7 +147,7 @@ async fn enlist(
         match tokio::time::timeout(left, client.enlist(request)).await {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => return Err(silent(status.message().to_owned())),
-            Err(_elapsed) => return Err(silent("it does not answer".to_owned())),
+            Err(_elapsed) => return Err(silent("no response".to_owned())),
         }
     }
     let enlisted = node.enlist(id).await;
@@ -161,19 +161,19 @@ fn bad(reason: String) -> InitError {
 
 fn check(here: u64, servers: &BTreeMap<u64, String>) -> Result<(), InitError> {
     if servers.is_empty() {
-        return Err(bad("it is empty".to_owned()));
+        return Err(bad("the list is empty".to_owned()));
     }
     if servers.contains_key(&0) {
-        return Err(bad("ids begin with 1".to_owned()));
+        return Err(bad("server IDs start at 1".to_owned()));
     }
     if !servers.contains_key(&here) {
-        return Err(bad(format!("this server, {here}, is not among them")));
+        return Err(bad(format!("the list must include this server ({here})")));
     }
     let mut seen = BTreeSet::new();
     for (id, endpoint) in servers {
         if !seen.insert(endpoint) {
             return Err(bad(format!(
-                "endpoint {endpoint} of server {id} is named twice"
+                "endpoint {endpoint} of server {id} is listed twice"
             )));
         }
         let valid = endpoint.parse::<annulus_ring::Endpoint>();
@@ -206,6 +206,6 @@ async fn name(node: &Node, id: Option<ClusterId>, until: Instant) -> Result<Clus
         })?;
     let named = node.shared().read(|state, _| state.cluster_id);
     named.ok_or_else(|| InitError::Unknown {
-        reason: "the name is not applied yet".to_owned(),
+        reason: "the cluster ID is not applied yet".to_owned(),
     })
 }

@@ -54,7 +54,7 @@ impl Node {
                 ..v1::InspectResponse::default()
             }),
             Ok(Err(status)) => Err(status.message().to_owned()),
-            Err(_) => Err("it does not answer".to_owned()),
+            Err(_) => Err("no response".to_owned()),
         }
     }
 

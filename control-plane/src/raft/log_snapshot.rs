@@ -99,7 +99,7 @@ fn first_line(bytes: &[u8]) -> Option<(FeatureLevel, &[u8])> {
 }
 
 fn no_header() -> String {
-    "it does not begin as a log snapshot does".to_owned()
+    "the log snapshot header is missing or invalid".to_owned()
 }
 
 /// The feature level of a log snapshot, if this version supports it.
@@ -117,7 +117,7 @@ fn checked(bytes: &[u8]) -> Result<&[u8], CodecError> {
     let found = hex::encode(Sha256::digest(body));
     if found.as_bytes() != expected {
         let expected = String::from_utf8_lossy(expected).into_owned();
-        return Err(format!("its content hashes to {found}, its header says {expected}").into());
+        return Err(format!("the content hashes to {found}, expected {expected}").into());
     }
     Ok(body)
 }

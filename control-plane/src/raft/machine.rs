@@ -241,7 +241,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             if count == 1 {
                 tracing::info!(%ring, epoch = newest.0, "epoch published");
             } else {
-                tracing::info!(%ring, epoch = newest.0, count, "epochs published, up to this one");
+                tracing::info!(%ring, epoch = newest.0, count, "multiple epochs published");
             }
         }
         Ok(())
@@ -277,7 +277,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let content = log_snapshot::decode(&snapshot).map_err(unusable)?;
             if content.meta != expected {
                 return Err(io::Error::other(format!(
-                    "a log snapshot up to {:?} came as one up to {:?}",
+                    "the log snapshot ends at {:?}, but was announced as ending at {:?}",
                     content.meta.last_log_id, expected.last_log_id
                 )));
             }
@@ -346,7 +346,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         blocking(&self.snapshots, move || {
             let bytes = log_snapshot::encode(&meta, &state, &shelf)?;
             snapshots.keep(&meta, bytes.clone())?;
-            tracing::info!(bytes = bytes.len(), last = ?meta.last_log_id, "log snapshot made");
+            tracing::info!(bytes = bytes.len(), last = ?meta.last_log_id, "log snapshot created");
             Ok(Snapshot {
                 meta,
                 snapshot: bytes,

@@ -218,8 +218,8 @@ impl Node {
         match log.name().get() {
             Some(own) if own == id => Ok(()),
             // Also where that cluster never began: two founders at once must not both succeed.
-            Some(own) => Err(format!("it is of cluster {:032x} already", own.0)),
-            None if !log.is_pristine() => Err("it has a history, and no cluster yet".to_owned()),
+            Some(own) => Err(format!("it already belongs to cluster {:032x}", own.0)),
+            None if !log.is_pristine() => Err("it has Raft state but no cluster ID yet".to_owned()),
             None => log
                 .name_cluster(id)
                 .await
@@ -237,9 +237,9 @@ impl Node {
             tracing::error!(
                 server = self.inner.server_id,
                 cluster = %format_args!("{:032x}", cluster.0),
-                "this directory is empty, and a cluster counts on this server: what it had \
-                 acknowledged is not here, so it neither votes nor takes entries. Stop it; bring \
-                 its directory back, or put a server with a new id in its place"
+                "this server is a cluster member, but its data directory is empty, so it will \
+                 not vote or accept entries; restart it with its original directory, or replace \
+                 it with a server that has a new id"
             );
         }
     }
@@ -372,7 +372,7 @@ impl Node {
         let shutdown = async move {
             self.inner.stopping.store(true, Ordering::Relaxed);
             if let Err(error) = self.inner.raft.shutdown().await {
-                tracing::warn!(%error, "raft did not stop in order");
+                tracing::warn!(%error, "Raft did not shut down cleanly");
             }
             self.inner.log.close().await;
         };
@@ -406,7 +406,7 @@ impl Node {
         self.inner
             .bell
             .reason()
-            .or_else(|| stopping.then(|| "it was told to".to_owned()))
+            .or_else(|| stopping.then(|| "shutdown was requested".to_owned()))
     }
 
     pub(super) fn wall_ms(&self) -> u64 {
@@ -447,7 +447,7 @@ impl Inner {
             metrics
                 .changed()
                 .await
-                .map_err(|_| "raft ended at its start".to_owned())?;
+                .map_err(|_| "Raft stopped during startup".to_owned())?;
         }
         Ok(())
     }
@@ -558,7 +558,7 @@ fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, Star
         return Err(StartError::Damaged {
             path: snapshots.path(),
             reason: format!(
-                "the log begins behind entry {}, but the newest log snapshot ends at {}",
+                "the log starts after entry {}, but the newest log snapshot ends at {}",
                 loaded.purged.map_or(0, |id| id.index),
                 covered.map_or_else(|| "nothing".to_owned(), |id| id.index.to_string()),
             ),
@@ -570,7 +570,9 @@ fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, Star
     {
         return Err(StartError::Damaged {
             path: snapshots.path(),
-            reason: format!("it is of cluster {inside:?}, the log beside it of {beside:?}"),
+            reason: format!(
+                "the log snapshot belongs to cluster {inside:?}, but the log belongs to {beside:?}"
+            ),
         });
     }
     let writer = Writer::spawn(store, bell).map_err(|error| StartError::Io {
@@ -622,7 +624,7 @@ async fn observe(node: Weak<Inner>) {
             let running = metrics.borrow_watched().running_state.clone();
             if let Err(fatal) = running {
                 if !inner.stopping.load(Ordering::Relaxed) {
-                    inner.bell.ring(format!("raft ended: {fatal}"));
+                    inner.bell.ring(format!("Raft stopped: {fatal}"));
                 }
                 return;
             }
@@ -631,7 +633,7 @@ async fn observe(node: Weak<Inner>) {
                 if let Some(cluster) = cluster
                     && let Err(error) = inner.log.name_cluster(cluster).await
                 {
-                    tracing::warn!(%error, "the store was not named");
+                    tracing::warn!(%error, "cannot record the cluster ID in the log store");
                 }
             }
         }
@@ -643,7 +645,7 @@ async fn observe(node: Weak<Inner>) {
                     if let Some(inner) = node.upgrade()
                         && !inner.stopping.load(Ordering::Relaxed)
                     {
-                        inner.bell.ring("raft ended: its core panicked".to_owned());
+                        inner.bell.ring("Raft stopped: its core task panicked".to_owned());
                     }
                     return;
                 }

@@ -208,8 +208,8 @@ fn prepare(node: &Node, request: Request) -> Result<LogEntry, Attempt> {
         request_id: request.request_id,
         command: request.command,
     });
-    let entry = entry
-        .map_err(|error| Attempt::NotAppended(format!("the entry does not encode: {error}")))?;
+    let entry =
+        entry.map_err(|error| Attempt::NotAppended(format!("cannot encode the entry: {error}")))?;
     let bytes = entry.json().len() as u64;
     if bytes > MAX_ENTRY_BYTES {
         return Err(Attempt::Refused(ProposeError::TooLarge {
@@ -238,7 +238,7 @@ fn stamp(node: &Node, last_wall_ms: u64) -> u64 {
 async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) -> Attempt {
     let bytes = match serde_json::to_vec(request) {
         Ok(bytes) => bytes,
-        Err(error) => return Attempt::NotAppended(format!("the request does not encode: {error}")),
+        Err(error) => return Attempt::NotAppended(format!("cannot encode the request: {error}")),
     };
     if bytes.len() as u64 > MAX_ENTRY_BYTES {
         let bytes = bytes.len() as u64;
@@ -259,7 +259,7 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
     match tokio::time::timeout(left(until), client.propose(request)).await {
         Ok(Ok(response)) => match codec::from_json(&response.into_inner().outcome) {
             Ok(outcome) => Attempt::Done(outcome),
-            Err(error) => Attempt::Perhaps(format!("the leader's answer does not read: {error}")),
+            Err(error) => Attempt::Perhaps(format!("cannot decode the leader's response: {error}")),
         },
         Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => {
             Attempt::Refused(ProposeError::TooLarge {
@@ -271,7 +271,7 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
             Attempt::NotAppended(status.message().to_owned())
         }
         Ok(Err(status)) => Attempt::Perhaps(status.to_string()),
-        Err(_elapsed) => Attempt::Perhaps("the leader did not answer in time".to_owned()),
+        Err(_elapsed) => Attempt::Perhaps("the leader did not respond in time".to_owned()),
     }
 }
 
@@ -357,5 +357,5 @@ async fn read_index_there(node: &Node, leader: &Leader, until: Instant) -> Resul
         .map_err(|status| status.to_string())?;
     let read = response.into_inner().read_log_id;
     read.map(wire::log_id_in)
-        .ok_or_else(|| "the leader named no index".to_owned())
+        .ok_or_else(|| "the leader returned no read index".to_owned())
 }

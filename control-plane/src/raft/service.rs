@@ -56,14 +56,14 @@ impl RaftService {
         let message = self.addressed(request)?;
         match (asked, self.node.log().name().get()) {
             (Some(asked), Some(own)) if asked != own => Err(Status::failed_precondition(format!(
-                "this server is of cluster {:032x}, the call is of cluster {:032x}",
+                "this server belongs to cluster {:032x}, but the request is for cluster {:032x}",
                 own.0, asked.0
             ))),
             (Some(asked), None) if self.node.log().is_pristine() => {
                 self.node.lost_directory(asked);
                 Err(Status::failed_precondition(format!(
-                    "server {} has an empty directory that belongs to no cluster; it cannot come \
-                     back into cluster {:032x} under its old id",
+                    "server {} has an empty directory that belongs to no cluster; it cannot \
+                     rejoin cluster {:032x} under its old id",
                     self.node.server_id(),
                     asked.0
                 )))
@@ -93,7 +93,7 @@ impl RaftService {
         match to {
             Some(to) if to == here => Ok(request.into_inner()),
             Some(to) => Err(Status::failed_precondition(format!(
-                "this is server {here}, the call is for server {to}"
+                "this is server {here}, but the request is for server {to}"
             ))),
             None => Err(Status::invalid_argument(format!("{TO} is missing"))),
         }
@@ -116,7 +116,7 @@ fn newer(node: &Node, reason: &impl ToString) -> Status {
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this server's raft has ended: {error}"))
+    Status::unavailable(format!("Raft has stopped on this server: {error}"))
 }
 
 #[tonic::async_trait]
@@ -181,7 +181,7 @@ impl Service for RaftService {
         let (head, bytes) = gather(&mut stream).await?;
         let vote = wire::vote_in(head.vote)?;
         let meta: stored::SnapshotMeta = codec::from_json(&head.meta)
-            .map_err(|error| Status::invalid_argument(format!("meta does not read: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("cannot decode meta: {error}")))?;
         let snapshot = Snapshot {
             meta: meta.into(),
             snapshot: bytes,
@@ -225,10 +225,9 @@ impl Service for RaftService {
     ) -> Result<Response<v1::ProposeResponse>, Status> {
         let request = self.take(request)?.request;
         let read = apart(request.len() > LARGE, move || codec::from_json(&request));
-        let request = read
-            .await
-            .map_err(stopped)?
-            .map_err(|error| Status::invalid_argument(format!("request does not read: {error}")))?;
+        let request = read.await.map_err(stopped)?.map_err(|error| {
+            Status::invalid_argument(format!("cannot decode the request: {error}"))
+        })?;
         let until = tokio::time::Instant::now() + PROPOSE_PATIENCE;
         match propose::here(&self.node, &request, until).await {
             Attempt::Done(outcome) => {
@@ -253,7 +252,7 @@ impl Service for RaftService {
     ) -> Result<Response<v1::EnlistResponse>, Status> {
         let request = self.addressed(request)?;
         let id = <[u8; 16]>::try_from(request.cluster_id.as_ref())
-            .map_err(|_| Status::invalid_argument("cluster_id is not of 16 bytes"))?;
+            .map_err(|_| Status::invalid_argument("cluster_id must be 16 bytes long"))?;
         let id = ClusterId(u128::from_be_bytes(id));
         self.node
             .enlist(id)
@@ -325,7 +324,7 @@ async fn gather(
                 .ok_or_else(|| Status::invalid_argument("meta is missing"))?;
             if first.total_bytes > log_snapshot::MAX_BYTES {
                 return Err(Status::resource_exhausted(format!(
-                    "a log snapshot of {} bytes is over the limit of {}",
+                    "a log snapshot of {} bytes exceeds the limit of {}",
                     first.total_bytes,
                     log_snapshot::MAX_BYTES
                 )));
@@ -335,18 +334,18 @@ async fn gather(
         let claimed = head.as_ref().map_or(0, |head| head.total_bytes);
         if chunk.offset != bytes.len() as u64 {
             return Err(Status::invalid_argument(format!(
-                "chunk at {}, expected {}",
+                "received a chunk at offset {}, expected {}",
                 chunk.offset,
                 bytes.len()
             )));
         }
         if chunk.offset.saturating_add(chunk.data.len() as u64) > claimed {
             return Err(Status::resource_exhausted(format!(
-                "more than the {claimed} bytes that were announced"
+                "received more than the announced {claimed} bytes"
             )));
         }
         if chunk.data.is_empty() && !chunk.last {
-            return Err(Status::invalid_argument("an empty chunk"));
+            return Err(Status::invalid_argument("received an empty chunk"));
         }
         bytes.extend_from_slice(&chunk.data);
         if chunk.last {
@@ -356,7 +355,7 @@ async fn gather(
     let head = head.ok_or_else(|| Status::invalid_argument("meta is missing"))?;
     if bytes.len() as u64 != head.total_bytes || sha256(&bytes) != head.sha256 {
         return Err(Status::data_loss(format!(
-            "{} bytes do not hash to what was announced for {}",
+            "log snapshot checksum mismatch: received {} bytes, announced {}",
             bytes.len(),
             head.total_bytes
         )));

@@ -17,7 +17,7 @@ pub(super) const MAX_MESSAGE_BYTES: usize = 12 << 20;
 pub(super) enum WireError {
     #[error("{0} is missing")]
     Missing(&'static str),
-    #[error("{field} is {found}, which this release does not know")]
+    #[error("{field} has the value {found}, which this version does not support")]
     Unknown { field: &'static str, found: i32 },
     #[error("entry {index}: {reason}")]
     Entry {

@@ -282,28 +282,34 @@ impl Config {
         at_least(
             ("link.silent_ms", self.link.silent_ms.get()),
             ("link.fresh_ms", self.link.fresh_ms.get()),
-            "a fresh link must not be closed for silence",
+            "a control stream must not time out while its last heartbeat still counts as fresh",
             self.link.fresh_ms.get(),
         )?;
         if self.log.keep_entries.get() < MIN_KEEP_ENTRIES {
             return Err(ConfigError::OutOfBounds {
                 field: "log.keep_entries",
                 value: self.log.keep_entries.to_string(),
-                rule: format!("at least {MIN_KEEP_ENTRIES}"),
+                rule: format!("must be at least {MIN_KEEP_ENTRIES}"),
             });
         }
         if self.watch.behind_ms.get() < MIN_BEHIND_MS {
             return Err(ConfigError::OutOfBounds {
                 field: "watch.behind_ms",
                 value: self.watch.behind_ms.to_string(),
-                rule: format!("at least {MIN_BEHIND_MS}: an election must not send readers away"),
+                rule: format!(
+                    "must be at least {MIN_BEHIND_MS}, so that an election does not disconnect \
+                 watchers"
+                ),
             });
         }
         if self.watch.progress_ms.get() > MAX_PROGRESS_MS {
             return Err(ConfigError::OutOfBounds {
                 field: "watch.progress_ms",
                 value: self.watch.progress_ms.to_string(),
-                rule: format!("at most {MAX_PROGRESS_MS}: readers give up after 15,000 of silence"),
+                rule: format!(
+                    "must be at most {MAX_PROGRESS_MS}, because watchers time out after 15,000 ms \
+                 without a message"
+                ),
             });
         }
         Ok(())
@@ -327,11 +333,12 @@ impl Config {
                 second: "insecure",
                 second_value: "false".to_owned(),
                 rule: if first == "listen" {
-                    "without TLS only loopback addresses are served; `insecure = true` serves \
-                     others, and lets whoever reaches the port change every ring"
+                    "only loopback addresses are allowed without TLS; `insecure = true` allows \
+                     others, and lets anyone who can reach the port change every ring"
                 } else {
-                    "nothing protects it, so only loopback addresses are served; \
-                     `insecure = true` serves others, and shows whoever reaches the port all counters"
+                    "only loopback addresses are allowed because metrics are unauthenticated; \
+                     `insecure = true` allows others, and lets anyone who can reach the port \
+                     read all metrics"
                 },
             });
         }
@@ -341,7 +348,8 @@ impl Config {
                 first_value: self.listen.to_string(),
                 second: "advertise",
                 second_value: "nothing".to_owned(),
-                rule: "others cannot dial this address; say which one they can",
+                rule: "other hosts cannot connect to this address; set `advertise` to one they can \
+                 reach",
             });
         }
         if self
@@ -353,7 +361,7 @@ impl Config {
                 first_value: self.listen.to_string(),
                 second: "listen",
                 second_value: self.listen.to_string(),
-                rule: "they must be two addresses",
+                rule: "the addresses must differ",
             });
         }
         Ok(())

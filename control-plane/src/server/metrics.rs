@@ -96,30 +96,30 @@ impl Metrics {
             };
         }
         register! {
-            "link_reports", "Reports of data nodes taken in", self.reports;
-            "links_refused", "Links of data nodes refused", self.links_refused;
+            "link_reports", "Reports received from agents", self.reports;
+            "links_refused", "Agent connections rejected", self.links_refused;
             "proposals", "Commands proposed by this server, by kind and outcome", self.proposals;
-            "leader", "1 for the endpoint that leads, as this server knows it", read.leader;
-            "leads", "1 if this server leads", read.leads;
+            "leader", "1 for the endpoint of the leader known to this server", read.leader;
+            "leads", "1 if this server is the leader", read.leads;
             "diverged", "1 if this server's state cannot be trusted and is not served", read.diverged;
             "feature_level", "The committed feature level", read.level;
             "max_feature_level", "The highest feature level that this binary supports", read.max_level;
-            "term", "Raft's term", read.term;
-            "applied_index", "Last log index applied here", read.applied;
-            "links", "Links of data nodes open here (leader only)", read.links;
-            "epoch", "Newest epoch of a ring here", read.epoch;
-            "watchers_at_epoch", "Watchers of this server by the epoch they act by; 0: not said", read.watchers;
-            "nodes_at_epoch", "Members by the epoch they adopted (leader only); 0: not heard", read.nodes;
-            "ranges_to_copy", "Copies that the running transition makes (leader only)", read.to_copy;
-            "ranges_copied", "Copies of it that are whole (leader only)", read.copied;
-            "ranges_verified", "Copies of it that are verified (leader only)", read.verified;
-            "under_replicated_ranges", "Ranges with fewer replicas than they should have", read.short;
-            "retained_copies", "Copies that losers keep", read.retained;
-            "transition_step", "Step of the running transition; 0: none", read.step;
+            "term", "Current Raft term", read.term;
+            "applied_index", "Last log index applied by this server", read.applied;
+            "links", "Open agent control streams (leader only)", read.links;
+            "epoch", "Latest epoch of the ring on this server", read.epoch;
+            "watchers_at_epoch", "Watchers of this server by adopted epoch; epoch 0 means not reported", read.watchers;
+            "nodes_at_epoch", "Members by adopted epoch (leader only); epoch 0 means not reported", read.nodes;
+            "ranges_to_copy", "Slot replicas that the running transition must copy (leader only)", read.to_copy;
+            "ranges_copied", "Slot replicas copied by the running transition (leader only)", read.copied;
+            "ranges_verified", "Slot replicas verified by the running transition (leader only)", read.verified;
+            "under_replicated_ranges", "Slots with fewer replicas than the replication factor", read.short;
+            "retained_copies", "Outgoing replicas that are retained until deletion is authorized", read.retained;
+            "transition_step", "Step of the running transition, or 0 if there is none", read.step;
         }
         registry.register_with_unit(
             "behind",
-            "How long this server has not heard of a leader",
+            "Time since this server last had contact with a leader",
             Unit::Other("ms".to_owned()),
             read.behind.clone(),
         );

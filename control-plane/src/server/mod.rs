@@ -79,7 +79,7 @@ pub enum StartError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// An address cannot be listened on.
-    #[error("cannot listen on {address}: {source}; stop what listens there, or choose another")]
+    #[error("cannot listen on {address}: {source}; free the address or choose another")]
     Listen {
         /// Which.
         address: SocketAddr,
@@ -233,7 +233,7 @@ impl Server {
         tasks.push(tokio::spawn(watch_over(Arc::clone(&context), ending)));
         tracing::info!(
             server = context.config.server_id, listen = %local_addr,
-            endpoint = %context.endpoint, "server is up"
+            endpoint = %context.endpoint, "server started"
         );
         Ok(Self {
             local_addr,
@@ -296,7 +296,7 @@ impl Server {
             }
         }
         self.context.node.shutdown().await;
-        tracing::info!(server = self.context.config.server_id, "server is down");
+        tracing::info!(server = self.context.config.server_id, "server stopped");
     }
 }
 
@@ -322,8 +322,8 @@ impl Server {
             leader.is_some_and(|leader| leader.id != standing.server_id)
         });
         match tokio::time::timeout(HAND_OVER, over).await {
-            Ok(_) => tracing::info!(to = next, "handed the leadership over"),
-            Err(_) => tracing::warn!(to = next, "nobody took the leadership over in time"),
+            Ok(_) => tracing::info!(to = next, "transferred leadership"),
+            Err(_) => tracing::warn!(to = next, "leadership transfer timed out"),
         }
     }
 }
@@ -382,7 +382,11 @@ async fn watch_over(context: Arc<Context>, ending: Arc<watch::Sender<Option<Ende
 }
 
 fn fail(context: &Context, ending: &watch::Sender<Option<Ended>>, reason: String) {
-    tracing::error!(server = context.config.server_id, reason, "server ends");
+    tracing::error!(
+        server = context.config.server_id,
+        reason,
+        "server is stopping"
+    );
     end(ending, Ended::Failed(reason));
     context.stop.cancel();
 }

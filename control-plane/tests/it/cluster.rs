@@ -246,15 +246,15 @@ async fn a_server_of_no_cluster_says_so() {
         (BTreeMap::new(), "empty"),
         (
             BTreeMap::from([(2, "127.0.0.1:1".to_owned())]),
-            "not among them",
+            "must include this server",
         ),
         (
             BTreeMap::from([(0, "127.0.0.1:1".to_owned())]),
-            "begin with 1",
+            "start at 1",
         ),
         (
             BTreeMap::from([(1, "127.0.0.1:1".to_owned()), (2, "127.0.0.1:1".to_owned())]),
-            "named twice",
+            "listed twice",
         ),
         (
             BTreeMap::from([(1, "no endpoint".to_owned())]),

@@ -56,7 +56,7 @@ impl Store {
                 let text = error.to_string();
                 assert!(text.contains(dir.to_str().unwrap()), "{what}: {text}");
                 assert!(
-                    text.contains("emedy") || text.contains("check that"),
+                    text.contains("replace this server") || text.contains("check that"),
                     "{what}: {text}"
                 );
                 false

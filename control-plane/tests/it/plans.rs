@@ -225,7 +225,7 @@ async fn a_plan_is_made_anywhere_shown_and_committed_to_its_very_target() {
         outlook
             .warnings
             .iter()
-            .any(|warning| warning.contains("does not lead")),
+            .any(|warning| warning.contains("is not the leader")),
         "{:?}",
         outlook.warnings
     );

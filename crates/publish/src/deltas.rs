@@ -73,7 +73,7 @@ impl Published {
             let (leads_to, ring, kept) = (Arc::clone(self), ring.clone(), kept()?);
             let made = S::blocking(move || leads_to.make(&kept, base.epoch, &ring)).await;
             made.unwrap_or_else(|error| {
-                tracing::error!(%error, "a delta was not made; the full snapshot is sent");
+                tracing::error!(%error, "cannot compute a delta, sending the full snapshot");
                 None
             })
         };
@@ -102,7 +102,7 @@ impl Published {
             };
             verify_and_decode(bytes, expect)
                 .inspect_err(|error: &DecodeError| {
-                    tracing::error!(%ring, epoch = %self.epoch, %error, "what is kept cannot be read");
+                    tracing::error!(%ring, epoch = %self.epoch, %error, "cannot decode a stored snapshot");
                 })
                 .ok()
                 .map(Arc::new)

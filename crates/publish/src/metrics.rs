@@ -104,16 +104,17 @@ impl Metrics {
             };
         }
         register! {
-            "forks", "Observers with another snapshot under the same epoch: must stay 0", self.forks;
-            "watch_streams", "Watch streams open at this server", self.streams;
-            "watch_snapshots_sent", "Whole snapshots sent to watchers", self.snapshots_sent;
+            "forks", "Reports of a different snapshot checksum for the same epoch; must stay 0", self.forks;
+            "watch_streams", "Open watch streams on this server", self.streams;
+            "watch_snapshots_sent", "Full snapshots sent to watchers", self.snapshots_sent;
             "watch_deltas_sent", "Deltas sent to watchers", self.deltas_sent;
-            "watch_epochs_skipped", "Epochs that slow watchers were not sent, as newer ones were there", self.epochs_skipped;
-            "adoption_seconds", "How long the newest epoch took to so many percent of the watchers here", self.adopted;
+            "watch_epochs_skipped", "Epochs skipped for slow watchers because a newer one was available", self.epochs_skipped;
+            "adoption_seconds", "Time for the given percentage of this server's watchers to adopt the latest epoch", self.adopted;
         }
         let (ages, help) = (
             self.news_ages.clone(),
-            "How long ago watchers were last told that what they act by is the newest, by their reports",
+            "Time since a watcher's epoch was last confirmed as current, as reported by \
+             watchers",
         );
         registry.register_with_unit("watcher_news_age", help, Unit::Seconds, ages);
         let (sent, help) = (

@@ -27,7 +27,7 @@ pub async fn serve(
             .with_graceful_shutdown(stop.cancelled_owned())
             .await;
         if let Err(error) = served {
-            tracing::error!(%error, "metrics are not served any more");
+            tracing::error!(%error, "metrics endpoint failed");
         }
     });
     Ok((bound, task))

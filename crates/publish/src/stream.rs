@@ -77,7 +77,7 @@ impl<S: Source> Watch<S> {
         let text = text_of(request.watcher).map_err(refuse)?;
         if request.also.len() >= MAX_RINGS {
             let found = request.also.len() + 1;
-            let reason = format!("{found} rings on one stream, at most {MAX_RINGS} are possible");
+            let reason = format!("found {found} rings on one stream, expected at most {MAX_RINGS}");
             return Err(refuse(Refusal::Field {
                 field: "also",
                 reason,
@@ -194,7 +194,7 @@ impl<S: Source> Watch<S> {
         publisher.watchers.forked(ring, fork);
         tracing::error!(
             %ring, epoch = %at.epoch, watcher, kept = %checksum, reported = %at.checksum,
-            "FORK: a watcher holds another snapshot under the same epoch"
+            "FORK: a watcher has a different snapshot for the same epoch"
         );
         true
     }
@@ -203,10 +203,10 @@ impl<S: Source> Watch<S> {
 fn words(reason: Reason) -> &'static str {
     match reason {
         Reason::Unspecified => "none",
-        Reason::Shutdown => "this server stops",
-        Reason::Behind => "this server hears no leader",
-        Reason::UnknownRing => "the ring is not known here",
-        Reason::Ahead => "the reader is ahead of this server",
+        Reason::Shutdown => "this server is shutting down",
+        Reason::Behind => "this server has lost contact with the leader",
+        Reason::UnknownRing => "unknown ring",
+        Reason::Ahead => "the watcher is ahead of this server",
     }
 }
 
@@ -214,7 +214,7 @@ fn text_of(watcher: String) -> Result<String, Refusal> {
     let field = "watcher";
     if watcher.len() > MAX_WATCHER_BYTES {
         let found = watcher.len();
-        let reason = format!("{found} bytes, at most {MAX_WATCHER_BYTES} are possible");
+        let reason = format!("found {found} bytes, expected at most {MAX_WATCHER_BYTES}");
         return Err(Refusal::Field { field, reason });
     }
     if watcher.chars().any(char::is_control) {
@@ -373,7 +373,7 @@ impl<S: Source> Reader<S> {
     fn bye(&mut self, reason: Reason) -> Bytes {
         tracing::info!(
             ring = %self.ring, epoch = %self.have.1, reason = words(reason),
-            "watch stream ends"
+            "closing watch stream"
         );
         self.ended = true;
         let watchers = self.source.publisher().watchers.count();

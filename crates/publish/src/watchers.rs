@@ -96,12 +96,12 @@ pub struct WatcherStatus {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooManyStreams {
     /// `limits.watch_streams`.
-    #[error("{0} watch streams are open at this server, which is the most; use another server")]
+    #[error("this server has reached its limit of {0} watch streams; use another server")]
     InAll(u32),
     /// `limits.watch_streams_per_address`.
     #[error(
-        "{limit} watch streams from {address} are open at this server, which is the most; \
-         share one stream or use another server"
+        "this server has reached its limit of {limit} watch streams from {address}; share one \
+         stream or use another server"
     )]
     FromAddress {
         /// The reader's.

@@ -102,7 +102,7 @@ pub enum StartError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The address cannot be listened on.
-    #[error("cannot listen on {address}: {source}; stop what listens there, or choose another")]
+    #[error("cannot listen on {address}: {source}; free the address or choose another")]
     Listen {
         /// Which.
         address: SocketAddr,
@@ -186,10 +186,10 @@ impl Relay {
         let served = annulus_publish::serve(router, incoming, inner.publisher.stop.clone());
         let serving = tokio::spawn(async move {
             if let Err(error) = served.await {
-                tracing::error!(%error, "the relay serves no more");
+                tracing::error!(%error, "relay listener failed");
             }
         });
-        tracing::info!(listen = %local_addr, "relay is up");
+        tracing::info!(listen = %local_addr, "relay started");
         Ok(Self {
             local_addr,
             inner,
@@ -246,7 +246,7 @@ impl Inner {
         if rings.len() >= MAX_RINGS {
             return Err(ConfigError::Setting {
                 setting: "rings",
-                why: "this relay has 256 already, which is the most; use another one",
+                why: "this relay has reached its limit of 256 rings; use another relay",
             });
         }
         let mut builder = Client::builder(ring)

@@ -31,13 +31,13 @@ pub(super) fn sections(
     starts_from(held, delta)?;
     let (base, slots) = (held.snapshot, &held.snapshot.layout.slots);
     if delta.format != held.bytes.format {
-        return shape("another format than its base has");
+        return shape("format differs from the base snapshot's");
     }
-    let header = v1::SnapshotHeader::decode(delta.header.clone())
-        .or_else(|_| shape("a header that is none"))?;
+    let header =
+        v1::SnapshotHeader::decode(delta.header.clone()).or_else(|_| shape("malformed header"))?;
     debug_assert!(SLOT_BITS.contains(&slots.bits()), "the base was checked");
     if (header.slot_bits, header.rf) != (slots.bits().into(), slots.rf().into()) {
-        return shape("another k or rf than its base has");
+        return shape("k or rf differs from the base snapshot's");
     }
 
     let mut sections = vec![delta.header.clone()];
@@ -54,7 +54,7 @@ pub(super) fn sections(
             None => slots.rf().into(),
         };
         if !(1..=usize::from(MAX_RF)).contains(&rf) {
-            return shape("an rf that no ring has");
+            return shape("rf is out of range");
         }
         let given = match &delta.target {
             Some(target) => Some(pairs::unpack(target, rf, slots.slot_count())?),
@@ -65,13 +65,17 @@ pub(super) fn sections(
             (None, Some(transition)) if usize::from(base.quorums().new.rf) == rf => {
                 &transition.target
             }
-            (None, Some(_)) => return shape("another rf than its base has, without the lists"),
-            (None, None) => return shape("a transition without its target"),
+            (None, Some(_)) => {
+                return shape(
+                    "rf differs from the base snapshot's, but the replica sets are missing",
+                );
+            }
+            (None, None) => return shape("transition has no target"),
         };
         sections.extend(target_sections(target, rf));
         known.target = target.to_vec();
     } else if delta.target.is_some() {
-        return shape("a target without its transition");
+        return shape("target has no transition");
     }
     let bytes = v1::SnapshotBytes {
         format: delta.format,
@@ -109,13 +113,13 @@ fn starts_from(held: Held<'_>, delta: &v1::Delta) -> Result<(), DeltaError> {
 fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> {
     let old = &held.snapshot.members;
     let Some(before) = held.bytes.sections.get(1..=old.len()) else {
-        return shape("a base without its members");
+        return shape("base snapshot has no member sections");
     };
     let mut new = Vec::with_capacity(delta.members.len());
     for section in &delta.members {
         match v1::MemberSection::decode(section.clone()) {
             Ok(member) => new.push((member.node_id, section)),
-            Err(_) => return shape("a member that is none"),
+            Err(_) => return shape("malformed member"),
         }
     }
     let rises = |ids: &mut dyn Iterator<Item = &str>| {
@@ -144,7 +148,7 @@ fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> 
     }
     merged.extend(new.map(|(_, section)| section.clone()));
     if removed.next().is_some() {
-        return shape("a member is gone that the base has not");
+        return shape("removes a member that is not in the base snapshot");
     }
     Ok(merged)
 }
@@ -157,8 +161,8 @@ fn slot_sections(held: Held<'_>, delta: &v1::Delta) -> Result<(Vec<Bytes>, SlotT
         (true, Some(transition)) if held.snapshot.quorums().new.rf == slots.rf() => {
             transition.target.clone()
         }
-        (true, Some(_)) => return shape("a target of another rf has settled"),
-        (true, None) => return shape("a target has settled that the base has not"),
+        (true, Some(_)) => return shape("settles a target with a different rf"),
+        (true, None) => return shape("settles a target that is not in the base snapshot"),
         (false, _) => Vec::new(),
     };
     if let Some(pairs) = &delta.slots {
@@ -167,7 +171,7 @@ fn slot_sections(held: Held<'_>, delta: &v1::Delta) -> Result<(Vec<Bytes>, SlotT
     let first = 1 + held.snapshot.members.len();
     let sections = first..first + count.div_ceil(SLOTS_PER_SECTION);
     let Some(before) = held.bytes.sections.get(sections) else {
-        return shape("a base without its slots");
+        return shape("base snapshot has no slot sections");
     };
     let mut sections = before.to_vec();
     let mut table = slots.clone();

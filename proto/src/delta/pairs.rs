@@ -36,12 +36,12 @@ pub(super) fn unpack(
     let mut slot = 0_u32;
     for (at, gap) in pairs.gaps.iter().enumerate() {
         if at > 0 && *gap == 0 {
-            return Err(shape("a slot twice"));
+            return Err(shape("duplicate slot"));
         }
         slot = slot
             .checked_add(*gap)
             .filter(|slot| (*slot as usize) < slots)
-            .ok_or(shape("a slot out of bounds"))?;
+            .ok_or(shape("slot is out of range"))?;
         changes.push(SlotChange {
             slot: Slot(slot),
             to: List::new(),

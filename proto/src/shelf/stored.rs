@@ -15,14 +15,19 @@ use crate::snapshot::{checksum, hash_section};
 /// Why a stored shelf was refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Damage {
-    #[error("shelf of ring {ring}, epoch {epoch}: names section {index} of {count}")]
+    #[error(
+        "snapshot store of ring {ring}, epoch {epoch}: refers to section {index}, but only {count} \
+     exist"
+    )]
     Index {
         ring: RingName,
         epoch: Epoch,
         index: u32,
         count: usize,
     },
-    #[error("shelf of ring {ring}, epoch {epoch}: hashes to {found}, expected {expected}")]
+    #[error(
+        "snapshot store of ring {ring}, epoch {epoch}: checksum is {found}, expected {expected}"
+    )]
     Checksum {
         ring: RingName,
         epoch: Epoch,

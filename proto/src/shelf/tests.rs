@@ -206,7 +206,7 @@ fn damage_in_a_log_snapshot_is_named() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.starts_with("shelf of ring r, epoch 1: hashes to "),
+        error.starts_with("snapshot store of ring r, epoch 1: checksum is "),
         "{error}"
     );
     let bent = text.replace("\"sections\":[", "\"sections\":[\"00\",");

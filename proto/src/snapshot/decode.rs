@@ -96,7 +96,7 @@ pub(super) fn decode(
     if reader.next != message.sections.len() {
         return Err(DecodeError::Shape {
             section: reader.next,
-            what: "nothing belongs here",
+            what: "unexpected extra section",
         });
     }
 
@@ -221,7 +221,7 @@ impl Reader<'_> {
             if (found.first as usize, found.count as usize) != (first, count) {
                 return Err(DecodeError::Shape {
                     section: at,
-                    what: "not the slots expected here",
+                    what: "unexpected slot range",
                 });
             }
             let mut slot = Slot(found.first);
@@ -260,7 +260,7 @@ impl Reader<'_> {
         }
         if let Some(target) = known.take() {
             if target.len() != changed {
-                let what = "another number of changed slots than the header says";
+                let what = "number of changed slots differs from the header";
                 return Err(DecodeError::Shape { section: 0, what });
             }
             let id = TransitionId(header.id);
@@ -276,7 +276,7 @@ impl Reader<'_> {
             let (at, found) = self.take::<v1::TargetSection>()?;
             let count = SLOTS_PER_SECTION.min(changed - target.len());
             if found.slots.len() != count {
-                let what = "not as many changed slots as expected here";
+                let what = "unexpected number of changed slots";
                 return Err(DecodeError::Shape { section: at, what });
             }
             let mut slots = found.slots.iter();

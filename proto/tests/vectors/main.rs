@@ -124,7 +124,10 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
                 break;
             }
         }
-        assert_eq!(stored, made, "proto/vectors/{name} differs in its line ends");
+        assert_eq!(
+            stored, made,
+            "proto/vectors/{name} differs in its line ends"
+        );
     }
 }
 

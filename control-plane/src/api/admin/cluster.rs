@@ -24,10 +24,13 @@ pub(super) async fn init(
     for server in &request.servers {
         let endpoint = convert::endpoint("servers.endpoint", &server.endpoint)?;
         if server.id == 0 {
-            return Err(ApiError::field("servers.id", "0; server ids start at 1"));
+            return Err(ApiError::field(
+                "servers.id",
+                "found 0, but server IDs start at 1",
+            ));
         }
         if servers.insert(server.id, endpoint.to_string()).is_some() {
-            let reason = format!("{} is named twice", server.id);
+            let reason = format!("{} is listed twice", server.id);
             return Err(ApiError::field("servers.id", reason));
         }
     }
@@ -36,13 +39,13 @@ pub(super) async fn init(
         Some(endpoint) if *endpoint == admin.context.endpoint.as_str() => {}
         Some(endpoint) => {
             let reason = format!(
-                "server {own} is named at {endpoint}, it advertises {}",
+                "server {own} is listed at {endpoint}, but it advertises {}",
                 admin.context.endpoint
             );
             return Err(ApiError::Init(InitError::BadServers { reason }));
         }
         None => {
-            let reason = format!("server {own}, which was asked, is not among them");
+            let reason = format!("the list must include server {own}, which received the request");
             return Err(ApiError::Init(InitError::BadServers { reason }));
         }
     }
@@ -64,7 +67,7 @@ pub(super) async fn init(
         .init_at(servers, level, call.left())
         .await
         .map_err(ApiError::Init)?;
-    tracing::info!(%cluster_id, "cluster is initialised");
+    tracing::info!(%cluster_id, "cluster initialized");
     let all_know = every_server_knows(admin, &others);
     // A server that is gone meanwhile does not hold up the answer.
     let _ = tokio::time::timeout(call.patience(), all_know).await;
@@ -93,13 +96,16 @@ async fn look_at_peers(
         let status = match probe(&admin.context, endpoint).await {
             Ok(status) => status,
             Err(error) => {
-                let reason = format!("does not answer ({error})");
+                let reason = format!("is unreachable ({error})");
                 return Err(refuse(reason, true));
             }
         };
         let found = status.freshness.map_or(0, |freshness| freshness.server_id);
         if found != id {
-            return Err(refuse(format!("says that it is server {found}"), false));
+            return Err(refuse(
+                format!("identifies itself as server {found}"),
+                false,
+            ));
         }
         // Being a member of this very group is what a repeated call finds.
         let group: BTreeMap<u64, String> = status
@@ -109,7 +115,7 @@ async fn look_at_peers(
             .collect();
         if !group.is_empty() && group != *servers {
             return Err(refuse(
-                "belongs to another cluster already".to_owned(),
+                "already belongs to another cluster".to_owned(),
                 false,
             ));
         }

@@ -163,7 +163,10 @@ pub(super) async fn retained(
     })?;
     Ok(v1::WhyKeptResponse {
         freshness: Some(freshness),
-        copies: copies.into_iter().map(kept).collect(),
+        copies: copies
+            .into_iter()
+            .map(|copies| kept(copies, &name))
+            .collect(),
     })
 }
 
@@ -174,7 +177,7 @@ fn known_slot(ring: &RingState, field: &'static str, slot: u32) -> Result<Slot, 
     }
     Err(ApiError::field(
         field,
-        format!("{slot}, the ring has {limit} ranges, numbered from 0"),
+        format!("found {slot}, but the ring has {limit} slots, numbered from 0"),
     ))
 }
 
@@ -300,7 +303,7 @@ fn moves(name: &RingName, bytes: &v1::SnapshotBytes, nodes: &[NodeId]) -> Vec<v1
     nodes.iter().filter_map(of).collect()
 }
 
-fn kept(kept: Kept) -> v1::KeptCopies {
+fn kept(kept: Kept, ring: &RingName) -> v1::KeptCopies {
     v1::KeptCopies {
         node: kept.node.to_string(),
         session: kept.session.0,
@@ -314,7 +317,7 @@ fn kept(kept: Kept) -> v1::KeptCopies {
             .into_iter()
             .map(|(lack, ranges)| v1::KeptFor {
                 name: lack.name().to_owned(),
-                words: lack.words(),
+                words: hints::fill(&lack.words(), ring.as_str()),
                 ranges,
             })
             .collect(),

@@ -56,7 +56,7 @@ impl Admin {
         command: RingCommand,
     ) -> Result<v1::MutationResponse, ApiError> {
         let kind = show::kind(&command);
-        tracing::info!(%ring, %request_id, kind, "operator asks");
+        tracing::info!(%ring, %request_id, kind, "received admin command");
         let command = Command::Ring {
             ring: ring.clone(),
             command,
@@ -154,7 +154,7 @@ fn linearizable(mode: i32) -> Result<bool, ApiError> {
         Ok(v1::ReadMode::Local) => Ok(false),
         Ok(v1::ReadMode::Unspecified) | Err(_) => Err(ApiError::field(
             "mode",
-            format!("{mode}; 1 is linearizable, 2 is local"),
+            format!("found {mode}, expected 1 (linearizable) or 2 (local)"),
         )),
     }
 }

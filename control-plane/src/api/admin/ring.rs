@@ -99,7 +99,7 @@ pub(super) async fn bootstrap(
         let found = request.nodes.len();
         return Err(ApiError::field(
             "nodes",
-            format!("{found}, at most {MAX_MEMBERS}"),
+            format!("found {found}, expected at most {MAX_MEMBERS}"),
         ));
     }
     let nodes: Vec<NodeId> = request
@@ -271,7 +271,8 @@ pub(super) fn show_rings(admin: &Admin, freshness: v1::Freshness) -> Vec<v1::Rin
 /// Settings of a new ring; 0 and empty are defaults.
 fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
     let small = |field: &'static str, value: u32| {
-        u8::try_from(value).map_err(|_| ApiError::field(field, format!("{value}, at most 255")))
+        u8::try_from(value)
+            .map_err(|_| ApiError::field(field, format!("found {value}, expected at most 255")))
     };
     let kind = match request.kind.as_str() {
         "" => RingKind::default(),
@@ -325,7 +326,7 @@ fn warm_up_of(message: &v1::WarmUp) -> Result<WarmUp, ApiError> {
     let hit_ratio_permille = u16::try_from(found).map_err(|_| {
         ApiError::field(
             "warm_up.hit_ratio_permille",
-            format!("{found}, at most 1000"),
+            format!("found {found}, expected at most 1000"),
         )
     })?;
     Ok(WarmUp::HitRatio {

@@ -49,7 +49,7 @@ pub(super) fn verify(scratch: &std::fs::File) -> Result<(), StartError> {
         return Ok(());
     }
     Err(StartError::NotDurable {
-        reason: format!("sync_file_range answered {answer} ({error}), expected -1 with ENOSYS"),
+        reason: format!("sync_file_range returned {answer} ({error}), expected -1 with ENOSYS"),
     })
 }
 

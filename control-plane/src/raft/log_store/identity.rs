@@ -67,7 +67,7 @@ impl Identity {
         struct Header {
             format: NonZeroU32,
         }
-        let damaged = |error| format!("it does not read as an identity: {error}");
+        let damaged = |error| format!("cannot parse the identity file: {error}");
         let header: Header = serde_json::from_slice(text).map_err(damaged)?;
         FeatureLevel(header.format.get()).supported()?;
         Ok(serde_json::from_slice(text).map_err(damaged)?)

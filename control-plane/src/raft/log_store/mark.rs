@@ -45,7 +45,7 @@ impl Mark {
         let newest = newest.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                "neither of its two slots is whole",
+                "both copies of the write marker are corrupt",
             )
         })?;
         Ok((Self { file }, newest))

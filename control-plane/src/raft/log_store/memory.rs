@@ -94,7 +94,7 @@ impl Store for MemoryStorage {
         if held.fails {
             return Err(StoreError {
                 path: PathBuf::from("memory"),
-                reason: "the disk fails".to_owned(),
+                reason: "injected disk failure".to_owned(),
             });
         }
         for change in changes {

@@ -273,8 +273,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if committed > last {
             // Some server forgot what it had acknowledged. To go on would make two histories of one.
             return Err(io::Error::other(format!(
-                "the leader's log lacks entry {}, which was committed here: a server has lost its \
-                 history; stop all servers, keep this directory, and find out which",
+                "the leader's log lacks entry {}, which was committed here: a server has lost \
+                 its history; stop all servers, keep this directory, and check which server \
+                 lost data",
                 committed.map_or(0, |id| id.index)
             )));
         }

@@ -84,7 +84,7 @@ impl Assembler {
         let mut fields = value;
         if value.len() < HEADER {
             return Err(format!(
-                "log record has {} bytes, a header has {HEADER}",
+                "log record has {} bytes, expected at least {HEADER}",
                 value.len()
             ));
         }
@@ -97,12 +97,12 @@ impl Assembler {
         let found = crc(&value[..HEADER - 4], fields);
         if found != expected {
             return Err(format!(
-                "entry {index} part {part} hashes to {found:08x}, its header says {expected:08x}"
+                "entry {index} part {part} hashes to {found:08x}, expected {expected:08x}"
             ));
         }
         if key != self::key(index, part) {
             return Err(format!(
-                "entry {index} part {part} is under another's key {key:02x?}"
+                "entry {index} part {part} is stored under the wrong key {key:02x?}"
             ));
         }
         let id = log_id(term, index);
@@ -136,7 +136,7 @@ impl Assembler {
         if let Some((id, length, _, bytes)) = self.open.take_if(complete) {
             if bytes.len() != length as usize {
                 return Err(format!(
-                    "entry {} has {} bytes, its header says {length}",
+                    "entry {} has {} bytes, expected {length}",
                     id.index,
                     bytes.len()
                 ));
@@ -162,13 +162,13 @@ impl Assembler {
             let expected = last.map_or(0, |last| last.index + 1);
             if id.index != expected {
                 return Err(format!(
-                    "the log goes on with entry {}, expected {expected}",
+                    "the next log entry is {}, expected {expected}",
                     id.index
                 ));
             }
             if last.is_some_and(|last| id.leader_id < last.leader_id) {
                 return Err(format!(
-                    "entry {} is of term {}, the one before of a later one",
+                    "entry {} has term {}, which is lower than the previous entry's",
                     id.index, id.leader_id.term
                 ));
             }
@@ -224,7 +224,7 @@ mod tests {
         records.remove(1);
         assert_eq!(
             load(&records, None).unwrap_err(),
-            "the log goes on with entry 2, expected 1"
+            "the next log entry is 2, expected 1"
         );
     }
 
@@ -256,7 +256,7 @@ mod tests {
     fn the_log_begins_behind_what_was_purged() {
         let records = stored(&[10, 10, 10]);
         let error = load(&records[2..], Some(log_id(1, 0))).unwrap_err();
-        assert_eq!(error, "the log goes on with entry 2, expected 1");
+        assert_eq!(error, "the next log entry is 2, expected 1");
         assert_eq!(load(&records[1..], Some(log_id(1, 0))).unwrap().len(), 2);
     }
 }

@@ -140,13 +140,15 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     let unreadable = |error: CodecError| error.at(&store);
     let inside: Identity = read_meta(&meta, IDENTITY)
         .map_err(unreadable)?
-        .ok_or_else(|| damaged("it holds no identity: it has lost what it held".to_owned()))?;
+        .ok_or_else(|| {
+            damaged("the store has no identity record, so it has lost data".to_owned())
+        })?;
     inside.check(dir, server_id)?;
     let sequence = read_meta(&meta, SEQUENCE).map_err(unreadable)?.unwrap_or(0);
     if sequence < witnessed {
         return Err(damaged(format!(
-            "it ends at write {sequence}, but write {witnessed} was durable: its tail is gone, or \
-             it is an old copy"
+            "the store ends at write {sequence}, but write {witnessed} was durable, so it is \
+             truncated or an old copy"
         )));
     }
     let (loaded, parts) = load(&log, &meta).map_err(unreadable)?;
@@ -155,7 +157,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         if loaded.vote.is_some() || !loaded.entries.is_empty() || loaded.purged.is_some() {
             return Err(StartError::Damaged {
                 path: identity_path,
-                reason: "it is missing beside a store that is in use".to_owned(),
+                reason: "the file is missing, but the store contains data".to_owned(),
             });
         }
         let made = Identity::new(server_id).write(&identity_path);
@@ -223,7 +225,7 @@ fn open_sled(path: &Path) -> Result<sled::Db, StartError> {
             Err(error) => {
                 return Err(StartError::Damaged {
                     path: path.to_owned(),
-                    reason: format!("sled does not open it: {error}"),
+                    reason: format!("sled cannot open the store: {error}"),
                 });
             }
         }
@@ -290,7 +292,7 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
         let key: record::Key = key
             .as_ref()
             .try_into()
-            .map_err(|_| format!("{key:02x?} is no log key"))?;
+            .map_err(|_| format!("invalid log key {key:02x?}"))?;
         let (index, part) = record::split(key);
         let count = parts.entry(index).or_default();
         *count = (*count).max(part.saturating_add(1));
@@ -315,7 +317,8 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
     let voted_in = loaded.vote.map(|vote| vote.leader_id.term);
     if last_term > voted_in {
         return Err(format!(
-            "its last entry is of term {}, its vote of {}: the vote has been lost",
+            "the last entry has term {}, but the stored vote has term {}: the vote has been \
+             lost",
             last_term.unwrap_or(0),
             voted_in.map_or_else(|| "none".to_owned(), |term| term.to_string())
         )
@@ -429,7 +432,7 @@ impl Store for SledStore {
             match change {
                 Change::Put { log_id, payload } => {
                     if payload.len() > record::MAX_PAYLOAD_BYTES {
-                        return Err(self.failed(format!("entry {log_id} is over the limit")));
+                        return Err(self.failed(format!("entry {log_id} exceeds the size limit")));
                     }
                     let parts = record::encode(*log_id, payload);
                     log.extend(parts.map(|(key, value)| (key.to_vec(), Some(value))));

@@ -62,7 +62,7 @@ pub(in crate::raft) enum Writer {
 pub(in crate::raft) struct Op_(Op);
 
 fn closed() -> io::Error {
-    io::Error::other("the log's writer has ended")
+    io::Error::other("the log writer has stopped")
 }
 
 impl Writer {
