@@ -39,10 +39,7 @@ pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
         })
         .await;
     let (count, from) = (wave.slots.len(), others.len());
-    info!(
-        wave = wave.id,
-        count, from, "stored the other replicas' latest writes, ready for failover"
-    );
+    info!(wave = wave.id, count, from, "caught up, ready for failover");
     shared.board.succeeded(Some((wave.id, others)));
 }
 
@@ -52,7 +49,7 @@ async fn store(shared: &Arc<Shared>, wave: u64, node: &NodeId, slot: Slot) {
         match step(shared, wave, node, slot).await {
             Ok(()) => return,
             Err(error) => {
-                warn!(%error, %slot, %node, "cannot fetch a replica's latest writes, retrying")
+                warn!(%error, %slot, %node, "cannot fetch latest writes, retrying")
             }
         }
         tokio::time::sleep(pauses.next_delay()).await;

@@ -329,7 +329,8 @@ async fn a_node_passes_on_what_is_not_its_own_once() {
             continue;
         }
         if let Err(status) = write(&key, key.as_bytes()).await {
-            assert!(status.message().contains("does not serve"), "{status}");
+            let has = |text| status.message().contains(text);
+            assert!(has("routed by epoch") || has("is unavailable"), "{status}");
             assert!(written(&key).is_empty(), "what is refused was not done");
             refused += 1;
         }

@@ -52,7 +52,7 @@ pub(super) fn tail_is_all_above(bench: &Bench<'_>) -> Done {
     same("above 1:4", vec![], tail(Some(at(1, 4)))?)?;
     same("from the beginning", all.clone(), tail(None)?)?;
     same(
-        "above 0:9, an older ownership term",
+        "above 0:9, an older term",
         all.clone(),
         tail(Some(at(0, 9)))?,
     )?;

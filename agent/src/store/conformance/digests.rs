@@ -16,7 +16,7 @@ fn told(store: &dyn Subject, copy: Copy) -> Result<([u8; 32], u64), StoreError> 
 pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     same(
-        "the digest of an empty replica",
+        "digest of empty replica",
         sum(&[]),
         told(&*store, Copy::Live)?,
     )?;
@@ -28,7 +28,7 @@ pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     store.merge(SLOT, Copy::Live, first, None)?;
     let newest = [put("a", at(1, 3), "3"), put("b", at(1, 2), "2")];
     same(
-        "the digest of a@1:3 and b@1:2",
+        "digest of a@1:3 and b@1:2",
         sum(&newest),
         told(&*store, Copy::Live)?,
     )?;
@@ -97,11 +97,7 @@ fn shown(digest: [u8; 32]) -> String {
 pub(super) fn tells_tombstones(bench: &Bench<'_>) -> Done {
     let gone = tombstone("k", at(1, 1));
     let of_tombstone = alone(bench, gone.clone())?;
-    same(
-        "the digest of a single tombstone",
-        sum(&[gone]),
-        of_tombstone,
-    )?;
+    same("digest of single tombstone", sum(&[gone]), of_tombstone)?;
     let of_empty = alone(bench, put("k", at(1, 1), ""))?;
     if of_tombstone == of_empty {
         return Err(Stop::broken(
@@ -116,7 +112,7 @@ pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     let expected = sum(&[put("k", at(1, 1), "v")]);
     let store = bench.staged()?;
     same(
-        "the digest of a staging replica",
+        "digest of staging replica",
         expected,
         told(&*store, STAGING)?,
     )?;
@@ -124,7 +120,7 @@ pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     store.retain(SESSION, &[SLOT])?;
     let retained = Copy::Retained(SESSION);
     same(
-        "the digest of a retained replica",
+        "digest of retained replica",
         expected,
         told(&*store, retained)?,
     )
@@ -196,5 +192,5 @@ pub(super) fn at_an_older_cut(bench: &Bench<'_>) -> Done {
     let was = records(store.read_cut(SLOT)?)?;
     let told = store.digest(SLOT, Copy::Live, Some(at(9, 0)))?;
     let came = (told.digest, told.records);
-    same("at the base of a new ownership term", sum(&was), came)
+    same("at the base of a new term", sum(&was), came)
 }

@@ -64,17 +64,12 @@ pub(super) fn newest_version_wins(bench: &Bench<'_>) -> Done {
         store.read(SLOT, b"j")?,
     )?;
     store.begin_reign(&[(SLOT, Epoch(2))])?;
-    store.merge(
-        SLOT,
-        Copy::Live,
-        vec![put("k", at(2, 1), "ownership term 2")],
-        None,
-    )?;
+    store.merge(SLOT, Copy::Live, vec![put("k", at(2, 1), "term 2")], None)?;
     store.merge(SLOT, Copy::Live, vec![put("k", at(1, 9), "stray")], None)?;
     let came = store.read(SLOT, b"k")?;
     same(
-        "2:1, then 1:9: a newer ownership term beats a higher seq",
-        bytes("ownership term 2"),
+        "2:1, then 1:9: a newer term beats a higher seq",
+        bytes("term 2"),
         came,
     )
 }
@@ -101,11 +96,7 @@ pub(super) fn owner_positions_go_on(bench: &Bench<'_>) -> Done {
     store.write(SLOT, b"k", None)?;
     same("after four writes", at(1, 4), store.last_position(SLOT)?)?;
     store.begin_reign(&[(SLOT, Epoch(5))])?;
-    same(
-        "in a new ownership term",
-        at(5, 0),
-        store.last_position(SLOT)?,
-    )?;
+    same("in a new term", at(5, 0), store.last_position(SLOT)?)?;
     same("its first write", at(5, 1), store.write(SLOT, b"j", None)?)?;
     same("and after it", at(5, 1), store.last_position(SLOT)?)
 }

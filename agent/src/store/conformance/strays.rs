@@ -118,7 +118,7 @@ pub(super) fn fork_is_what_was_raised(bench: &Bench<'_>) -> Done {
     let records = vec![put("a", at(1, 1), "v"), put("b", at(1, 2), "v")];
     store.merge(SLOT, Copy::Live, records, None)?;
     for what in [
-        "the fork of ownership term 2",
+        "the fork of term 2",
         "the fork after a repeated begin_reign",
     ] {
         store.begin_reign(&[(SLOT, Epoch(2))])?;
@@ -184,7 +184,7 @@ pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
     };
     let expected = digest(&*never)?;
     same(
-        "the digest of a store without divergent records",
+        "digest of store without divergent records",
         expected,
         digest(&*store)?,
     )?;

@@ -50,7 +50,7 @@ pub(super) fn waits_for_the_base(bench: &Bench<'_>) -> Done {
     store.merge(SLOT, Copy::Live, vec![put("c", at(2, 1), "v")], None)?;
     let came = mark(&*store, Copy::Live)?;
     same(
-        "2:1 arrived, the base of ownership term 2 did not",
+        "2:1 arrived, the base of term 2 did not",
         Some(at(1, 2)),
         came,
     )?;
@@ -72,11 +72,7 @@ pub(super) fn never_goes_back(bench: &Bench<'_>) -> Done {
     let stray = vec![put("b", at(1, 2), "v"), put("c", at(1, 3), "v")];
     store.merge(SLOT, Copy::Live, stray, Some(at(1, 9)))?;
     let came = mark(&*store, Copy::Live)?;
-    same(
-        "a late repair of ownership term 1 at 2:1",
-        Some(at(2, 1)),
-        came,
-    )?;
+    same("a late repair of term 1 at 2:1", Some(at(2, 1)), came)?;
     store.merge(
         SLOT,
         Copy::Live,
@@ -113,21 +109,13 @@ pub(super) fn reign_begins(bench: &Bench<'_>) -> Done {
     store.open_live(&[SLOT])?;
     same("a new live replica", None, mark(&*store, Copy::Live)?)?;
     store.begin_reign(&[(SLOT, Epoch(3))])?;
-    same(
-        "ownership term 3",
-        Some(at(3, 0)),
-        mark(&*store, Copy::Live)?,
-    )?;
+    same("term 3", Some(at(3, 0)), mark(&*store, Copy::Live)?)?;
     store.merge(SLOT, Copy::Live, vec![put("a", at(3, 1), "v")], None)?;
     for reign in [3, 2] {
         store.begin_reign(&[(SLOT, Epoch(reign))])?;
-        let what = format!("ownership term {reign} begun at 3:1");
+        let what = format!("term {reign} begun at 3:1");
         same(&what, Some(at(3, 1)), mark(&*store, Copy::Live)?)?;
     }
     store.begin_reign(&[(SLOT, Epoch(5))])?;
-    same(
-        "ownership term 5",
-        Some(at(5, 0)),
-        mark(&*store, Copy::Live)?,
-    )
+    same("term 5", Some(at(5, 0)), mark(&*store, Copy::Live)?)
 }
