@@ -135,7 +135,7 @@ pub enum StoreError {
     /// The store can no longer say what the copy was at so old a cut.
     #[error(
         "slot {slot}: position {cut} was trimmed, the oldest available is {oldest}; retry at a \
-     newer watermark"
+         newer watermark"
     )]
     CutTrimmed {
         /// The slot.
@@ -148,7 +148,7 @@ pub enum StoreError {
     /// The copy has not got that far, or is in another reign.
     #[error(
         "slot {slot}: position {asked} was requested, but the replica is at {held:?}; retry when it \
-     has caught up"
+         has caught up"
     )]
     NotThere {
         /// The slot.

@@ -129,7 +129,7 @@ impl Node {
             let own = &view.ring;
             let message = format!(
                 "this node serves ring {own}, but the request is for ring {ring:?}; check the \
-             advertised addresses"
+                 advertised addresses"
             );
             ("WrongRing", message)
         } else if receiver != view.node.as_str() {

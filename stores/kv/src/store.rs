@@ -100,7 +100,7 @@ pub enum OpenError {
     /// A copy's row makes no sense.
     #[error(
         "store {path}: the catalog row of area {area} is damaged; rebuild this node from an empty \
-     directory"
+         directory"
     )]
     Damaged {
         /// Which file.

@@ -57,7 +57,7 @@ pub enum StartError {
     /// The address names no machine: 0.0.0.0 or the like.
     #[error(
         "the listen address {address} is a wildcard; set advertise to an address that other nodes \
-     can reach"
+         can reach"
     )]
     Unspecified {
         /// As listened on.

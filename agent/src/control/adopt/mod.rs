@@ -62,12 +62,12 @@ pub(crate) enum StepError {
     Identity(#[from] IdentityError),
     #[error(
         "this node stores 2^{from} slots but the ring has 2^{to}, and slots cannot be merged; check \
-     that the data directory belongs to this ring"
+         that the data directory belongs to this ring"
     )]
     Merged { from: u8, to: u8 },
     #[error(
         "the leader asked this node to discard its data, but it holds {live} live replicas, \
-     expected none; stop the node and check `annulus status`"
+         expected none; stop the node and check `annulus status`"
     )]
     LiveData { live: usize },
     #[error("a blocking task failed: {0}")]
