@@ -1,6 +1,8 @@
 //! How a command ends: its exit code, what went wrong, and what to do next.
 
-use std::{fmt, process::ExitCode};
+use std::{fmt, process::ExitCode, sync::Arc};
+
+use annulus_client::AdminError;
 
 /// Exit code of a command that did what was asked.
 pub const OK: u8 = 0;
@@ -68,6 +70,8 @@ pub struct Failure {
     kind: Kind,
     message: String,
     next: String,
+    /// The error of an admin call that no server answered, kept for diagnosis.
+    pub(crate) unanswered: Option<Arc<AdminError>>,
 }
 
 impl Failure {
@@ -77,6 +81,7 @@ impl Failure {
             kind,
             message: message.to_string(),
             next: next.to_string(),
+            unanswered: None,
         }
     }
 

@@ -4,54 +4,39 @@
 //! exit code that scripts can rely on ([`exit`]). Data goes to standard output, talk to standard
 //! error; every error says what to do next.
 //!
-//! ```text
-//!   args ----> run() ---> one file a command ---> connect ---> a server
-//!                               |
-//!                               +--> views, changes ---> render ---> standard output
-//! ```
+//! | Folder | Contents |
+//! |---|---|
+//! | `commands` | one module per command: its arguments, API call and view |
+//! | `daemons` | long-running commands and their configuration |
+//! | `dev` | the demo cluster, which runs the daemons as child processes |
+//! | `admin` | builds the `AdminClient` and turns its errors into failures |
+//! | `input`, `output` | shared flags and parsers; shared views and progress |
 //!
-//! Read on in [`args`] (every command and option), then in the file named after a command;
-//! `dev` is a program of its own that starts the others as child processes.
+//! A new subcommand is one enum variant and one match arm in its command's module.
 
-mod answers;
+mod admin;
 pub mod args;
-mod changes;
-mod closing;
-mod cluster;
-mod config;
-mod connect;
+mod commands;
+mod daemons;
 mod dev;
 pub mod exit;
-mod explain;
-mod follow;
-mod key;
-mod kv;
-mod kv_node;
-mod lookup;
-mod node;
-mod plan;
-mod progress;
-mod redis;
-pub mod relay;
-mod render;
-mod restart;
-mod ring;
-mod serve;
-mod simulate;
-mod status;
-pub mod views;
-mod watch;
-mod watchers;
-mod why_kept;
-mod zone;
+mod input;
+mod output;
+
+pub use commands::command;
+pub use daemons::relay;
+pub use output::views;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use annulus_ring::RingName;
+use clap::{ArgMatches, FromArgMatches};
 
 use crate::{
-    args::{Cli, Command},
+    admin::survey,
+    commands::{Cli, Command},
     exit::{Failure, Result},
+    output::hints,
 };
 
 /// Reads the command line, does what it says, and gives the exit code.
@@ -60,7 +45,8 @@ use crate::{
 /// Never by input; only if the process can get no threads.
 #[must_use]
 pub fn run() -> ExitCode {
-    let cli = Cli::parse();
+    let matches = command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     start_logging(&cli.command);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -69,50 +55,34 @@ pub fn run() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => {
             let next = "raise the limit on threads (`ulimit -u`)";
-            return end(Err(Failure::failed(
-                format!("cannot start threads: {error}"),
-                next,
-            )));
+            let failure = Failure::failed(format!("cannot start threads: {error}"), next);
+            return end(Err(failure), None);
         }
     };
-    let result = runtime.block_on(command(cli));
+    let result = runtime
+        .block_on(commands::run(&cli.global, cli.command))
+        .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global.endpoints, failure)));
     // A blocking read of standard input may still be waiting: it must not hold up the end.
     runtime.shutdown_background();
-    end(result)
+    end(result, ring_of(&matches))
 }
 
-fn end(result: Result) -> ExitCode {
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("annulus: {failure}");
-            failure.exit_code()
-        }
+/// The `ring` argument of the innermost subcommand.
+fn ring_of(matches: &ArgMatches) -> Option<&RingName> {
+    match matches.subcommand() {
+        Some((_, inner)) => ring_of(inner),
+        None => matches.try_get_one("ring").ok().flatten(),
     }
 }
 
-async fn command(cli: Cli) -> Result {
-    let global = &cli.global;
-    match cli.command {
-        Command::Dev(args) => dev::run(global, &args).await,
-        Command::Serve(args) => serve::run(&args).await,
-        Command::Cluster(command) => cluster::run(global, command).await,
-        Command::Ring(command) => ring::run(global, command).await,
-        Command::Node(command) => node::run(global, command).await,
-        Command::Zone(command) => zone::run(global, command).await,
-        Command::Plan(command) => plan::run(global, command).await,
-        Command::Explain(command) => explain::run(global, command).await,
-        Command::WhyKept(args) => why_kept::run(global, &args).await,
-        Command::Status(args) => status::run(global, &args).await,
-        Command::Watch(args) => watch::run(global, &args).await,
-        Command::Watchers(args) => watchers::run(global, &args).await,
-        Command::Relay(args) => relay::run(global, args).await,
-        Command::Lookup(args) => lookup::run(global, &args).await,
-        Command::Kv(args::kv::KvCommand::Serve(args)) => kv_node::run(global, &args).await,
-        Command::Kv(command) => kv::run(global, command).await,
-        Command::Redis(command) => redis::run(global, command).await,
-        Command::Simulate(args) => simulate::run(global, &args),
-        Command::Compare(args) => simulate::compare(global, &args),
+fn end(result: Result, ring: Option<&RingName>) -> ExitCode {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            let ring = ring.map_or("RING", RingName::as_str);
+            eprintln!("annulus: {}", hints::fill(&failure.to_string(), ring));
+            failure.exit_code()
+        }
     }
 }
 
@@ -121,7 +91,7 @@ async fn command(cli: Cli) -> Result {
 fn start_logging(command: &Command) {
     let long_running = matches!(
         command,
-        Command::Serve(_) | Command::Kv(args::kv::KvCommand::Serve(_)) | Command::Redis(_)
+        Command::Serve(_) | Command::Kv(commands::kv::KvCommand::Serve(_)) | Command::Redis(_)
     );
     // Raft tells of every vote and heartbeat that went astray, several times a second while a server
     // is alone; what it means for operators the servers say themselves.

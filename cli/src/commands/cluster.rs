@@ -1,20 +1,65 @@
 //! `annulus cluster`: founding the control plane, and its servers.
 
-mod upgrade;
+pub mod upgrade;
 mod verify;
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
+use annulus_client::AdminError;
 use annulus_ring::FeatureLevel;
+use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    args::{ClusterCommand, Global},
-    connect::{Admin, Read},
+    admin::{read_mode, survey},
     exit::Result,
-    render::{self, Render},
-    views::ClusterView,
+    input::{Global, values},
+    output::{
+        render::{self, Render},
+        views::ClusterView,
+    },
 };
+
+/// `annulus cluster ..`.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Initialize the control plane with these servers as Raft voters
+    #[command(
+        after_help = "Example:\n  annulus cluster init 1=127.0.0.1:7001 2=127.0.0.1:7002 3=127.0.0.1:7003"
+    )]
+    Init {
+        /// Servers as ID=HOST:PORT [default: the endpoints, numbered from 1]
+        #[arg(value_name = "ID=HOST:PORT", value_parser = parse_server)]
+        servers: Vec<(u64, String)>,
+        /// Start at this feature level, to admit older agents [default: the highest that all servers support]
+        #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
+        feature_level: Option<u32>,
+    },
+    /// Monitor and finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
+    /// Check that all servers hold the same state
+    Verify,
+    /// Show the servers, the leader and Raft replication progress
+    Status {
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+}
+
+fn parse_server(text: &str) -> Result<(u64, String), String> {
+    let (id, endpoint) = text
+        .split_once('=')
+        .ok_or("expected ID=HOST:PORT, such as 1=127.0.0.1:7001")?;
+    match id.parse() {
+        Ok(0) | Err(_) => Err(format!("{id:?} is not a server ID; IDs start at 1")),
+        Ok(id) => Ok((id, endpoint.to_owned())),
+    }
+}
 
 /// Runs `annulus cluster ..`.
 pub async fn run(global: &Global, command: ClusterCommand) -> Result {
@@ -26,8 +71,8 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result {
         ClusterCommand::Upgrade(command) => upgrade::run(global, command).await,
         ClusterCommand::Verify => verify::run(global).await,
         ClusterCommand::Status { local } => {
-            let cluster = Admin::new(global)?.cluster(Read::from(local)).await?;
-            render::print(global.output, &Servers(cluster))
+            let cluster = global.admin()?.cluster_status(read_mode(local)).await?;
+            render::print(global.output, &Servers(cluster.into()))
         }
     }
 }
@@ -55,22 +100,35 @@ impl Render for Founded {
     }
 }
 
+/// Initializes the cluster through its own servers, whatever `--endpoints` says. Returns its ID.
+pub async fn initialize(
+    servers: &[(u64, String)],
+    level: Option<FeatureLevel>,
+    timeout: Duration,
+) -> Result<String> {
+    let endpoints: Vec<_> = servers.iter().map(|(_, text)| text.clone()).collect();
+    let admin = crate::admin::connect(&endpoints, timeout)?;
+    let servers = servers
+        .iter()
+        .map(|(id, text)| Ok((*id, values::endpoint(text, "server")?)))
+        .collect::<Result<Vec<_>>>()?;
+    match admin.init_cluster_at(servers.clone(), level).await {
+        Ok(id) => Ok(id.to_string()),
+        Err(error @ AdminError::Unavailable { .. }) => {
+            let silent = survey::survey(&endpoints).await.silent;
+            Err(survey::not_founded(&error, &servers, &silent))
+        }
+        Err(error) => Err(survey::diagnose(&endpoints, error.into()).await),
+    }
+}
+
 async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<FeatureLevel>) -> Result {
     let servers = if servers.is_empty() {
         (1..).zip(global.endpoints.iter().cloned()).collect()
     } else {
         servers
     };
-    // Any of them can found it, and they need not be the endpoints of later commands.
-    let endpoints = servers
-        .iter()
-        .map(|(_, endpoint)| endpoint.clone())
-        .collect();
-    let admin = Admin::new(&Global {
-        endpoints,
-        ..global.clone()
-    })?;
-    let cluster_id = admin.init_cluster(&servers, level).await?;
+    let cluster_id = initialize(&servers, level, global.timeout).await?;
     let server = |(id, endpoint): (u64, String)| FoundedServer {
         id: id.into(),
         endpoint,
@@ -93,5 +151,17 @@ struct Servers(ClusterView);
 impl Render for Servers {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         self.0.servers_table(out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_are_numbered_from_one() {
+        assert_eq!(parse_server("1=h:7001"), Ok((1, "h:7001".to_owned())));
+        assert!(parse_server("0=h:7001").is_err());
+        assert!(parse_server("h:7001").is_err());
     }
 }

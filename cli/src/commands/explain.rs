@@ -3,32 +3,87 @@
 use std::io::{self, Write};
 
 use annulus_proto::v1::{self, explain_range_request::What};
-use annulus_ring::Slot;
+use annulus_ring::{RingName, Slot};
+use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, explain::ExplainCommand},
-    connect::{Admin, Read},
+    admin::read_mode,
     exit::Result,
-    key,
-    render::{self, Hex64, Render, Wide, ago},
-    views::{ChangeView, TransitionView},
+    input::{
+        Global,
+        key::{self, KeyArgs},
+        values::from_one,
+    },
+    output::{
+        hints,
+        render::{self, Hex64, Render, Wide, ago},
+        views::{ChangeView, TransitionView},
+    },
 };
+
+/// `annulus explain ..`.
+#[derive(Debug, Subcommand)]
+pub enum ExplainCommand {
+    /// Show a key's placement and its history
+    #[command(after_help = "Example:\n  annulus explain key users user:42")]
+    Key {
+        /// Ring name
+        ring: RingName,
+        /// The key.
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show a slot's placement and its history
+    Range {
+        /// Ring name
+        ring: RingName,
+        /// Slot number, from 0
+        slot: u32,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show what a change moves, its progress and what it is waiting for
+    Change {
+        /// Ring name
+        ring: RingName,
+        /// Change ID, as listed by `ring show`
+        #[arg(value_parser = from_one::<u64>)]
+        change: u64,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+}
 
 /// Runs `annulus explain ..`.
 pub async fn run(global: &Global, command: ExplainCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
     match command {
         ExplainCommand::Key { ring, key, local } => {
             let key = key::read(&key)?;
             let what = What::Key(key.clone().into());
-            let answer = admin.explain_range(&ring, what, Read::from(local)).await?;
+            let request = v1::ExplainRangeRequest {
+                ring: ring.to_string(),
+                mode: read_mode(local).into(),
+                what: Some(what),
+            };
+            let answer = admin.explain_range(request).await?;
             let story = RangeStory::new(ring.as_str(), Some(&key), answer);
             render::print(global.output, &story)
         }
         ExplainCommand::Range { ring, slot, local } => {
             let what = What::Slot(slot);
-            let answer = admin.explain_range(&ring, what, Read::from(local)).await?;
+            let request = v1::ExplainRangeRequest {
+                ring: ring.to_string(),
+                mode: read_mode(local).into(),
+                what: Some(what),
+            };
+            let answer = admin.explain_range(request).await?;
             render::print(global.output, &RangeStory::new(ring.as_str(), None, answer))
         }
         ExplainCommand::Change {
@@ -36,9 +91,12 @@ pub async fn run(global: &Global, command: ExplainCommand) -> Result {
             change,
             local,
         } => {
-            let answer = admin
-                .explain_change(&ring, change, Read::from(local))
-                .await?;
+            let request = v1::ExplainChangeRequest {
+                ring: ring.to_string(),
+                mode: read_mode(local).into(),
+                change_id: change,
+            };
+            let answer = admin.explain_change(request).await?;
             let story = ChangeStory::new(ring.as_str(), answer);
             render::print(global.output, &story)
         }
@@ -121,9 +179,9 @@ impl Event {
             false => format!(": {}", changes.join(", ")),
         };
         match (self.cause, self.transition) {
-            ("oldest_kept", _) => "as it was at the oldest kept epoch".to_owned(),
-            ("founded", _) => "the ring was founded".to_owned(),
-            ("hand_over", None) => "handed over, to even the owners out or to spare one".to_owned(),
+            ("oldest_kept", _) => "state at the oldest stored epoch".to_owned(),
+            ("founded", _) => "the ring was bootstrapped".to_owned(),
+            ("hand_over", None) => "handed over to rebalance owners or relieve a node".to_owned(),
             ("hand_over", Some(id)) => format!("handed over for transition {id}{changes}"),
             (_, Some(id)) => format!("moved by transition {id}{changes}"),
             (cause, None) => cause.to_owned(),
@@ -175,21 +233,21 @@ impl Render for RangeStory {
             self.start, self.end, self.slot
         )?;
         match self.replicas.split_first() {
-            None => writeln!(out, "owner   nobody: the ring is not founded")?,
+            None => writeln!(out, "owner   none: the ring is not bootstrapped")?,
             Some((owner, others)) => {
                 writeln!(
                     out,
-                    "owner   {owner}, since epoch {}; with {}",
+                    "owner   {owner}, since epoch {}; other replicas: {}",
                     self.reign,
                     if others.is_empty() {
-                        "nobody".to_owned()
+                        "none".to_owned()
                     } else {
                         others.join(" ")
                     }
                 )?;
                 writeln!(
                     out,
-                    "epoch   {}; the last one that changed the range is {}",
+                    "epoch   {}; the slot last changed in epoch {}",
                     self.epoch, self.last_change
                 )?;
             }
@@ -209,7 +267,7 @@ impl Render for RangeStory {
             return Ok(());
         }
         writeln!(out)?;
-        let mut table = render::columns(&["EPOCH", "MADE", "LIST", "WHY"]);
+        let mut table = render::columns(&["EPOCH", "CREATED", "REPLICAS", "REASON"]);
         for event in &self.history {
             table.add_row([
                 event.epoch.to_string(),
@@ -247,7 +305,10 @@ struct Moves {
 }
 
 impl ChangeStory {
-    fn new(ring: &str, answer: v1::ExplainChangeResponse) -> Self {
+    fn new(ring: &str, mut answer: v1::ExplainChangeResponse) -> Self {
+        let waits = answer.running.iter_mut().flat_map(|it| &mut it.waiting_for);
+        let reason = answer.change.iter_mut().map(|change| &mut change.reason);
+        hints::fill_all(waits.chain(reason).chain(&mut answer.waiting_for), ring);
         let wide = |ids: Vec<u64>| ids.into_iter().map(Wide).collect();
         Self {
             ring: ring.to_owned(),
@@ -281,23 +342,10 @@ fn list(ids: &[Wide]) -> String {
 
 impl Render for ChangeStory {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let ChangeView {
-            id,
-            kind,
-            node,
-            state,
-            reason,
-            about,
-        } = &self.change;
-        let said = [kind.as_str(), node, about];
-        let said: Vec<&str> = said.into_iter().filter(|word| !word.is_empty()).collect();
-        write!(
-            out,
-            "change {id} of ring {}: {}, {state}",
-            self.ring,
-            said.join(" ")
-        )?;
-        match reason.as_str() {
+        let (id, state) = (self.change.id, self.change.state);
+        let what = self.change.sentence();
+        write!(out, "change {id} of ring {}: {what}, {state}", self.ring)?;
+        match self.change.reason.as_str() {
             "" => writeln!(out)?,
             reason => writeln!(out, ": {reason}")?,
         }
@@ -307,7 +355,7 @@ impl Render for ChangeStory {
         if let Some(transition) = &self.running {
             writeln!(out, "  transition  {}", transition.sentence())?;
         } else if let Some(id) = self.transition {
-            writeln!(out, "  transition  {id}, which runs no more")?;
+            writeln!(out, "  transition  {id} (ended)")?;
         }
         if !self.together_with.is_empty() {
             writeln!(out, "  with        change {}", list(&self.together_with))?;
@@ -322,8 +370,8 @@ impl Render for ChangeStory {
             } = moves;
             writeln!(
                 out,
-                "  moves       {node}: gains {gained}, gives up {lost}, hands over {handed_over}, \
-                 takes over {taken_over} range(s)"
+                "  moves       {node}: gains {gained}, loses {lost}, hands over {handed_over}, \
+                 takes over {taken_over} slot(s)"
             )?;
         }
         match (self.first_epoch, self.end_epoch) {
@@ -393,10 +441,10 @@ mod tests {
         for part in [
             "key     \"greeting\"",
             "hash    ffffffffffffffff",
-            "owner   n3, since epoch 2; with n7",
+            "owner   n3, since epoch 2; other replicas: n7",
             "moving  n3 n7 -> n3 n8, by transition 6 at step 3 copying",
-            "the ring was founded",
-            "handed over, to even",
+            "the ring was bootstrapped",
+            "handed over to rebalance owners or relieve a node",
             "moved by transition 4: change 5 (join n7)",
         ] {
             assert!(told.contains(part), "{part} is missing in\n{told}");
@@ -430,7 +478,7 @@ mod tests {
         for part in [
             "change 5 of ring users: join n7, queued\n",
             "after       change 3, 4",
-            "n7: gains 12, gives up 0",
+            "n7: gains 12, loses 0",
             "epochs      from 7\n",
             "waits for   transition 2 runs",
         ] {

@@ -2,16 +2,32 @@
 
 use std::io::{self, Write};
 
+use annulus_client::{AdminClient, admin::Read};
+use annulus_proto::v1::MutationResponse;
 use annulus_ring::{NodeId, RingName};
+use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    args::{ChangeArgs, Global},
-    connect::{Accepted, Admin, Read},
     exit::Result,
-    progress,
-    render::{self, Render, Wide},
+    input::Global,
+    output::{
+        hints, progress,
+        render::{self, Render, Wide},
+        views::RingView,
+    },
 };
+
+/// How a join or drain is asked for and waited for.
+#[derive(Clone, Debug, Args)]
+pub struct ChangeArgs {
+    /// Return as soon as the change is accepted
+    #[arg(long)]
+    pub detach: bool,
+    /// Fail if the layout has changed since this layout epoch
+    #[arg(long, value_name = "EPOCH")]
+    pub expect_layout: Option<u64>,
+}
 
 /// What was asked for.
 pub struct Asked {
@@ -39,8 +55,12 @@ impl Asked {
 
 /// Those of the nodes that the leader does not hear: the change waits for them. Without an answer
 /// nothing is said; the change does not depend on it.
-async fn unheard(admin: &Admin, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
-    let Ok(status) = admin.ring_quietly(ring).await else {
+async fn unheard(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
+    let Ok(status) = admin
+        .ring(ring, Read::Linearizable)
+        .await
+        .map(RingView::from)
+    else {
         return Vec::new();
     };
     let note = |node: &NodeId| {
@@ -50,7 +70,8 @@ async fn unheard(admin: &Admin, ring: &RingName, nodes: &[NodeId]) -> Vec<String
             .find(|known| known.node == node.as_str() && known.linked == Some(false))?;
         let heard = known.heard();
         Some(format!(
-            "{node} is not linked, last heard {heard}: the change waits until its agent runs"
+            "{node} is not connected (last heartbeat: {heard}); the change waits until its \
+             agent is running"
         ))
     };
     nodes.iter().filter_map(note).collect()
@@ -59,9 +80,9 @@ async fn unheard(admin: &Admin, ring: &RingName, nodes: &[NodeId]) -> Vec<String
 /// Waits for an accepted change, unless told not to, and prints what became of it.
 pub async fn follow(
     global: &Global,
-    admin: &Admin,
+    admin: &AdminClient,
     asked: Asked,
-    accepted: Accepted,
+    accepted: MutationResponse,
     how: &ChangeArgs,
 ) -> Result {
     let Asked {
@@ -71,13 +92,17 @@ pub async fn follow(
         leaves,
     } = asked;
     let mut accepted = accepted;
-    let Accepted { change_id, .. } = accepted;
+    let MutationResponse { change_id, .. } = accepted;
     accepted.notes.extend(unheard(admin, &ring, &nodes).await);
     if change_id == 0 {
         // Before founding a join only collects.
         return render::print(
             global.output,
-            &Done::new(&ring, format!("{what} is noted"), &accepted),
+            &Done::new(
+                &ring,
+                format!("{what} is recorded for the bootstrap"),
+                &accepted,
+            ),
         );
     }
     if how.detach {
@@ -88,12 +113,12 @@ pub async fn follow(
         return Ok(());
     }
     let sentence = format!("change {change_id}, {what}, is accepted");
-    progress::say_accepted(global, &sentence, &accepted.notes);
+    progress::say_accepted(global, &sentence, &hints::notes(&accepted, &ring));
     progress::wait(global, admin, &ring, change_id).await?;
     let epoch = admin
-        .ring(&ring, Read::Leader)
+        .ring(&ring, Read::Linearizable)
         .await
-        .map_or(accepted.epoch, |r| r.epoch.0);
+        .map_or(accepted.epoch, |r| r.epoch);
     for node in leaves {
         accepted.notes.push(format!(
             "keep {node} running while `annulus status` lists it; its log says when it can be stopped"
@@ -102,7 +127,7 @@ pub async fn follow(
     let told = format!("change {change_id}, {what}, is done");
     render::print(
         global.output,
-        &Done::new(&ring, told, &Accepted { epoch, ..accepted }),
+        &Done::new(&ring, told, &MutationResponse { epoch, ..accepted }),
     )
 }
 
@@ -118,20 +143,13 @@ pub struct Done {
 
 impl Done {
     /// What, at which epoch, with what is to be known.
-    pub fn new(ring: &RingName, what: String, accepted: &Accepted) -> Self {
-        let Accepted {
-            change_id,
-            epoch,
-            notes,
-            ..
-        } = accepted;
-        let (change_id, epoch, notes) = (Wide(*change_id), Wide(*epoch), notes.clone());
+    pub fn new(ring: &RingName, what: String, accepted: &MutationResponse) -> Self {
         Self {
             ring: ring.to_string(),
-            change_id,
-            epoch,
+            change_id: Wide(accepted.change_id),
+            epoch: Wide(accepted.epoch),
             what,
-            notes,
+            notes: hints::notes(accepted, ring),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! `annulus kv get|put|delete|load`: keys of the reference data plane, through the client library.
 
 use std::{
+    ffi::OsString,
     io::{self, IsTerminal, Read, Write},
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::Duration,
 };
@@ -14,19 +15,94 @@ use annulus_kv::{
 };
 use annulus_ring::RingName;
 use bytes::Bytes;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::{
-    args::{
-        Global, Output,
-        kv::{KvCommand, KvLoadArgs},
-    },
-    connect::Admin,
+    admin::first_snapshot,
+    daemons::kv_node::{self, KvServeArgs},
     exit::{Failure, Kind, Result},
-    key,
-    render::{self, Render, Wide, grouped, span},
+    input::{
+        Global,
+        key::{self, KeyArgs},
+        values::{from_one, parse_duration, parse_size},
+    },
+    output::render::{self, Output, Render, Wide, grouped, span},
 };
+
+/// `annulus kv ..`.
+#[derive(Debug, Subcommand)]
+pub enum KvCommand {
+    /// Run a data node
+    #[command(
+        after_help = "Example:\n  annulus kv serve --ring users --node n1 --zone z1 --listen 127.0.0.1:7101 --data-dir data/n1"
+    )]
+    Serve(Box<KvServeArgs>),
+    /// Print a key's value exactly as stored
+    #[command(after_help = "Example:\n  annulus kv get users greeting")]
+    Get {
+        /// Ring name
+        ring: RingName,
+        /// The key.
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Read from any replica; the value may be stale
+        #[arg(long)]
+        any: bool,
+    },
+    /// Store a value
+    #[command(after_help = "Example:\n  annulus kv put users greeting hello")]
+    Put {
+        /// Ring name
+        ring: RingName,
+        /// Key, used byte for byte
+        key: OsString,
+        /// The value [default: all of standard input]
+        value: Option<OsString>,
+        /// Decode the key from hexadecimal
+        #[arg(long)]
+        hex: bool,
+    },
+    /// Delete a key
+    Delete {
+        /// Ring name
+        ring: RingName,
+        /// The key.
+        #[command(flatten)]
+        key: KeyArgs,
+    },
+    /// Bulk-load keys and report the throughput
+    #[command(after_help = "Example:\n  annulus kv load users --count 10000 --run 30s")]
+    Load(KvLoadArgs),
+}
+
+/// `annulus kv load`.
+#[derive(Clone, Debug, Args)]
+pub struct KvLoadArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// File with one key per line
+    #[arg(long, value_name = "FILE")]
+    pub keys: Option<PathBuf>,
+    /// Number of synthetic keys
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100_000,
+        conflicts_with = "keys"
+    )]
+    pub count: usize,
+    /// Size of each value, such as 100 or 4KiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>, default_value_t = 100)]
+    pub value_bytes: usize,
+    /// After loading, run reads, writes and deletes for this long and check every response
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub run: Option<Duration>,
+    /// Target operations per second for --run [default: unlimited]
+    #[arg(long, value_name = "N", requires = "run", value_parser = from_one::<u32>)]
+    pub rate: Option<u32>,
+}
 
 /// How long a filling or a final reading may take that goes on: a bound against no end at all.
 const WHOLE: Duration = Duration::from_secs(24 * 3_600);
@@ -49,8 +125,8 @@ pub async fn connect(
         .name(name)
         .connect_lazy()
         .map_err(|error| Failure::usage(error, "correct the ring's name or --endpoints"))?;
-    let admin = Admin::of(endpoints, limit)?;
-    admin.first_snapshot(&client, limit).await?;
+    let admin = crate::admin::connect(endpoints, limit)?;
+    first_snapshot(&admin, &client, limit).await?;
     let config = KvClientConfig {
         deadline: limit,
         ..KvClientConfig::default()
@@ -70,9 +146,9 @@ async fn of(global: &Global, ring: &RingName) -> Result<KvClient> {
 
 /// A data node's failure in an operator's words.
 pub fn failure(error: Error) -> Failure {
-    let look = "`annulus status` shows which nodes are up and what moves";
+    let look = "`annulus status` shows node health and running changes";
     match &error {
-        Error::Limit(_) => Failure::usage(error, "README.md has the limits"),
+        Error::Limit(_) => Failure::usage(error, "use a key and value within the size limits"),
         Error::Unknown(_) => Failure::unknown(error, "read the key to see whether it was written"),
         Error::Refused(annulus_client::Error::Failed { .. }) => Failure::refused(error, ""),
         Error::RefusedWrite { .. } if !error.is_retryable() => Failure::refused(error, ""),
@@ -86,7 +162,7 @@ pub fn failure(error: Error) -> Failure {
 /// Runs `annulus kv get|put|delete|load`.
 pub async fn run(global: &Global, command: KvCommand) -> Result {
     match command {
-        KvCommand::Serve(args) => crate::kv_node::run(global, &args).await,
+        KvCommand::Serve(args) => kv_node::run(global, &args).await,
         KvCommand::Get { ring, key, any } => get(global, &ring, &key::read(&key)?, any).await,
         KvCommand::Put {
             ring,
@@ -173,7 +249,7 @@ async fn get(global: &Global, ring: &RingName, key: &[u8], any: bool) -> Result 
     Err(Failure::new(
         Kind::Absent,
         format!("key {} does not exist", key::show(key)),
-        "keys are bytes, taken exactly as given; is a newline missing or too much?",
+        "keys match byte for byte; check for a missing or extra newline",
     ))
 }
 
@@ -278,13 +354,13 @@ impl Render for Loaded {
         };
         writeln!(
             out,
-            "{keys}{of} keys written in {}, {rate} a second",
+            "{keys}{of} keys written in {}, {rate} per second",
             span(self.took_ms.0)
         )?;
         let Some(run) = &self.run else { return Ok(()) };
         writeln!(
             out,
-            "{} reads, {} puts, {} deletes, {} a second; 99 of 100 reads within {} ms, writes {} ms",
+            "{} reads, {} puts, {} deletes, {} per second; p99 latency: reads {} ms, writes {} ms",
             grouped(run.reads.0),
             grouped(run.puts.0),
             grouped(run.deletes.0),
@@ -300,7 +376,7 @@ impl Render for Loaded {
         } = run;
         writeln!(
             out,
-            "{refused} refused, {unknown} of unknown outcome, {unread} keys not read back"
+            "{refused} refused, {unknown} with unknown outcome, {unread} keys not read back"
         )?;
         writeln!(
             out,
@@ -345,8 +421,8 @@ async fn saying<T>(work: impl Future<Output = T>, done: &AtomicUsize, all: usize
 
 /// What was written stays written: only where nothing was can it be said that nothing happened.
 pub fn not_filled(error: FillError) -> Failure {
-    let next = "what was written stays written, and loading again writes every key anew; \
-                `annulus status` shows which nodes are up and what moves";
+    let next = "written keys remain, and loading again overwrites them; \
+                `annulus status` shows node health and running changes";
     match (error.written, error.unknown) {
         (0, 0) => failure(error.first),
         (_, 0) => Failure::failed(error, next),
@@ -404,15 +480,15 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     if report.counts.lost == 0 && report.counts.wrong_reads == 0 {
         return Err(Failure::failed(
             format!("{} keys could not be read back", report.unread),
-            "`annulus status` shows which nodes are up and what moves",
+            "`annulus status` shows node health and running changes",
         ));
     }
     Err(Failure::failed(
         format!(
-            "not everything was read as written:\n    {}",
+            "some reads did not match the acknowledged writes:\n    {}",
             report.violations.join("\n    ")
         ),
-        "does another program write these keys? If not, report it",
+        "if no other program writes these keys, report this as a bug",
     ))
 }
 
@@ -420,7 +496,7 @@ fn keys_of(path: &Path) -> Result<Vec<Bytes>> {
     let file = key::read_file(path)?;
     if file.empty_lines + file.repeated_lines > 0 {
         let (empty, repeated) = (file.empty_lines, file.repeated_lines);
-        eprintln!("note: {empty} empty line(s) and {repeated} repeated one(s) are left out");
+        eprintln!("note: skipped {empty} empty line(s) and {repeated} duplicate key(s)");
     }
     Ok(file.keys.into_iter().map(Bytes::from).collect())
 }

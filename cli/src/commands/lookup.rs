@@ -2,16 +2,32 @@
 
 use std::io::{self, Write};
 
-use annulus_ring::{Lookup, Route};
+use annulus_ring::{Lookup, RingName, Route};
+use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, LookupArgs},
-    connect,
+    admin::newest_snapshot,
     exit::{Failure, Result},
-    key,
-    render::{self, Hex64, Render, Wide},
+    input::{
+        Global,
+        key::{self, KeyArgs},
+    },
+    output::render::{self, Hex64, Render, Wide},
 };
+
+/// `annulus lookup`.
+#[derive(Clone, Debug, Args)]
+pub struct LookupArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// The key.
+    #[command(flatten)]
+    pub key: KeyArgs,
+    /// Read one key per line and look them all up in one snapshot
+    #[arg(long, requires = "stdin")]
+    pub lines: bool,
+}
 
 #[derive(Debug, Serialize)]
 struct Found {
@@ -125,11 +141,11 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
     } else {
         vec![key::read(&args.key)?]
     };
-    let snapshot = connect::newest_snapshot(global, &args.ring).await?;
+    let snapshot = newest_snapshot(global, &args.ring).await?;
     let lookup = Lookup::compile(snapshot).map_err(|error| {
         Failure::failed(
-            format!("ring {}: the snapshot makes no sense: {error}", args.ring),
-            "compare `annulus ring epochs` of all servers; this must not happen",
+            format!("ring {}: invalid snapshot: {error}", args.ring),
+            "compare `annulus ring epochs RING --local` on all servers, and report this as a bug",
         )
     })?;
     let mut found = Vec::with_capacity(keys.len());
@@ -138,7 +154,7 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
             Failure::refused(
                 format!("ring {}: {error}", args.ring),
                 format!(
-                    "`annulus ring found {}` makes registered nodes its first members",
+                    "run `annulus ring bootstrap {} NODE..` with the registered nodes",
                     args.ring
                 ),
             )

@@ -1,23 +1,212 @@
 //! `annulus node`: joining, draining and showing data nodes.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
-use annulus_proto::v1;
+use annulus_proto::v1::{self, MutationResponse};
+use annulus_ring::{NodeId, RingName, Zone};
+use clap::{Args, Subcommand, value_parser};
 use serde::Serialize;
 
 use crate::{
-    args::{BurialArgs, Global, NodeCommand},
-    connect::{Accepted, Admin, Read},
+    admin::read_mode,
+    commands::follow::{Asked, ChangeArgs, Done, follow},
     exit::{Failure, Result},
-    follow::{Asked, Done, follow},
-    render::{self, Render},
-    restart,
-    views::{NodeView, write_nodes},
+    input::{
+        Global,
+        slots::{self, Spans},
+        values::{millis, parse_duration},
+    },
+    output::{
+        render::{self, Render},
+        views::{NodeView, RingView, write_nodes},
+    },
 };
+
+mod restart;
+
+/// `annulus node ..`.
+#[derive(Debug, Subcommand)]
+pub enum NodeCommand {
+    /// Add a registered node to the ring and move its share of slots to it
+    #[command(after_help = "Example:\n  annulus node join users n4")]
+    Join {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Fail unless the node registered with this zone
+        #[arg(long)]
+        zone: Option<Zone>,
+        /// Fail unless the node registered with this weight
+        #[arg(long)]
+        weight: Option<u32>,
+        /// Allow the node to get a replica of every slot, as the only node in a zone may
+        #[arg(long)]
+        accept: bool,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Move all slots off a node, then remove it from the ring
+    #[command(after_help = "Example:\n  annulus node drain users n1")]
+    Drain {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Spread the change over N transitions
+        #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
+        steps: Option<u32>,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Replace a member with a registered node in the same zone, which takes over its slots
+    #[command(after_help = "Example:\n  annulus node replace users n1 n5")]
+    Replace {
+        /// Ring name
+        ring: RingName,
+        /// Member to replace
+        node: NodeId,
+        /// Replacement node
+        by: NodeId,
+        /// The replaced node is permanently lost; do not wait for it
+        #[arg(long)]
+        dead: bool,
+        /// What is known of the dead.
+        #[command(flatten)]
+        burial: BurialArgs,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Force the removal of a dead node and rebuild its data from other replicas
+    #[command(after_help = "Example:\n  annulus node remove users n3 --dead")]
+    Remove {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Confirm that the node is permanently lost (use `node drain` for a live node)
+        #[arg(long, required = true)]
+        dead: bool,
+        /// What is known of the dead.
+        #[command(flatten)]
+        burial: BurialArgs,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Change a node's weight and rebalance slots
+    #[command(after_help = "Example:\n  annulus node weight users n2 200 --ramp 4")]
+    Weight {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// New weight, relative to other nodes in the zone; at 0 the node holds no slots
+        weight: u32,
+        /// Spread the change over N transitions
+        #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
+        steps: Option<u32>,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Change a node's zone and rebalance replicas
+    Zone {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// New zone; the agent's configuration may name the old or the new one
+        zone: Zone,
+        /// Allow the node to get a replica of every slot, as the only node in a zone may
+        #[arg(long)]
+        accept: bool,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Start or end maintenance: hand over a node's slots and expect it to be offline
+    #[command(group = clap::ArgGroup::new("when").required(true).args(["time", "end"]))]
+    #[command(after_help = "Example:\n  annulus node maintain users n2 --for 30m")]
+    Maintain {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Maintenance duration, such as 30m; at most 7d
+        #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+        time: Option<Duration>,
+        /// End the maintenance
+        #[arg(long)]
+        end: bool,
+        /// Allow slots to fall below their quorums
+        #[arg(long, conflicts_with = "end")]
+        accept: bool,
+    },
+    /// Check which nodes can stop together without losing a quorum (exit code 0: yes, 3: no)
+    OkToRestart {
+        /// Ring name
+        ring: RingName,
+        /// Nodes to stop together [default: split all members into batches]
+        nodes: Vec<NodeId>,
+    },
+    /// Abort a queued or running change, rolling it back if needed
+    Abort {
+        /// Ring name
+        ring: RingName,
+        /// Change ID, as listed by `ring show`
+        change: u64,
+    },
+    /// End the soak period now: outgoing replicas stop receiving writes
+    Settle {
+        /// Ring name
+        ring: RingName,
+    },
+    /// List a ring's members and registered nodes
+    List {
+        /// Ring name
+        ring: RingName,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show a node
+    Show {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+}
+
+/// What an operator says of a member that will not come back.
+#[derive(Clone, Debug, Args)]
+pub struct BurialArgs {
+    /// Accept the possible loss of acknowledged writes in these slots of the dead node (the
+    /// rejection lists them)
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse, requires = "dead")]
+    pub lost: Option<Spans>,
+    /// Give up all data in these slots, which have no live replica (the rejection lists them). They
+    /// are recreated empty once all their replicas are removed this way
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse, requires = "dead")]
+    pub begin_empty: Option<Spans>,
+    /// Confirm that the node's process is stopped; the text records who checked and how
+    #[arg(long, value_name = "REASON", requires = "dead")]
+    pub stopped: Option<String>,
+}
 
 /// Runs `annulus node ..`.
 pub async fn run(global: &Global, command: NodeCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
     match command {
         NodeCommand::Join {
             ring,
@@ -27,10 +216,16 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             accept,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin
-                .join(&ring, &node, (zone, weight), accept, expected)
-                .await?;
+            let request = v1::JoinNodeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                zone: zone.map_or_else(String::new, |zone| zone.to_string()),
+                weight,
+                accept,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.join_node(request).await?;
             let asked = Asked::of(ring, "join", node);
             follow(global, &admin, asked, accepted, &change).await
         }
@@ -40,8 +235,14 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             steps,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin.drain(&ring, &node, steps, expected).await?;
+            let request = v1::DrainNodeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                steps,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.drain_node(request).await?;
             let asked = Asked {
                 leaves: vec![node.clone()],
                 ..Asked::of(ring, "drain", node)
@@ -56,9 +257,16 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             burial,
             change,
         } => {
-            let expected = change.expect_layout;
             let burial = dead.then(|| said(burial));
-            let accepted = admin.replace(&ring, &node, &by, burial, expected).await?;
+            let request = v1::ReplaceNodeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                by: by.to_string(),
+                burial,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.replace_node(request).await?;
             let what = format!("replace {node}");
             // Nothing waits for the dead, and nobody needs it to go on.
             let asked = if dead {
@@ -83,8 +291,14 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             burial,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin.remove(&ring, &node, said(burial), expected).await?;
+            let request = v1::RemoveNodeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                burial: Some(said(burial)),
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.remove_node(request).await?;
             let asked = Asked {
                 nodes: Vec::new(),
                 ..Asked::of(ring, "remove", node)
@@ -98,8 +312,15 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             steps,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin.weight(&ring, &node, weight, steps, expected).await?;
+            let request = v1::SetWeightRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                weight,
+                steps,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.set_weight(request).await?;
             let asked = Asked::of(ring, "weight", node);
             follow(global, &admin, asked, accepted, &change).await
         }
@@ -110,8 +331,15 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             accept,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin.zone(&ring, &node, &zone, accept, expected).await?;
+            let request = v1::SetZoneRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                zone: zone.to_string(),
+                accept,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.set_zone(request).await?;
             let asked = Asked {
                 what: format!("zone {node} to {zone}"),
                 ..Asked::of(ring, "zone", node)
@@ -125,11 +353,20 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             end: _,
             accept,
         } => {
-            let answer = admin.maintain(&ring, &node, time, accept).await?;
+            let request = v1::MaintainRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                for_ms: time.map(millis),
+                accept,
+            };
+            let answer = admin.maintain_node(request).await?;
             let what = match time {
                 Some(time) => {
-                    let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-                    format!("{node} is in maintenance for {}", render::span(ms))
+                    format!(
+                        "{node} is in maintenance for {}",
+                        render::span(millis(time))
+                    )
                 }
                 None => format!("{node} is no longer in maintenance"),
             };
@@ -139,33 +376,42 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             restart::run(global, &admin, &ring, &nodes).await
         }
         NodeCommand::Abort { ring, change } => {
-            let aborted = admin.abort(&ring, change).await?;
+            let request = v1::AbortChangeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                change_id: change,
+            };
+            let aborted = admin.abort_change(request).await?;
             // The answer to an abort accepts no new change; what it is about is the old one.
-            let aborted = Accepted {
+            let aborted = MutationResponse {
                 change_id: change,
                 ..aborted
             };
-            let done = Done::new(&ring, format!("change {change} is withdrawn"), &aborted);
+            let done = Done::new(&ring, format!("change {change} is aborted"), &aborted);
             render::print(global.output, &done)
         }
         NodeCommand::Settle { ring } => {
-            let settled = admin.settle(&ring).await?;
+            let request = v1::SettleRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+            };
+            let settled = admin.settle(request).await?;
             render::print(
                 global.output,
-                &Done::new(&ring, "the soak is over".to_owned(), &settled),
+                &Done::new(&ring, "the soak period has ended".to_owned(), &settled),
             )
         }
         NodeCommand::List { ring, local } => {
-            let nodes = admin.ring(&ring, Read::from(local)).await?.nodes;
+            let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
             render::print(global.output, &NodeList { nodes })
         }
         NodeCommand::Show { ring, node, local } => {
-            let nodes = admin.ring(&ring, Read::from(local)).await?.nodes;
+            let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
             let found = nodes.into_iter().find(|known| known.node == node.as_str());
             let node = found.ok_or_else(|| {
                 Failure::refused(
-                    format!("ring {ring} knows no node {node}"),
-                    format!("`annulus node list {ring}` shows those it knows"),
+                    format!("ring {ring} has no node {node}"),
+                    format!("`annulus node list {ring}` lists its nodes"),
                 )
             })?;
             render::print(global.output, &node)

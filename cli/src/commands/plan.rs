@@ -2,7 +2,10 @@
 
 use std::io::{self, Write};
 
+use annulus_client::{AdminClient, admin::Read};
+use annulus_proto::v1::{self, MutationResponse};
 use annulus_ring::RingName;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use self::{
@@ -11,14 +14,17 @@ use self::{
     view::{Export, Head, PlanView},
 };
 use crate::{
-    args::{
-        Global, Output,
-        plan::{LookArgs, PlanCommand},
+    admin::{failure::REPORT_BUG, read_mode},
+    exit::{Failure, Result},
+    input::{
+        Global,
+        slots::{self, Spans},
+        values::{from_one, parse_nonzero_rate},
     },
-    connect::{Accepted, Admin, Read},
-    exit::Result,
-    progress,
-    render::{self, Render, Wide},
+    output::{
+        hints, progress,
+        render::{self, Output, Render, Wide},
+    },
 };
 
 mod diff;
@@ -26,9 +32,140 @@ mod table;
 mod view;
 mod words;
 
+const CHANGES: &str = "\
+Changes, applied in the given order:
+  join NODE..                add registered nodes
+  drain NODE..               move all slots off nodes, then remove them
+  weight NODE=WEIGHT..       change weights; at 0 a node holds no slots
+  replace NODE=BY..          move a member's slots to a registered node
+  remove NODE..              force the removal of dead nodes
+  replace-dead NODE=BY..     replace dead nodes
+  zone NODE=ZONE..           change zones
+  drain-zone ZONE..          drain all nodes of a zone
+  replication RF/W/R         change the replication factor or the quorums
+  pin NODE=SLOTS..           pin slots to a node, such as n2=3,5-7
+  pin-owner NODE=SLOTS..     pin slots to a node as their owner
+  unpin NODE[=SLOTS]..       unpin slots
+
+A plan can be committed only while the ring's layout is unchanged.
+
+Example:
+  annulus plan make users join n7 drain n1 n2 weight n3=200";
+
+/// `annulus plan ..`.
+#[derive(Debug, Subcommand)]
+pub enum PlanCommand {
+    /// Create, save and show a plan without changing the ring
+    #[command(after_help = CHANGES)]
+    Make {
+        /// Ring name
+        ring: RingName,
+        /// Changes to plan; see the syntax below
+        #[arg(required = true, value_name = "CHANGE")]
+        changes: Vec<String>,
+        /// What is said of them.
+        #[command(flatten)]
+        said: SaidArgs,
+        /// How it is looked at.
+        #[command(flatten)]
+        look: LookArgs,
+    },
+    /// Show a plan's transfers, load, disk use, duration and rollback options
+    Show {
+        /// Ring name
+        ring: RingName,
+        /// Plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        plan: u64,
+        /// How it is looked at.
+        #[command(flatten)]
+        look: LookArgs,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// List a ring's saved plans
+    List {
+        /// Ring name
+        ring: RingName,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Print a plan as JSON, with the replica sets before and after
+    Export {
+        /// Ring name
+        ring: RingName,
+        /// Plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        plan: u64,
+        /// How it is looked at.
+        #[command(flatten)]
+        look: LookArgs,
+    },
+    /// Compare two plans
+    Diff {
+        /// Ring name
+        ring: RingName,
+        /// First plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        one: u64,
+        /// Second plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        other: u64,
+        /// How they are looked at.
+        #[command(flatten)]
+        look: LookArgs,
+    },
+    /// Apply a plan exactly as saved, or reject all of it
+    #[command(after_help = "Example:\n  annulus plan commit users 1")]
+    Commit {
+        /// Ring name
+        ring: RingName,
+        /// Plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        plan: u64,
+        /// Return as soon as the changes are accepted
+        #[arg(long)]
+        detach: bool,
+    },
+    /// Delete a saved plan
+    Drop {
+        /// Ring name
+        ring: RingName,
+        /// Plan ID
+        #[arg(value_parser = from_one::<u64>)]
+        plan: u64,
+    },
+}
+
+/// What an operator says of planned changes besides their words.
+#[derive(Clone, Debug, Default, Args)]
+pub struct SaidArgs {
+    /// Allow zone, drain-zone and replication changes that reduce zone spread or use unsafe quorums
+    #[arg(long)]
+    pub accept: bool,
+    /// Accept the possible loss of acknowledged writes in these slots of the dead node (the
+    /// rejection lists them)
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse)]
+    pub lost: Option<Spans>,
+    /// Confirm that the dead node's process is stopped; the text records who checked and how
+    #[arg(long, value_name = "REASON")]
+    pub stopped: Option<String>,
+}
+
+/// How a plan is looked at.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct LookArgs {
+    /// Estimate the duration at this many bytes per second per node, such as 50MB [default: each
+    /// node's own limit]
+    #[arg(long, value_name = "RATE", value_parser = parse_nonzero_rate)]
+    pub throttle: Option<u64>,
+}
+
 /// Runs `annulus plan ..`.
 pub async fn run(global: &Global, command: PlanCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
     match command {
         PlanCommand::Make {
             ring,
@@ -37,12 +174,27 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             look,
         } => {
             let changes = words::parse(&changes, &said)?;
-            let made = admin.make_plan(&ring, changes).await?;
-            made.notes.iter().for_each(|note| eprintln!("note: {note}"));
-            show(global, &admin, &ring, made.plan_id, look, Read::Leader).await?;
+            let request = v1::MakePlanRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                changes,
+            };
+            let made = admin.make_plan(request).await?;
+            hints::notes(&made, &ring)
+                .iter()
+                .for_each(|note| eprintln!("note: {note}"));
+            show(
+                global,
+                &admin,
+                &ring,
+                made.plan_id,
+                look,
+                Read::Linearizable,
+            )
+            .await?;
             if global.output == Output::Table {
                 let id = made.plan_id;
-                eprintln!("do it with `annulus plan commit {ring} {id}`");
+                eprintln!("apply it with `annulus plan commit {ring} {id}`");
             }
             Ok(())
         }
@@ -51,9 +203,13 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             plan,
             look,
             local,
-        } => show(global, &admin, &ring, plan, look, Read::from(local)).await,
+        } => show(global, &admin, &ring, plan, look, read_mode(local)).await,
         PlanCommand::List { ring, local } => {
-            let plans = admin.plans(&ring, Read::from(local)).await?;
+            let request = v1::ListPlansRequest {
+                ring: ring.to_string(),
+                mode: read_mode(local).into(),
+            };
+            let plans = admin.plans(request).await?.plans;
             let plans = plans.iter().map(|plan| Head::new(ring.as_str(), plan));
             let plans = PlanList {
                 ring: ring.to_string(),
@@ -62,9 +218,7 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             render::print(global.output, &plans)
         }
         PlanCommand::Export { ring, plan, look } => {
-            let plan = admin
-                .plan(&ring, plan, look.throttle, true, Read::Leader)
-                .await?;
+            let plan = fetch(&admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
             render::print(Output::Json, &Export::new(ring.as_str(), plan))
         }
         PlanCommand::Diff {
@@ -75,9 +229,8 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
         } => {
             let mut both = Vec::with_capacity(2);
             for plan in [one, other] {
-                let plan = admin
-                    .plan(&ring, plan, look.throttle, true, Read::Leader)
-                    .await?;
+                let plan =
+                    fetch(&admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
                 let lists = view::lists(&plan);
                 both.push((PlanView::new(ring.as_str(), plan), lists));
             }
@@ -89,35 +242,65 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             commit(global, &admin, &ring, plan, detach).await
         }
         PlanCommand::Drop { ring, plan } => {
-            let dropped = admin.drop_plan(&ring, plan).await?;
+            let request = v1::PlanRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                plan_id: plan,
+            };
+            let dropped = admin.drop_plan(request).await?;
             let done = Done::new(&ring, plan, "is dropped".to_owned(), &dropped);
             render::print(global.output, &done)
         }
     }
 }
 
+/// One saved plan, with its replica sets if `lists` is set.
+async fn fetch(
+    admin: &AdminClient,
+    ring: &RingName,
+    plan_id: u64,
+    throttle: Option<u64>,
+    lists: bool,
+    read: Read,
+) -> Result<v1::PlanStatus> {
+    let request = v1::GetPlanRequest {
+        ring: ring.to_string(),
+        mode: read.into(),
+        plan_id,
+        copy_bytes_per_second: throttle,
+        lists,
+    };
+    let plan = admin.plan(request).await?.plan;
+    plan.ok_or_else(|| Failure::failed("the response contains no plan", REPORT_BUG))
+}
+
 async fn show(
     global: &Global,
-    admin: &Admin,
+    admin: &AdminClient,
     ring: &RingName,
     plan: u64,
     look: LookArgs,
     read: Read,
 ) -> Result {
-    let plan = admin.plan(ring, plan, look.throttle, false, read).await?;
+    let plan = fetch(admin, ring, plan, look.throttle, false, read).await?;
     render::print(global.output, &PlanView::new(ring.as_str(), plan))
 }
 
 async fn commit(
     global: &Global,
-    admin: &Admin,
+    admin: &AdminClient,
     ring: &RingName,
     plan: u64,
     detach: bool,
 ) -> Result {
     // Who leaves is told at the end, when the plan may be gone.
-    let planned = admin.plan(ring, plan, None, false, Read::Leader).await?;
-    let mut accepted = admin.commit_plan(ring, plan).await?;
+    let planned = fetch(admin, ring, plan, None, false, Read::Linearizable).await?;
+    let request = v1::PlanRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        plan_id: plan,
+    };
+    let mut accepted = admin.commit_plan(request).await?;
     let ids: Vec<String> = accepted.change_ids.iter().map(u64::to_string).collect();
     let changes = format!("change {}", ids.join(", "));
     let first = accepted.change_id;
@@ -128,7 +311,7 @@ async fn commit(
         return Ok(());
     }
     let sentence = format!("plan {plan} is committed as {changes}");
-    progress::say_accepted(global, &sentence, &accepted.notes);
+    progress::say_accepted(global, &sentence, &hints::notes(&accepted, ring));
     // They run, and end, together.
     progress::wait(global, admin, ring, first).await?;
     let leavers: Vec<String> = planned.changes.iter().filter_map(words::leaver).collect();
@@ -140,10 +323,10 @@ async fn commit(
         ));
     }
     let epoch = admin
-        .ring(ring, Read::Leader)
+        .ring(ring, Read::Linearizable)
         .await
-        .map_or(accepted.epoch, |ring| ring.epoch.0);
-    let accepted = Accepted { epoch, ..accepted };
+        .map_or(accepted.epoch, |ring| ring.epoch);
+    let accepted = MutationResponse { epoch, ..accepted };
     let what = format!("is done, as {changes}");
     render::print(global.output, &Done::new(ring, plan, what, &accepted))
 }
@@ -159,14 +342,14 @@ struct Done {
 }
 
 impl Done {
-    fn new(ring: &RingName, plan: u64, what: String, accepted: &Accepted) -> Self {
+    fn new(ring: &RingName, plan: u64, what: String, accepted: &MutationResponse) -> Self {
         Self {
             ring: ring.to_string(),
             plan: Wide(plan),
             change_ids: accepted.change_ids.iter().copied().map(Wide).collect(),
             epoch: Wide(accepted.epoch),
             what,
-            notes: accepted.notes.clone(),
+            notes: hints::notes(accepted, ring),
         }
     }
 }

@@ -1,30 +1,334 @@
 //! `annulus ring`: creating, founding and showing rings.
 
 use std::{
+    ffi::OsString,
     io::{self, Write},
-    path::Path,
+    path::{Path, PathBuf},
+    time::Duration,
 };
 
-use annulus_ring::{Lookup, RingName, Snapshot};
+use annulus_client::{AdminClient, admin::Read};
+use annulus_proto::v1::{self, MutationResponse};
+use annulus_ring::{Epoch, Lookup, NodeId, RingKind, RingName};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 use prost::Message as _;
 use serde::Serialize;
 
 use crate::{
-    args::{
-        CreateArgs, Global, RangeArgs, RingCommand,
-        slots::{self, Spans},
-    },
-    connect::{Accepted, Admin, Read, newest_snapshot},
+    admin::{failure::REPORT_BUG, newest_snapshot, read_mode},
+    commands::follow::{Asked, ChangeArgs, follow},
     exit::{Failure, Result},
-    follow::{Asked, follow},
-    progress,
-    render::{self, Hex64, Render, Wide},
-    views::{RingView, nodes_by_state},
+    input::{
+        Global,
+        slots::{self, Spans},
+        values::{from_one, millis, parse_duration},
+    },
+    output::{
+        hints, progress,
+        render::{self, Render, Wide},
+        views::{RingView, nodes_by_state},
+    },
 };
+
+mod dump;
+
+/// `annulus ring ..`.
+#[derive(Debug, Subcommand)]
+pub enum RingCommand {
+    /// Create a ring; it has no members until it is bootstrapped
+    #[command(after_help = "Example:\n  annulus ring create users --rf 3 --soak 1h30m --grace 7d")]
+    Create(CreateArgs),
+    /// Make registered nodes the initial members of a ring
+    #[command(name = "bootstrap", visible_alias = "found")]
+    #[command(after_help = "Example:\n  annulus ring bootstrap users n1 n2 n3")]
+    Found {
+        /// Ring name
+        ring: RingName,
+        /// Initial members [default: all nodes joined so far]
+        nodes: Vec<NodeId>,
+        /// Allow fewer nodes or zones than the replication factor
+        #[arg(long)]
+        accept: bool,
+    },
+    /// List all rings
+    List {
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show a ring's settings, changes and nodes
+    Show {
+        /// Ring name
+        ring: RingName,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Print a snapshot with every member and slot
+    Dump {
+        /// Ring name
+        ring: RingName,
+        /// Epoch, from 1 [default: the latest]
+        #[arg(long, value_parser = from_one::<u64>)]
+        epoch: Option<u64>,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Write a snapshot to a file, for clients that route without a server
+    Export {
+        /// Ring name
+        ring: RingName,
+        /// Output file, replaced atomically if it exists
+        file: PathBuf,
+        /// Epoch, from 1 [default: the latest]
+        #[arg(long, value_parser = from_one::<u64>)]
+        epoch: Option<u64>,
+    },
+    /// Change the replication factor or the quorums
+    #[command(after_help = "Example:\n  annulus ring replication users --rf 5")]
+    Replication {
+        /// Ring name
+        ring: RingName,
+        /// What.
+        #[command(flatten)]
+        args: ReplicationArgs,
+    },
+    /// Double the slot count, or change a cache ring's hash function
+    ///
+    /// All nodes briefly stop serving. A durable ring cannot change its hash function.
+    #[command(group = clap::ArgGroup::new("what").required(true).multiple(true).args(["double", "hash", "layout"]))]
+    Convert {
+        /// Ring name
+        ring: RingName,
+        /// Split every slot in two; no data moves
+        #[arg(long)]
+        double: bool,
+        /// New hash function (cache rings only)
+        #[arg(long)]
+        hash: Option<String>,
+        /// New layout (clusters support only `slots`)
+        #[arg(long)]
+        layout: Option<String>,
+    },
+    /// Pin slots to a node, overriding automatic balancing
+    #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]
+    Pin {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// The ranges.
+        #[command(flatten)]
+        ranges: RangeArgs,
+        /// Also make the node the owner of the slots
+        #[arg(long)]
+        owner: bool,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Unpin slots from a node
+    Unpin {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+        /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
+        #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
+        slots: Option<Spans>,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Pause transitions, copying, handovers and deletion
+    Pause {
+        /// Ring name
+        ring: RingName,
+        /// Reason, shown in the ring's status
+        #[arg(long)]
+        reason: String,
+    },
+    /// Resume a paused ring
+    Resume {
+        /// Ring name
+        ring: RingName,
+    },
+    /// Place a hold on the deletion of retained replicas
+    Hold {
+        /// Ring name
+        ring: RingName,
+        /// Reason, shown in the ring's status
+        #[arg(long)]
+        reason: String,
+    },
+    /// Release the deletion hold
+    Unhold {
+        /// Ring name
+        ring: RingName,
+    },
+    /// Skip the grace period: delete retained replicas once the current ones are verified
+    DiscardRetained {
+        /// Ring name
+        ring: RingName,
+        /// Discard only this node's retained replicas [default: all nodes]
+        #[arg(long)]
+        node: Option<NodeId>,
+    },
+    /// Configure automatic removal of dead nodes
+    ///
+    /// A removal that needs an operator's confirmation is never automatic.
+    AutoRemove {
+        /// Ring name
+        ring: RingName,
+        /// Remove a node after it has been down this long, such as 1h
+        #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "off")]
+        after: Option<Duration>,
+        /// Disable automatic removal (the default)
+        #[arg(long, conflicts_with = "after")]
+        off: bool,
+    },
+    /// List the stored epochs and their checksums
+    Epochs {
+        /// Ring name
+        ring: RingName,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+}
+
+/// `annulus ring create`.
+#[derive(Clone, Debug, Args)]
+pub struct CreateArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Divide the hash space into 2^K slots
+    #[arg(long, value_name = "K", default_value_t = 14, value_parser = value_parser!(u8).range(slot_bits()))]
+    pub slot_bits: u8,
+    /// Replication factor: replicas per slot
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..=7))]
+    pub rf: u8,
+    /// Write quorum: replicas that must store a write before it is acknowledged [default: a
+    /// majority]
+    #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
+    pub w: Option<u8>,
+    /// Read quorum: replicas that a linearizable read contacts [default: rf - w + 1]
+    #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
+    pub r: Option<u8>,
+    /// Hash function for keys
+    #[arg(long, default_value = "xxh3-64")]
+    pub hash: String,
+    /// Hash seed
+    #[arg(long, default_value_t = 0)]
+    pub seed: u64,
+    /// How long outgoing replicas keep receiving writes after a switch [default: 10m; 0s for a
+    /// cache]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub soak: Option<Duration>,
+    /// How long a node retains its replica after a slot moves away [default: 24h; 0s for a cache]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub grace: Option<Duration>,
+    /// Ring kind; a cache ring moves slots without verifying the data
+    #[arg(long, value_enum, default_value_t = Kind::Durable)]
+    pub kind: Kind,
+    /// Cache only: maximum warm-up time of incoming replicas [default: no warm-up]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub warm_up: Option<Duration>,
+    /// Cache only: end the warm-up early at this many hits per 1,000 lookups
+    #[arg(long, value_name = "PERMILLE", requires = "warm_up", value_parser = value_parser!(u16).range(1..=1_000))]
+    pub hit_ratio: Option<u16>,
+    /// Cache only: nodes stop serving when they lose contact with the control plane
+    #[arg(long)]
+    pub stop_when_isolated: bool,
+    /// Nodes serve only stale reads after this long without the control plane [default: no limit]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub safety_window: Option<Duration>,
+    /// Also bootstrap the ring with these registered nodes
+    #[arg(
+        long = "bootstrap-with",
+        visible_alias = "found-with",
+        value_name = "NODE,..",
+        value_delimiter = ','
+    )]
+    pub found_with: Vec<NodeId>,
+    /// Allow quorums that risk lost writes or split brain, or fewer initial nodes or zones than rf
+    #[arg(long)]
+    pub accept: bool,
+}
+
+/// `annulus ring replication`.
+#[derive(Clone, Debug, Args)]
+pub struct ReplicationArgs {
+    /// Replication factor: replicas per slot
+    #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
+    pub rf: u8,
+    /// Write quorum: replicas that must store a write before it is acknowledged [default: a
+    /// majority]
+    #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
+    pub w: Option<u8>,
+    /// Read quorum: replicas that a linearizable read contacts [default: rf - w + 1]
+    #[arg(long, value_parser = value_parser!(u8).range(1..=7))]
+    pub r: Option<u8>,
+    /// Allow quorums that risk lost writes or split brain
+    #[arg(long)]
+    pub accept: bool,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+impl ReplicationArgs {
+    /// As given, or a majority.
+    #[must_use]
+    pub fn w(&self) -> u8 {
+        self.w.unwrap_or(self.rf / 2 + 1)
+    }
+
+    /// As given, or the fewest that meet every write.
+    #[must_use]
+    pub fn r(&self) -> u8 {
+        let fewest = (self.rf + 1).saturating_sub(self.w()).max(1);
+        self.r.unwrap_or(fewest)
+    }
+}
+
+/// Which ranges: by number, or those of keys.
+#[derive(Clone, Debug, Args)]
+#[group(required = true, multiple = true)]
+pub struct RangeArgs {
+    /// Slot numbers, such as 3,5-7
+    #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
+    pub slots: Option<Spans>,
+    /// Select the slot of this key; may be repeated
+    #[arg(long, value_name = "KEY")]
+    pub key: Vec<OsString>,
+}
+
+/// What a ring holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    /// Data that must not be lost
+    #[default]
+    Durable,
+    /// Entries whose loss causes only a cache miss
+    Cache,
+}
+
+/// The limits of k, as clap wants them.
+fn slot_bits() -> std::ops::RangeInclusive<i64> {
+    let limits = annulus_control_plane::SLOT_BITS;
+    i64::from(*limits.start())..=i64::from(*limits.end())
+}
 
 /// Runs `annulus ring ..`.
 pub async fn run(global: &Global, command: RingCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
+    let brake = |ring: &RingName, reason| v1::BrakeRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        reason,
+    };
     match command {
         RingCommand::Create(args) => create(global, &admin, &args).await,
         RingCommand::Found {
@@ -32,32 +336,44 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             nodes,
             accept,
         } => {
-            let founded = admin.found_ring(&ring, &nodes, accept).await?;
+            let founded = admin
+                .found_ring(bootstrap_request(&ring, &nodes, accept))
+                .await?;
             print_done(global, &ring, "founded", &founded)
         }
         RingCommand::List { local } => {
-            let rings = admin.rings(Read::from(local)).await?;
+            let rings = admin.rings(read_mode(local)).await?.rings;
+            let rings = rings.into_iter().map(RingView::from).collect();
             render::print(global.output, &RingList { rings })
         }
         RingCommand::Show { ring, local } => {
-            let ring = admin.ring(&ring, Read::from(local)).await?;
-            render::print(global.output, &ring)
+            let ring = admin.ring(&ring, read_mode(local)).await?;
+            render::print(global.output, &RingView::from(ring))
         }
         RingCommand::Dump { ring, epoch, local } => {
-            let found = admin.dump(&ring, epoch, Read::from(local)).await?;
-            render::print(global.output, &Dump::new(&found.snapshot, found.checksum))
+            let read = read_mode(local);
+            let snapshot = admin.snapshot(&ring, epoch.map(Epoch), read).await?;
+            let id = (snapshot.generation.0, snapshot.epoch.0);
+            let epochs = admin.epochs(&ring, read).await?.epochs;
+            let listed = epochs
+                .iter()
+                .find(|kept| (kept.generation, kept.epoch) == id);
+            let checksum = listed.map_or_else(String::new, |kept| hex::encode(&kept.checksum));
+            render::print(global.output, &dump::Dump::new(&snapshot, checksum))
         }
         RingCommand::Export { ring, file, epoch } => {
-            let (snapshot, bytes) = admin.snapshot_bytes(&ring, epoch).await?;
+            let (snapshot, bytes) = admin
+                .snapshot_bytes(&ring, epoch.map(Epoch), Read::Linearizable)
+                .await?;
             let epoch = snapshot.epoch;
             write_whole(&file, &bytes.encode_to_vec()).map_err(|error| {
                 let shown = file.display();
                 Failure::failed(
                     format!("cannot write {shown}: {error}"),
-                    "name another file",
+                    "choose another file",
                 )
             })?;
-            eprintln!("epoch {epoch} of ring {ring} is in {}", file.display());
+            eprintln!("wrote epoch {epoch} of ring {ring} to {}", file.display());
             Ok(())
         }
         RingCommand::Convert {
@@ -66,12 +382,33 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             hash,
             layout,
         } => {
-            let accepted = admin.convert(&ring, double, hash, layout).await?;
+            let request = v1::ConvertRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                hash,
+                layout,
+                double,
+            };
+            let accepted = admin.convert_ring(request).await?;
             let epoch = progress::wait_until_converted(&admin, &ring, accepted.epoch).await?;
-            print_done(global, &ring, "converted", &Accepted { epoch, ..accepted })
+            print_done(
+                global,
+                &ring,
+                "converted",
+                &MutationResponse { epoch, ..accepted },
+            )
         }
         RingCommand::Replication { ring, args } => {
-            let accepted = admin.replication(&ring, &args).await?;
+            let request = v1::SetReplicationRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                rf: args.rf.into(),
+                w: args.w().into(),
+                r: args.r().into(),
+                accept: args.accept,
+                expected_layout_epoch: args.change.expect_layout,
+            };
+            let accepted = admin.set_replication(request).await?;
             let (rf, w, r) = (args.rf, args.w(), args.r());
             let asked = Asked {
                 ring,
@@ -90,8 +427,15 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
         } => {
             let slots = slots_of(global, &ring, &ranges).await?;
             let what = format!("pin slots {} to {node}", slots::told(&slots.0));
-            let expected = change.expect_layout;
-            let accepted = admin.pin(&ring, &node, slots, owner, expected).await?;
+            let request = v1::PinRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                slots: slots.0,
+                owner,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.pin_ranges(request).await?;
             let nodes = vec![node];
             let asked = Asked {
                 ring,
@@ -107,8 +451,14 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             slots,
             change,
         } => {
-            let expected = change.expect_layout;
-            let accepted = admin.unpin(&ring, &node, slots, expected).await?;
+            let request = v1::UnpinRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+                slots: slots.unwrap_or_default().0,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.unpin_ranges(request).await?;
             let asked = Asked {
                 nodes: Vec::new(),
                 ..Asked::of(ring, "unpin", node)
@@ -116,24 +466,29 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             follow(global, &admin, asked, accepted, &change).await
         }
         RingCommand::Pause { ring, reason } => {
-            let paused = admin.pause(&ring, Some(reason)).await?;
+            let paused = admin.pause_ring(brake(&ring, Some(reason))).await?;
             print_done(global, &ring, "paused", &paused)
         }
         RingCommand::Resume { ring } => {
-            let resumed = admin.pause(&ring, None).await?;
+            let resumed = admin.pause_ring(brake(&ring, None)).await?;
             print_done(global, &ring, "moving again", &resumed)
         }
         RingCommand::Hold { ring, reason } => {
-            let held = admin.hold(&ring, Some(reason)).await?;
+            let held = admin.hold_ring(brake(&ring, Some(reason))).await?;
             print_done(global, &ring, "on hold: nothing is deleted", &held)
         }
         RingCommand::Unhold { ring } => {
-            let free = admin.hold(&ring, None).await?;
+            let free = admin.hold_ring(brake(&ring, None)).await?;
             print_done(global, &ring, "no longer on hold", &free)
         }
         RingCommand::DiscardRetained { ring, node } => {
-            let discarded = admin.discard_retained(&ring, node.as_ref()).await?;
-            let what = "former copies go once every member of their ranges is proven whole";
+            let request = v1::DiscardRetainedRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.map_or_else(String::new, |node| node.to_string()),
+            };
+            let discarded = admin.discard_retained(request).await?;
+            let what = "set to delete retained replicas once the current ones are verified";
             print_done(global, &ring, what, &discarded)
         }
         RingCommand::AutoRemove {
@@ -141,15 +496,26 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             after,
             off: _,
         } => {
-            let set = admin.auto_remove(&ring, after).await?;
+            let request = v1::AutoRemoveRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                after_ms: after.map(millis),
+            };
+            let set = admin.set_auto_remove(request).await?;
             let what = match after {
-                None => "dead members stay until they are removed by hand",
-                Some(_) => "dead members are removed by themselves where no word is needed",
+                None => "set to keep dead nodes until an operator removes them",
+                Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
             };
             print_done(global, &ring, what, &set)
         }
         RingCommand::Epochs { ring, local } => {
-            let epochs = admin.epochs(&ring, Read::from(local)).await?;
+            let epochs = admin.epochs(&ring, read_mode(local)).await?.epochs;
+            let view = |kept: v1::EpochRef| EpochView {
+                generation: kept.generation.into(),
+                epoch: kept.epoch.into(),
+                checksum: hex::encode(&kept.checksum),
+            };
+            let epochs = epochs.into_iter().map(view).collect();
             render::print(
                 global.output,
                 &EpochList {
@@ -161,13 +527,53 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
     }
 }
 
-async fn create(global: &Global, admin: &Admin, args: &CreateArgs) -> Result {
-    let created = admin.create_ring(args).await?;
+/// The request for `ring create`. The client assigns the request ID.
+pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
+    let w = args.w.unwrap_or(args.rf / 2 + 1);
+    let r = args.r.unwrap_or((args.rf + 1).saturating_sub(w));
+    v1::CreateRingRequest {
+        request_id: Default::default(),
+        ring: args.ring.to_string(),
+        slot_bits: args.slot_bits.into(),
+        rf: args.rf.into(),
+        w: w.into(),
+        r: r.into(),
+        hash: args.hash.clone(),
+        seed: args.seed,
+        soak_ms: args.soak.map(millis),
+        grace_ms: args.grace.map(millis),
+        accept: args.accept,
+        kind: match args.kind {
+            Kind::Durable => RingKind::Durable,
+            Kind::Cache => RingKind::Cache,
+        }
+        .to_string(),
+        warm_up: args.warm_up.map(|limit| v1::WarmUp {
+            limit_ms: millis(limit),
+            hit_ratio_permille: args.hit_ratio.map_or(0, u32::from),
+        }),
+        serve_when_isolated: args.stop_when_isolated.then_some(false),
+        safety_window_ms: args.safety_window.map(millis),
+    }
+}
+
+/// The request for `ring bootstrap`. The client assigns the request ID.
+pub fn bootstrap_request(ring: &RingName, nodes: &[NodeId], accept: bool) -> v1::FoundRingRequest {
+    v1::FoundRingRequest {
+        request_id: Default::default(),
+        ring: ring.to_string(),
+        nodes: nodes.iter().map(ToString::to_string).collect(),
+        accept,
+    }
+}
+
+async fn create(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Result {
+    let created = admin.create_ring(create_request(args)).await?;
     if args.found_with.is_empty() {
         return print_done(global, &args.ring, "created", &created);
     }
     let founded = admin
-        .found_ring(&args.ring, &args.found_with, args.accept)
+        .found_ring(bootstrap_request(&args.ring, &args.found_with, args.accept))
         .await?;
     print_done(global, &args.ring, "created and founded", &founded)
 }
@@ -179,12 +585,7 @@ async fn slots_of(global: &Global, ring: &RingName, ranges: &RangeArgs) -> Resul
         return Ok(named);
     }
     let snapshot = newest_snapshot(global, ring).await?;
-    let lookup = Lookup::compile(snapshot).map_err(|error| {
-        Failure::failed(
-            error,
-            "ask another server with --endpoints, and report this",
-        )
-    })?;
+    let lookup = Lookup::compile(snapshot).map_err(|error| Failure::failed(error, REPORT_BUG))?;
     let slots = ranges
         .key
         .iter()
@@ -202,21 +603,19 @@ struct Done<'a> {
 
 impl Render for Done<'_> {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(
-            out,
-            "ring {} is {}, epoch {}",
-            self.ring, self.what, self.epoch
-        )
+        // Scripts may match on `what` in JSON, so it keeps the word "founded" there.
+        let what = self.what.replace("founded", "bootstrapped");
+        writeln!(out, "ring {} is {what}, epoch {}", self.ring, self.epoch)
     }
 }
 
-fn print_done(global: &Global, ring: &RingName, what: &str, accepted: &Accepted) -> Result {
-    let Accepted { epoch, notes, .. } = accepted;
+fn print_done(global: &Global, ring: &RingName, what: &str, accepted: &MutationResponse) -> Result {
+    let notes = &hints::notes(accepted, ring);
     notes.iter().for_each(|note| eprintln!("note: {note}"));
     let done = Done {
         ring: ring.as_str(),
         what,
-        epoch: Wide(*epoch),
+        epoch: Wide(accepted.epoch),
         notes,
     };
     render::print(global.output, &done)
@@ -230,7 +629,7 @@ struct RingList {
 impl Render for RingList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut table =
-            render::columns(&["RING", "EPOCH", "RANGES", "RF", "W", "R", "NODES", "CHANGE"]);
+            render::columns(&["RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE"]);
         for ring in &self.rings {
             let change = ring
                 .transition
@@ -285,274 +684,13 @@ impl Render for EpochList {
     }
 }
 
-/// A whole snapshot.
-#[derive(Serialize)]
-struct Dump {
-    cluster_id: String,
-    ring: String,
-    generation: Wide,
-    epoch: Wide,
-    checksum: String,
-    previous_checksum: String,
-    created_at_ms: Wide,
-    hash: &'static str,
-    seed: Wide,
-    rf: u8,
-    w: u8,
-    r: u8,
-    slot_bits: u8,
-    members: Vec<DumpMember>,
-    ranges: Vec<DumpRange>,
-    transition: Option<DumpTransition>,
-}
-
-#[derive(Serialize)]
-struct DumpMember {
-    node: String,
-    incarnation: Wide,
-    zone: String,
-    weight: u32,
-    endpoint: String,
-    state: &'static str,
-}
-
-/// `(start, end]` and who holds it, owner first.
-#[derive(Serialize)]
-struct DumpRange {
-    slot: u32,
-    start: Hex64,
-    end: Hex64,
-    replicas: Vec<String>,
-    /// The list it gets from the running transition.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    target: Option<Vec<String>>,
-}
-
-#[derive(Serialize)]
-struct DumpTransition {
-    id: Wide,
-    step: u8,
-    step_name: &'static str,
-    changed_ranges: usize,
-    /// rf, w and r of the new lists, where they are others.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replication: Option<annulus_ring::Replication>,
-}
-
-impl Dump {
-    fn new(snapshot: &Snapshot, checksum: String) -> Self {
-        let table = &snapshot.layout.slots;
-        let replication = snapshot.layout.replication;
-        let names = |list: &[annulus_ring::Handle]| -> Vec<String> {
-            list.iter()
-                .filter_map(|handle| snapshot.member_by_handle(*handle))
-                .map(|member| member.node_id.to_string())
-                .collect()
-        };
-        let target = |slot: annulus_ring::Slot| {
-            let target = &snapshot.transition.as_ref()?.target;
-            let at = target
-                .binary_search_by_key(&slot, |change| change.slot)
-                .ok()?;
-            Some(names(&target[at].to))
-        };
-        Self {
-            cluster_id: snapshot.cluster_id.to_string(),
-            ring: snapshot.ring.to_string(),
-            generation: Wide(snapshot.generation.0),
-            epoch: Wide(snapshot.epoch.0),
-            checksum,
-            previous_checksum: snapshot.previous_checksum.to_string(),
-            created_at_ms: Wide(snapshot.created_at_ms),
-            hash: snapshot.layout.hash.as_str(),
-            seed: Wide(snapshot.layout.seed),
-            rf: replication.rf,
-            w: replication.w,
-            r: replication.r,
-            slot_bits: table.bits(),
-            members: snapshot
-                .members
-                .iter()
-                .map(|member| DumpMember {
-                    node: member.node_id.to_string(),
-                    incarnation: Wide(member.incarnation.0),
-                    zone: member.zone.to_string(),
-                    weight: member.weight.get(),
-                    endpoint: member.endpoint.to_string(),
-                    state: member.state.as_str(),
-                })
-                .collect(),
-            ranges: table
-                .slots()
-                .map(|slot| {
-                    let range = slot.range(table.bits());
-                    DumpRange {
-                        slot: slot.0,
-                        start: Hex64(range.start.0),
-                        end: Hex64(range.end.0),
-                        replicas: names(table.list(slot)),
-                        target: target(slot),
-                    }
-                })
-                .collect(),
-            transition: snapshot
-                .transition
-                .as_ref()
-                .map(|transition| DumpTransition {
-                    id: Wide(transition.id.0),
-                    step: transition.step.number(),
-                    step_name: transition.step.as_str(),
-                    changed_ranges: transition.target.len(),
-                    replication: transition.replication,
-                }),
-        }
-    }
-}
-
-impl Render for Dump {
-    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(
-            out,
-            "ring {}  epoch {}  checksum {}",
-            self.ring, self.epoch, self.checksum
-        )?;
-        if let Some(DumpTransition {
-            id,
-            step,
-            step_name,
-            changed_ranges,
-            replication,
-        }) = &self.transition
-        {
-            write!(
-                out,
-                "transition {id} at step {step} {step_name}: {changed_ranges} range(s)"
-            )?;
-            match replication {
-                Some(new) => writeln!(out, ", to rf {} w {} r {}", new.rf, new.w, new.r)?,
-                None => writeln!(out)?,
-            }
-        }
-        writeln!(out)?;
-        let mut table = render::columns(&["NODE", "ZONE", "WEIGHT", "STATE", "ENDPOINT"]);
-        for member in &self.members {
-            let DumpMember {
-                node,
-                zone,
-                weight,
-                endpoint,
-                state,
-                ..
-            } = member;
-            table.add_row([node, zone, &weight.to_string(), *state, endpoint]);
-        }
-        render::write_table(out, &table)?;
-        writeln!(out)?;
-        for range in &self.ranges {
-            write!(
-                out,
-                "({},{}]  {}",
-                range.start,
-                range.end,
-                range.replicas.join(" ")
-            )?;
-            match &range.target {
-                Some(target) => writeln!(out, "  ->  {}", target.join(" "))?,
-                None => writeln!(out)?,
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Replaces the file whole: a client that follows it never reads a part.
 fn write_whole(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
-    let mut temporary = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
-    temporary.write_all(bytes)?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(file)?;
+    // Reserves a unique name, readable by the owner only.
+    let temporary = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+    annulus_util::write_atomically(file, temporary.path(), |out| out.write_all(bytes))?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use annulus_ring::{
-        Checksum, ClusterId, Epoch, Generation, Handle, HashName, Layout, Replication, Slot,
-        SlotTable,
-    };
-    use serde_json::Value;
-
-    use super::*;
-
-    /// What a reader that keeps numbers as doubles makes of a document.
-    fn through_doubles(value: Value) -> Value {
-        match value {
-            Value::Number(number) => {
-                let double = number.as_f64().expect("a number");
-                Value::from(double as u64)
-            }
-            Value::Array(items) => items.into_iter().map(through_doubles).collect(),
-            Value::Object(fields) => fields
-                .into_iter()
-                .map(|(key, value)| (key, through_doubles(value)))
-                .collect(),
-            other => other,
-        }
-    }
-
-    #[test]
-    fn c10_64_bit_tokens_survive_readers_that_know_only_doubles() {
-        let mut slots = SlotTable::empty(4, 1);
-        slots.slots().for_each(|slot| slots.set(slot, &[Handle(7)]));
-        let member = annulus_ring::Member {
-            node_id: "n1".parse().expect("a name"),
-            incarnation: annulus_ring::Incarnation(u64::MAX - 2),
-            handle: Handle(7),
-            zone: "z1".parse().expect("a name"),
-            weight: annulus_ring::Weight::new(1).expect("in range"),
-            endpoint: "127.0.0.1:7101".parse().expect("an endpoint"),
-            state: annulus_ring::MemberState::Active,
-            availability: annulus_ring::Availability::Up,
-        };
-        let snapshot = Snapshot {
-            format: annulus_ring::snapshot::FORMAT,
-            cluster_id: ClusterId::default(),
-            ring: "users".parse().expect("a name"),
-            generation: Generation(u64::MAX - 1),
-            epoch: Epoch((1 << 53) + 1),
-            previous_checksum: Checksum([0xfe; 32]),
-            created_at_ms: u64::MAX - 3,
-            layout: Layout {
-                placement_version: 1,
-                hash: HashName::Xxh3_64,
-                seed: (1 << 62) + 1,
-                replication: Replication { rf: 1, w: 1, r: 1 },
-                slots,
-            },
-            members: vec![member],
-            transition: None,
-        };
-        let dump = Dump::new(&snapshot, Checksum([0xab; 32]).to_string());
-        let json = serde_json::to_value(&dump).expect("serializes");
-        assert_eq!(through_doubles(json.clone()), json);
-        // And what is in it is the truth, token by token.
-        assert_eq!(json["epoch"], ((1_u64 << 53) + 1).to_string());
-        assert_eq!(json["seed"], ((1_u64 << 62) + 1).to_string());
-        let ranges = json["ranges"].as_array().expect("ranges");
-        for (slot, range) in (0..).map(Slot).zip(ranges) {
-            let token = |field: &str| {
-                let text = range[field].as_str().expect("hexadecimal");
-                u64::from_str_radix(text, 16).expect("hexadecimal")
-            };
-            let expected = slot.range(4);
-            assert_eq!(
-                (token("start"), token("end")),
-                (expected.start.0, expected.end.0)
-            );
-        }
-        assert_eq!(ranges.len(), 16);
-    }
 }

@@ -5,7 +5,7 @@
 use std::{
     cell::RefCell,
     io::{self, IsTerminal},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -18,16 +18,244 @@ use annulus_simulate::{
     table::{self, Report},
     text, trace,
 };
+use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
-    args::{
-        Global, Output,
-        placement::{CompareArgs, SimulateArgs, SimulateCommand, SimulateRun, TraceArgs},
-    },
     exit::{Failure, Result},
-    render,
+    input::{Global, values::parse_size_range},
+    output::render::{self, Output},
 };
+
+/// `annulus simulate`.
+#[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct SimulateArgs {
+    /// Something else than a simulation.
+    #[command(subcommand)]
+    pub command: Option<SimulateCommand>,
+    /// What is simulated.
+    #[command(flatten)]
+    pub run: SimulateRun,
+}
+
+/// `annulus simulate ..`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum SimulateCommand {
+    /// Write a trace of synthetic keys: key, bytes, requests
+    GenerateTrace(TraceArgs),
+}
+
+/// `annulus simulate generate-trace`.
+#[derive(Clone, Debug, Args)]
+pub struct TraceArgs {
+    /// Number of keys, one per line
+    #[arg(long, value_name = "N", default_value_t = 1_000_000)]
+    pub lines: u64,
+    /// Output file; .tsv is tab-separated and .gz is compressed
+    #[arg(long, value_name = "FILE")]
+    pub out: PathBuf,
+    /// What the keys are.
+    #[command(flatten)]
+    pub keys: KeyArgs,
+}
+
+/// A simulation.
+#[derive(Clone, Debug, Args)]
+pub struct SimulateRun {
+    /// Read nodes, layout, keys and events from this file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Who is there.
+    #[command(flatten)]
+    pub nodes: NodeArgs,
+    /// Placement algorithm: slots, tokens, rendezvous, jump, ketama, modulo or redis-slots
+    /// [default: slots]
+    #[arg(long)]
+    pub layout: Option<String>,
+    /// Divide the hash space into 2^K slots [default: 14]
+    #[arg(long, value_name = "K")]
+    pub slot_bits: Option<u8>,
+    /// Tokens per unit of weight [default: 256]
+    #[arg(long, value_name = "N")]
+    pub tokens: Option<u32>,
+    /// Hash function for keys [default: xxh3-64]
+    #[arg(long)]
+    pub hash: Option<String>,
+    /// Replication factor [default: 3, or 1 for layouts without replicas]
+    #[arg(long)]
+    pub rf: Option<u8>,
+    /// Event to simulate; may be repeated: "join n9 zone=z1 weight=2", "join +4", "drain n1", "fail
+    /// n2", "weight n3 2", "flap n4 3". Commas combine events into one change [default: one of
+    /// each]
+    #[arg(long = "event", value_name = "EVENT")]
+    pub events: Vec<String>,
+    /// Where keys come from.
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// Cache read rate, used to estimate the load on the backing store
+    #[arg(long, value_name = "N")]
+    pub reads_per_second: Option<f64>,
+    /// Cache hit ratio, from 0 to 1 [default: 0.94]
+    #[arg(long, value_name = "RATIO")]
+    pub hit_ratio: Option<f64>,
+    /// Skip the comparison of slot and token counts
+    #[arg(long)]
+    pub no_sweep: bool,
+    /// What comes out.
+    #[command(flatten)]
+    pub out: ReportArgs,
+}
+
+/// `annulus compare`.
+#[derive(Clone, Debug, Args)]
+pub struct CompareArgs {
+    /// Compare hash functions instead
+    #[arg(long, conflicts_with = "claims")]
+    pub hashes: bool,
+    /// Check published claims about consistent hashing by measurement
+    #[arg(long, conflicts_with_all = ["keys", "trace", "nodes", "weights"])]
+    pub claims: bool,
+    /// Who is there.
+    #[command(flatten)]
+    pub nodes: NodeArgs,
+    /// Divide the hash space into 2^K slots [default: 14]
+    #[arg(long, value_name = "K")]
+    pub slot_bits: Option<u8>,
+    /// Hash function for layouts that do not define one [default: xxh3-64]
+    #[arg(long)]
+    pub hash: Option<String>,
+    /// Number of random rings to sample [default: 100 for --hashes, 1000 for --claims]
+    #[arg(long, value_name = "N")]
+    pub rings: Option<u32>,
+    /// Where keys come from.
+    #[command(flatten)]
+    pub source: SourceArgs,
+    /// What comes out.
+    #[command(flatten)]
+    pub out: ReportArgs,
+}
+
+/// Nodes.
+#[derive(Clone, Debug, Args)]
+pub struct NodeArgs {
+    /// Number of nodes, named n1, n2 and so on [default: 12]
+    #[arg(long, value_name = "N")]
+    pub nodes: Option<usize>,
+    /// Number of zones, assigned round-robin [default: 3]
+    #[arg(long, value_name = "N")]
+    pub zones: Option<usize>,
+    /// Node weights, repeated as needed [default: 1]
+    #[arg(long, value_name = "W,..", value_delimiter = ',')]
+    pub weights: Option<Vec<u32>>,
+}
+
+/// Where keys come from.
+#[derive(Clone, Debug, Args)]
+pub struct SourceArgs {
+    /// File with one key per line, optionally gzipped
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["trace", "key_count"])]
+    pub keys: Option<PathBuf>,
+    /// CSV or TSV trace of key, bytes and requests, optionally gzipped
+    #[arg(long, value_name = "FILE", conflicts_with = "key_count")]
+    pub trace: Option<PathBuf>,
+    /// Number of synthetic keys [default: 1000000]
+    #[arg(long, value_name = "N")]
+    pub key_count: Option<u64>,
+    /// What synthetic keys are.
+    #[command(flatten)]
+    pub made: KeyArgs,
+}
+
+/// What synthetic keys are.
+#[derive(Clone, Debug, Args)]
+pub struct KeyArgs {
+    /// Generate sequential keys (user:1, user:2, ..) instead of random ones
+    #[arg(long)]
+    pub sequential: bool,
+    /// Zipf exponent of key popularity; 0 is uniform [default: 0.99]
+    #[arg(long, value_name = "S")]
+    pub zipf: Option<f64>,
+    /// Total number of requests [default: 10 per key]
+    #[arg(long, value_name = "N")]
+    pub requests: Option<u64>,
+    /// Value size or range of sizes, such as 4KiB or 100..1MB [default: 1024]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_range)]
+    pub value_bytes: Option<String>,
+    /// Random seed; the same seed gives the same report [default: 0]
+    #[arg(long, value_name = "N")]
+    pub seed: Option<u64>,
+}
+
+/// What comes out.
+#[derive(Clone, Debug, Args)]
+pub struct ReportArgs {
+    /// Write SVG charts to this directory
+    #[arg(long, value_name = "DIR")]
+    pub charts: Option<PathBuf>,
+    /// Omit timings, so that the output is reproducible
+    #[arg(long)]
+    pub no_timing: bool,
+}
+
+impl KeyArgs {
+    /// As options.
+    #[must_use]
+    pub fn options(&self) -> Options {
+        Options {
+            sequential: self.sequential.then_some(true),
+            zipf: self.zipf,
+            requests: self.requests,
+            value_bytes: self.value_bytes.clone(),
+            seed: self.seed,
+            ..Options::default()
+        }
+    }
+}
+
+impl SourceArgs {
+    fn options(&self, nodes: &NodeArgs) -> Options {
+        Options {
+            nodes: nodes.nodes,
+            zones: nodes.zones,
+            weights: nodes.weights.clone(),
+            keys: self.keys.clone(),
+            trace: self.trace.clone(),
+            key_count: self.key_count,
+            ..self.made.options()
+        }
+    }
+}
+
+impl SimulateRun {
+    /// As options.
+    #[must_use]
+    pub fn options(&self) -> Options {
+        Options {
+            layout: self.layout.clone(),
+            slot_bits: self.slot_bits,
+            tokens: self.tokens,
+            hash: self.hash.clone(),
+            rf: self.rf,
+            events: (!self.events.is_empty()).then(|| self.events.clone()),
+            reads_per_second: self.reads_per_second,
+            hit_ratio: self.hit_ratio,
+            ..self.source.options(&self.nodes)
+        }
+    }
+}
+
+impl CompareArgs {
+    /// As options.
+    #[must_use]
+    pub fn options(&self) -> Options {
+        Options {
+            slot_bits: self.slot_bits,
+            hash: self.hash.clone(),
+            ..self.source.options(&self.nodes)
+        }
+    }
+}
 
 /// Runs `annulus simulate`.
 pub fn run(global: &Global, args: &SimulateArgs) -> Result {
@@ -121,7 +349,7 @@ fn finish(global: &Global, report: &impl Report, charts: Option<&Path>) -> Resul
             eprintln!("this report has no charts");
         }
         for name in names {
-            eprintln!("drew {name}");
+            eprintln!("wrote {name}");
         }
     }
     Ok(())
@@ -181,7 +409,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        args::{Cli, Command},
+        commands::{Cli, Command},
         exit::Kind,
     };
 
@@ -208,10 +436,7 @@ mod tests {
                 text.contains("line 2: bytes is \"one\""),
                 "{command}: {text}"
             );
-            assert!(
-                text.contains("next: write digits alone"),
-                "{command}: {text}"
-            );
+            assert!(text.contains("next: use digits only"), "{command}: {text}");
         }
     }
 

@@ -1,29 +1,53 @@
 //! `annulus status`: one screen that says whether all is well, and what a change waits for.
 
+use annulus_ring::RingName;
+use clap::Args;
+
 use crate::{
-    args::{Global, StatusArgs},
-    connect::{Admin, Read},
-    exit::{Kind, Result},
-    render,
+    admin::{read_mode, survey},
+    exit::{Failure, Kind, Result},
+    input::Global,
+    output::{render, views::ClusterView},
 };
+
+/// `annulus status`.
+#[derive(Clone, Debug, Args)]
+pub struct StatusArgs {
+    /// Show only this ring [default: all rings]
+    pub ring: Option<RingName>,
+    /// Read the contacted server's local state, which may be stale
+    #[arg(long)]
+    pub local: bool,
+}
 
 /// Runs `annulus status`.
 ///
 /// Without a leader, what some server knows is shown all the same, marked stale, and the command
 /// still fails: a script must not take it for an answer.
 pub async fn run(global: &Global, args: &StatusArgs) -> Result {
-    let admin = Admin::new(global)?;
-    if args.local {
-        return render::print(global.output, &admin.cluster(Read::Local).await?);
-    }
-    let failure = match admin.cluster(Read::Leader).await {
-        Ok(cluster) => return render::print(global.output, &cluster),
-        Err(failure) => failure,
+    let admin = global.admin()?;
+    let read = read_mode(args.local);
+    let print = |mut cluster: ClusterView| {
+        if let Some(ring) = &args.ring {
+            cluster.rings.retain(|view| view.ring == ring.as_str());
+        }
+        render::print(global.output, &cluster)
     };
-    if failure.kind() == Kind::Unavailable
-        && let Some(stale) = admin.survey().await.stale
+    let failure = match admin.cluster_status(read).await {
+        Ok(mut cluster) => {
+            if let Some(ring) = &args.ring {
+                // The server rejects an unknown ring, as in every other command.
+                cluster.rings = vec![admin.ring(ring, read).await?];
+            }
+            return print(cluster.into());
+        }
+        Err(error) => Failure::from(error),
+    };
+    if !args.local
+        && failure.kind() == Kind::Unavailable
+        && let Some(stale) = survey::survey(&global.endpoints).await.stale
     {
-        render::print(global.output, &stale)?;
+        print(stale)?;
     }
     Err(failure)
 }

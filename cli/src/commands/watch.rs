@@ -7,16 +7,29 @@ use std::{
 };
 
 use annulus_client::{Client, EpochRef};
-use annulus_ring::Snapshot;
+use annulus_ring::{RingName, Snapshot};
+use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, Output, WatchArgs},
-    changes::{self, Change},
-    connect::Admin,
+    admin::first_snapshot,
     exit::{Failure, Result},
-    render::{self, Render, Wide},
+    input::{Global, values::from_one},
+    output::{
+        changes::{self, Change},
+        render::{self, Output, Render, Wide},
+    },
 };
+
+/// `annulus watch`.
+#[derive(Clone, Debug, Args)]
+pub struct WatchArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Exit after this many epochs
+    #[arg(long, value_name = "N", value_parser = from_one::<u64>)]
+    pub count: Option<u64>,
+}
 
 /// How often it looks whether the servers still answer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -100,7 +113,7 @@ impl Render for At {
             0 => "no members".to_owned(),
             _ => members.join(", "),
         };
-        writeln!(out, "  {members}; {ranges} range(s)")
+        writeln!(out, "  {members}; {ranges} slot(s)")
     }
 }
 
@@ -138,11 +151,7 @@ impl Render for Seen {
         let checksum = render::short(&self.checksum);
         writeln!(out, "epoch {}  checksum {checksum}{step}", self.epoch)?;
         if self.skipped.0 > 0 {
-            writeln!(
-                out,
-                "  ({} epoch(s) in between were not sent)",
-                self.skipped
-            )?;
+            writeln!(out, "  ({} intermediate epoch(s) skipped)", self.skipped)?;
         }
         self.changes
             .iter()
@@ -157,8 +166,8 @@ pub async fn run(global: &Global, args: &WatchArgs) -> Result {
         .name("annulus watch")
         .connect_lazy()
         .map_err(|error| Failure::usage(error, "correct --endpoints"))?;
-    let admin = Admin::new(global)?;
-    admin.first_snapshot(&client, global.timeout).await?;
+    let admin = global.admin()?;
+    first_snapshot(&admin, &client, global.timeout).await?;
     tokio::select! {
         ended = follow(&client, global.output, args.count) => ended,
         interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
@@ -222,10 +231,10 @@ impl Quiet {
         let status = client.status();
         let quiet = status.age.is_none_or(|age| age > QUIET);
         if quiet && !self.said {
-            let why = status.last_error.as_deref().unwrap_or("no answer");
-            eprintln!("no server is heard ({why}); going on from the last epoch, still trying");
+            let why = status.last_error.as_deref().unwrap_or("no response");
+            eprintln!("lost contact with the control plane ({why}); retrying");
         } else if !quiet && self.said {
-            eprintln!("a server is heard again");
+            eprintln!("reconnected to the control plane");
         }
         self.said = quiet;
     }

@@ -1,25 +1,66 @@
 //! `annulus watchers`: how far the programs are that watch a ring, over all servers.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
+use annulus_client::{AdminClient, AdminConfig, admin::Read};
 use annulus_proto::v1;
+use annulus_ring::{Endpoint, RingName};
+use clap::Args;
+use futures::future::join_all;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, WatchersArgs},
-    connect::Admin,
+    admin::survey::PROBE_LIMIT,
     exit::Result,
-    render::{self, Render, Wide, span},
+    input::Global,
+    output::render::{self, Render, Wide, span},
 };
+
+/// `annulus watchers`.
+#[derive(Clone, Debug, Args)]
+pub struct WatchersArgs {
+    /// Ring name
+    pub ring: RingName,
+}
 
 /// Shown of those that lag.
 const SLOWEST: usize = 10;
 
 /// Runs `annulus watchers`.
 pub async fn run(global: &Global, args: &WatchersArgs) -> Result {
-    let admin = Admin::new(global)?;
-    let told = admin.adoption(&args.ring, global.timeout).await?;
+    let admin = global.admin()?;
+    let told = adoption(&admin, &args.ring, global.timeout).await?;
     render::print(global.output, &Adopted::new(args.ring.to_string(), told))
+}
+
+/// What each server knows of the ring's watchers, asked at the same time.
+async fn adoption(
+    admin: &AdminClient,
+    ring: &RingName,
+    timeout: Duration,
+) -> Result<Vec<(String, Result<v1::Adoption, String>)>> {
+    // Also says by name if nobody answers, or the ring does not exist.
+    let _known = admin.ring(ring, Read::Linearizable).await?;
+    let status = admin.cluster_status(Read::Linearizable).await;
+    let servers = status?.servers;
+    let ask = async |endpoint: String| {
+        let config = AdminConfig {
+            deadline: timeout.min(PROBE_LIMIT),
+            ..AdminConfig::new(vec![Endpoint::new(&endpoint).map_err(|it| it.to_string())?])
+        };
+        let one = AdminClient::start(config).map_err(|error| error.to_string())?;
+        let status = one.ring(ring, Read::Local).await;
+        let status = status.map_err(|error| error.to_string())?;
+        Ok(status.adoption.unwrap_or_default())
+    };
+    let asked = servers.into_iter().map(async |server| {
+        let told = ask(server.endpoint.clone()).await;
+        (server.endpoint, told)
+    });
+    Ok(join_all(asked).await)
 }
 
 #[derive(Debug, Serialize)]
@@ -137,11 +178,11 @@ impl Render for Adopted {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,
-            "ring {}: {} of {} watchers act by epoch {}",
+            "ring {}: {} of {} watchers are at epoch {}",
             self.ring, self.adopted, self.watchers, self.epoch
         )?;
         let mut table =
-            render::columns(&["server", "watchers", "adopted", "50 %", "99 %", "100 %"]);
+            render::columns(&["SERVER", "WATCHERS", "CURRENT", "50 %", "99 %", "100 %"]);
         let time = |ms: Option<Wide>| ms.map_or_else(|| "-".to_owned(), |ms| span(ms.0));
         for server in &self.servers {
             table.add_row([
@@ -156,14 +197,14 @@ impl Render for Adopted {
         render::write_table(out, &table)?;
         for server in &self.servers {
             if let Some(trouble) = &server.trouble {
-                writeln!(out, "{} does not say: {trouble}", server.endpoint)?;
+                writeln!(out, "{} is unavailable: {trouble}", server.endpoint)?;
             }
         }
         for fork in &self.forks {
             writeln!(
                 out,
-                "FORK: {} ({}) held another snapshot under epoch {} than {} does, {} ago; \
-                 restart it without its kept copy and report this",
+                "FORK: {} ({}) held a different snapshot at epoch {} than {}, {} ago; \
+                 restart it without its snapshot cache and report this as a bug",
                 fork.name,
                 fork.address,
                 fork.epoch,
@@ -173,8 +214,8 @@ impl Render for Adopted {
         }
         for slow in &self.slowest {
             let at = match slow.applied {
-                Wide(0) => "has said nothing yet".to_owned(),
-                applied => format!("acts by epoch {applied}"),
+                Wide(0) => "has not reported an epoch".to_owned(),
+                applied => format!("is at epoch {applied}"),
             };
             writeln!(
                 out,
@@ -235,7 +276,7 @@ mod tests {
                     ..adoption(7, 10, vec![watcher("old", 7), watcher("mute", 0)])
                 }),
             ),
-            ("c:1".to_owned(), Err("no answer".to_owned())),
+            ("c:1".to_owned(), Err("no response".to_owned())),
         ];
         let mut out = Vec::new();
         let adopted = Adopted::new("users".to_owned(), told);
@@ -243,17 +284,17 @@ mod tests {
         let shown = String::from_utf8(out).expect("text");
         assert_eq!(
             shown,
-            "ring users: 9 of 20 watchers act by epoch 8\n\
-             server  watchers  adopted  50 %    99 %  100 %\n\
+            "ring users: 9 of 20 watchers are at epoch 8\n\
+             SERVER  WATCHERS  CURRENT  50 %    99 %  100 %\n\
              a:1     10        9        200 ms  -     -\n\
              b:1     10        0        -       -     -\n\
              c:1     0         0        -       -     -\n\
-             c:1 does not say: no answer\n\
-             FORK: odd (10.0.0.2:5) held another snapshot under epoch 6 than b:1 does, 30.0 s ago; \
-             restart it without its kept copy and report this\n\
-             mute (10.0.0.1:5) has said nothing yet, connected to b:1 for 1 min 30 s\n\
-             late (10.0.0.1:5) acts by epoch 7, connected to a:1 for 1 min 30 s, its snapshot 2.0 s old\n\
-             old (10.0.0.1:5) acts by epoch 7, connected to b:1 for 1 min 30 s, its snapshot 2.0 s old\n"
+             c:1 is unavailable: no response\n\
+             FORK: odd (10.0.0.2:5) held a different snapshot at epoch 6 than b:1, 30.0 s ago; \
+             restart it without its snapshot cache and report this as a bug\n\
+             mute (10.0.0.1:5) has not reported an epoch, connected to b:1 for 1 min 30 s\n\
+             late (10.0.0.1:5) is at epoch 7, connected to a:1 for 1 min 30 s, its snapshot 2.0 s old\n\
+             old (10.0.0.1:5) is at epoch 7, connected to b:1 for 1 min 30 s, its snapshot 2.0 s old\n"
         );
     }
 }

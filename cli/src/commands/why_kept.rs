@@ -2,22 +2,47 @@
 
 use std::io::{self, Write};
 
+use annulus_client::admin::Read;
 use annulus_proto::v1;
-use annulus_ring::NodeId;
+use annulus_ring::{NodeId, RingName};
+use clap::Args;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, explain::WhyKeptArgs},
-    connect::Admin,
     exit::Result,
-    render::{self, Render, Wide, span},
+    input::Global,
+    output::{
+        hints,
+        render::{self, Render, Wide, span},
+    },
 };
+
+/// `annulus why-kept`.
+#[derive(Clone, Debug, Args)]
+pub struct WhyKeptArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Show only this slot (a number) or this node [default: all]
+    #[arg(value_name = "SLOT|NODE", conflicts_with = "node")]
+    pub what: Option<NodeId>,
+    /// Show only this node, even if its name is a number
+    #[arg(long)]
+    pub node: Option<NodeId>,
+}
 
 /// Runs `annulus why-kept`.
 pub async fn run(global: &Global, args: &WhyKeptArgs) -> Result {
     let (node, slot) = asked(args);
-    let admin = Admin::new(global)?;
-    let copies = admin.why_kept(&args.ring, node, slot).await?;
+    let admin = global.admin()?;
+    let request = v1::WhyKeptRequest {
+        ring: args.ring.to_string(),
+        mode: Read::Linearizable.into(),
+        node: node.map(ToString::to_string),
+        slot,
+    };
+    let mut copies = admin.why_kept(request).await?.copies;
+    let waits = copies.iter_mut().flat_map(|kept| &mut kept.waits);
+    hints::fill_all(waits.map(|wait| &mut wait.words), args.ring.as_str());
     let kept = KeptList {
         ring: args.ring.to_string(),
         asked: node.cloned(),
@@ -91,13 +116,13 @@ impl From<v1::KeptCopies> for KeptView {
 impl Render for KeptList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         if self.copies.is_empty() {
-            writeln!(out, "ring {}: no such copies are kept", self.ring)?;
+            writeln!(out, "ring {}: no matching retained replicas", self.ring)?;
             if let Some(node) = &self.asked {
                 // Nobody may delete in its directory but who removed it.
                 writeln!(
                     out,
-                    "if {node} was removed, what is on its disk counts for nothing and stays there until \
-                     you delete it"
+                    "if {node} was removed, the data on its disk is unused and stays there \
+                     until you delete it"
                 )?;
             }
             return Ok(());
@@ -111,7 +136,7 @@ impl Render for KeptList {
             } = kept;
             writeln!(
                 out,
-                "{node} keeps {} copies since transition {session} ended with epoch {since_epoch}, {} of \
+                "{node} retains {} replicas since transition {session} ended at epoch {since_epoch}, {} of \
                  ring time ago",
                 kept.kept + kept.permitted,
                 span(kept.age_ms.0)
@@ -129,7 +154,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, Command};
+    use crate::commands::{Cli, Command};
 
     fn read(line: &str) -> (Option<String>, Option<u32>) {
         let words = ["annulus", "why-kept", "users"].into_iter();
@@ -175,7 +200,7 @@ mod tests {
         let told = String::from_utf8(out).expect("text");
         assert_eq!(
             told,
-            "n2 keeps 13 copies since transition 4 ended with epoch 9, 5.0 s of ring time ago\n      \
+            "n2 retains 13 replicas since transition 4 ended at epoch 9, 5.0 s of ring time ago\n      \
              12  their grace has 3 s of ring time left\n"
         );
     }

@@ -1,17 +1,38 @@
 //! `annulus zone`: what is done to all members of a zone at once.
 
-use annulus_ring::NodeId;
+use annulus_client::admin::Read;
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName, Zone};
+use clap::Subcommand;
 
 use crate::{
-    args::{Global, ZoneCommand},
-    connect::{Admin, Read},
+    commands::follow::{Asked, ChangeArgs, follow},
     exit::Result,
-    follow::{Asked, follow},
+    input::Global,
 };
+
+/// `annulus zone ..`.
+#[derive(Debug, Subcommand)]
+pub enum ZoneCommand {
+    /// Drain all nodes of a zone in one change
+    #[command(after_help = "Example:\n  annulus zone drain users z1")]
+    Drain {
+        /// Ring name
+        ring: RingName,
+        /// Zone name
+        zone: Zone,
+        /// Allow replicas to span fewer zones
+        #[arg(long)]
+        accept: bool,
+        /// How to wait and what to expect.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
 
 /// Runs `annulus zone ..`.
 pub async fn run(global: &Global, command: ZoneCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
     match command {
         ZoneCommand::Drain {
             ring,
@@ -19,14 +40,22 @@ pub async fn run(global: &Global, command: ZoneCommand) -> Result {
             accept,
             change,
         } => {
-            let status = admin.ring(&ring, Read::Leader).await?;
+            let status = admin.ring(&ring, Read::Linearizable).await?;
             let inside = status
                 .nodes
                 .iter()
                 .filter(|node| node.member && node.zone == zone.as_str());
-            let leaves: Vec<NodeId> = inside.filter_map(|node| node.node.parse().ok()).collect();
-            let expected = change.expect_layout;
-            let accepted = admin.drain_zone(&ring, &zone, accept, expected).await?;
+            let leaves: Vec<NodeId> = inside
+                .filter_map(|node| node.node_id.parse().ok())
+                .collect();
+            let request = v1::DrainZoneRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                zone: zone.to_string(),
+                accept,
+                expected_layout_epoch: change.expect_layout,
+            };
+            let accepted = admin.drain_zone(request).await?;
             let asked = Asked {
                 ring,
                 what: format!("drain zone {zone}"),

@@ -9,6 +9,9 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::{Failure, Result};
 
+/// The weight of a node that says none.
+pub const DEFAULT_WEIGHT: u32 = 100;
+
 /// Keys of one command's file, dotted for those in tables (`"log.keep_entries"`).
 #[derive(Clone, Copy, Debug)]
 pub struct Keys {
@@ -23,7 +26,7 @@ pub struct Keys {
 /// How alike two keys must be for one to be taken for a misspelling of the other, 0 to 1.
 const NEAR: f64 = 0.6;
 /// What to do about most errors.
-const NEXT: &str = "correct the file; README.md lists every key with its default";
+const NEXT: &str = "correct the file; the configuration reference lists every key";
 
 /// Reads `path` as TOML into `T`. Keys are judged first: a misspelt key that is required must be
 /// told by its name, not as missing.
@@ -36,7 +39,7 @@ pub fn load<T: DeserializeOwned>(path: &Path, keys: Keys) -> Result<T> {
     let text = std::fs::read_to_string(path).map_err(|error| {
         Failure::usage(
             format!("configuration {shown}: {error}"),
-            "name a readable file with --config, or give the settings as flags",
+            "pass a readable file to --config, or pass the settings as flags",
         )
     })?;
     parse(&text, keys)
@@ -91,24 +94,13 @@ fn unknown(found: &str, keys: Keys) -> String {
         let command = keys.command;
         return format!("`{found}` is a key of `{other}`, not of `{command}`");
     }
-    match nearest(found, keys.known) {
-        Some(nearest) => format!("unknown key `{found}`; did you mean `{nearest}`?"),
-        None => format!("unknown key `{found}`; known are {}", keys.known.join(", ")),
+    match annulus_util::nearest_key(found, keys.known).filter(|(_, score)| *score >= NEAR) {
+        Some((nearest, _)) => format!("unknown key `{found}`; did you mean `{nearest}`?"),
+        None => format!(
+            "unknown key `{found}`; expected one of {}",
+            keys.known.join(", ")
+        ),
     }
-}
-
-/// The known key that `found` is a misspelling of; a bare key is compared with keys of tables too.
-fn nearest(found: &str, known: &[&'static str]) -> Option<&'static str> {
-    let likeness = |key: &str| {
-        let bare = key.rsplit('.').next().unwrap_or(key);
-        strsim::normalized_damerau_levenshtein(found, key)
-            .max(strsim::normalized_damerau_levenshtein(found, bare))
-    };
-    known
-        .iter()
-        .copied()
-        .max_by(|a, b| likeness(a).total_cmp(&likeness(b)))
-        .filter(|key| likeness(key) >= NEAR)
 }
 
 /// Refuses to listen where others could reach what nobody protects.
@@ -121,10 +113,8 @@ pub fn loopback_unless(insecure: bool, what: &str, listen: std::net::SocketAddr)
         return Ok(());
     }
     Err(Failure::usage(
-        format!(
-            "{what} {listen} is not loopback, and nothing here is encrypted or authenticated yet"
-        ),
-        "listen on 127.0.0.1, or say --insecure (insecure = true) if the network is your fence",
+        format!("{what} {listen} is not loopback, and traffic is not encrypted or authenticated"),
+        "listen on 127.0.0.1, or pass --insecure on a trusted network",
     ))
 }
 
@@ -136,18 +126,9 @@ pub fn required<T>(value: Option<T>, flag: &str, key: &str) -> Result<T> {
     value.ok_or_else(|| {
         Failure::usage(
             format!("{flag} is missing"),
-            format!("give {flag}, or {key} in the file named by --config"),
+            format!("pass {flag}, or set {key} in the --config file"),
         )
     })
-}
-
-/// An address that others are to use: host and a port that is not 0.
-///
-/// # Errors
-/// [`crate::exit::Kind::Usage`], naming `flag`.
-pub fn endpoint(text: &str, flag: &str) -> Result<annulus_ring::Endpoint> {
-    annulus_ring::Endpoint::new(text)
-        .map_err(|error| Failure::usage(format!("{flag}: {error}"), "write host:port"))
 }
 
 /// A node's share.

@@ -5,22 +5,24 @@ use std::num::{NonZeroU64, NonZeroUsize};
 use annulus_kv::CopyLimits;
 use clap::Args;
 
+use crate::input::values::parse_rate;
+
 /// Limits on copies; 0 is none.
 #[derive(Clone, Debug, Default, Args)]
 pub struct CopyingArgs {
-    /// Copy at most so many bytes a second when gaining ranges [default: unlimited]
-    #[arg(long, value_name = "BYTES")]
+    /// Limit incoming transfers, in bytes per second, such as 50MB [default: unlimited]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle: Option<u64>,
-    /// Give out at most so many bytes a second to nodes that gain ranges [default: unlimited]
-    #[arg(long, value_name = "BYTES")]
+    /// Limit outgoing transfers, in bytes per second [default: unlimited]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle_out: Option<u64>,
-    /// Copy at most so many bytes a second from any one other zone [default: unlimited]
-    #[arg(long, value_name = "BYTES")]
+    /// Limit incoming transfers from each other zone, in bytes per second [default: unlimited]
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     pub throttle_zone: Option<u64>,
-    /// Copy at most so many ranges at once [default: 4 from each node that has them]
+    /// Maximum concurrent incoming slot transfers [default: 4 per source node]
     #[arg(long, value_name = "N")]
     pub streams: Option<usize>,
-    /// Give out at most so many ranges at once [default: unlimited]
+    /// Maximum concurrent outgoing slot transfers [default: unlimited]
     #[arg(long, value_name = "N")]
     pub streams_out: Option<usize>,
 }

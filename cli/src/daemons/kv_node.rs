@@ -8,14 +8,72 @@ use std::{
 
 use annulus_kv::{CopyLimits, KvConfig, Server};
 use annulus_ring::{NodeId, RingName, Zone};
+use clap::Args;
 use serde::Deserialize;
 
 use crate::{
-    args::{DEFAULT_WEIGHT, Global, kv::KvServeArgs},
-    closing::Closing,
-    config::{self, required},
+    daemons::{
+        closing::Closing,
+        config::{self, DEFAULT_WEIGHT, required},
+        copying::CopyingArgs,
+    },
     exit::{Failure, Result},
+    input::{
+        Global,
+        values::{self, parse_address, parse_rate},
+    },
 };
+
+/// `annulus kv serve`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct KvServeArgs {
+    /// Configuration file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Ring name
+    #[arg(long)]
+    pub ring: Option<RingName>,
+    /// Node name
+    #[arg(long)]
+    pub node: Option<NodeId>,
+    /// Failure domain; a slot's replicas are spread across zones
+    #[arg(long)]
+    pub zone: Option<Zone>,
+    /// Weight relative to other nodes [default: 100]
+    #[arg(long)]
+    pub weight: Option<u32>,
+    /// Address to listen on
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub listen: Option<SocketAddr>,
+    /// Address that peers and clients connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
+    /// Data directory
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Serve `/metrics` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub metrics: Option<SocketAddr>,
+    /// How fast ranges move through it.
+    #[command(flatten)]
+    pub copying: CopyingArgs,
+    /// Do not slow down transfers when they delay client requests
+    #[arg(long)]
+    pub no_ease: bool,
+    /// Before a switch, repeat one in N reads on the incoming replica, and recopy the slot on a
+    /// mismatch [default: off]
+    #[arg(long, value_name = "N")]
+    pub shadow_reads: Option<u32>,
+    /// Delay replication responses (for tests)
+    #[arg(long, hide = true, value_name = "MS")]
+    pub replicate_delay_ms: Option<u64>,
+    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    #[arg(long)]
+    pub insecure: bool,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    pub until_stdin_closes: bool,
+}
 
 /// Keys of the configuration file; README.md has them with their defaults.
 pub const KEYS: &[&str] = &[
@@ -50,8 +108,11 @@ struct File {
     data_dir: Option<PathBuf>,
     control: Option<Vec<String>>,
     metrics_listen: Option<SocketAddr>,
+    #[serde(default, deserialize_with = "rate")]
     copy_bytes_per_second: Option<u64>,
+    #[serde(default, deserialize_with = "rate")]
     serve_bytes_per_second: Option<u64>,
+    #[serde(default, deserialize_with = "rate")]
     zone_bytes_per_second: Option<u64>,
     copy_streams: Option<usize>,
     serve_streams: Option<usize>,
@@ -75,19 +136,14 @@ pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
         None => File::default(),
     };
     let config = settings(global, args, file)?;
-    let server = Server::start(config).await.map_err(|error| {
-        Failure::failed(
-            format!("cannot start: {error}"),
-            "correct what it names, and start it again",
-        )
-    })?;
+    let server = Server::start(config).await.map_err(super::cannot_start)?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", server.local_addr());
     let why = tokio::select! {
         why = closing.wait(args.until_stdin_closes) => why,
         // What was not synced cannot be acknowledged: a supervisor starts it again.
         fault = server.failed() => {
-            return Err(Failure::failed(fault, "start it again; it recovers from its data directory"));
+            return Err(Failure::failed(fault, "restart the process; it recovers from its data directory"));
         }
     };
     eprintln!("{why}: stopping");
@@ -123,7 +179,7 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
     let control = file.control.unwrap_or_else(|| global.endpoints.clone());
     let control = control
         .iter()
-        .map(|text| config::endpoint(text, "--endpoints"))
+        .map(|text| values::endpoint(text, "--endpoints"))
         .collect::<Result<Vec<_>>>()?;
     let weight = config::weight(args.weight.or(file.weight).unwrap_or(DEFAULT_WEIGHT))?;
     let advertise = args.advertise.clone().or(file.advertise);
@@ -141,7 +197,7 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
     );
     Ok(KvConfig {
         advertise: advertise
-            .map(|text| config::endpoint(&text, "--advertise"))
+            .map(|text| values::endpoint(&text, "--advertise"))
             .transpose()?,
         weight,
         metrics_listen,
@@ -156,4 +212,30 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
             .unwrap_or(0),
         ..base
     })
+}
+
+/// Reads bytes per second from an integer or from a string such as `"50MB"`.
+fn rate<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    let text = match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => text,
+        other => other.to_string(),
+    };
+    parse_rate(&text)
+        .map(Some)
+        .map_err(serde::de::Error::custom)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_in_the_file_are_integers_or_sizes() {
+        let text = "copy_bytes_per_second = 1_000\nserve_bytes_per_second = '50MB'";
+        let file: File = toml::from_str(text).expect("valid");
+        assert_eq!(file.copy_bytes_per_second, Some(1_000));
+        assert_eq!(file.serve_bytes_per_second, Some(50_000_000));
+        assert_eq!(file.zone_bytes_per_second, None);
+        assert!(toml::from_str::<File>("copy_bytes_per_second = -1").is_err());
+    }
 }

@@ -1,16 +1,78 @@
 //! `annulus redis serve`: the agent beside one Redis-protocol server.
 
+use std::{net::SocketAddr, path::PathBuf};
+
 use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig};
+use annulus_ring::{NodeId, RingName, Zone};
+use clap::{Args, Subcommand};
 
 use crate::{
-    args::{
-        Global,
-        redis::{RedisCommand, RedisServeArgs},
+    daemons::{
+        closing::Closing,
+        config::{self, DEFAULT_WEIGHT},
+        copying::CopyingArgs,
     },
-    closing::Closing,
-    config,
-    exit::{Failure, Result},
+    exit::Result,
+    input::{
+        Global,
+        values::{self, parse_address},
+    },
 };
+
+/// `annulus redis ..`.
+#[derive(Debug, Subcommand)]
+pub enum RedisCommand {
+    /// Run the agent for one Redis-protocol server, as a node of a cache ring
+    #[command(
+        after_help = "Example:\n  annulus redis serve --ring cache --node r1 --zone z1 --listen 127.0.0.1:7201 --data-dir data/r1"
+    )]
+    Serve(Box<RedisServeArgs>),
+}
+
+/// `annulus redis serve`.
+#[derive(Clone, Debug, Args)]
+pub struct RedisServeArgs {
+    /// Name of a ring created with `--kind cache`
+    #[arg(long)]
+    pub ring: RingName,
+    /// Node name
+    #[arg(long)]
+    pub node: NodeId,
+    /// Failure domain; a slot's replicas are spread across zones
+    #[arg(long)]
+    pub zone: Zone,
+    /// Weight relative to other nodes
+    #[arg(long, default_value_t = DEFAULT_WEIGHT)]
+    pub weight: u32,
+    /// Redis server as HOST:PORT or a redis:// URL. Pass a password through the environment,
+    /// because other users can see the command line
+    #[arg(
+        long,
+        env = "ANNULUS_REDIS_SERVER",
+        hide_env_values = true,
+        value_name = "ADDRESS",
+        default_value = "127.0.0.1:6379"
+    )]
+    pub server: String,
+    /// Address to listen on for transfers between agents; clients connect to Redis directly
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub listen: SocketAddr,
+    /// Address that other agents connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
+    /// Dedicated directory for the agent's state
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: PathBuf,
+    /// How fast entries move through it.
+    #[command(flatten)]
+    pub copying: CopyingArgs,
+    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    #[arg(long)]
+    pub insecure: bool,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    pub until_stdin_closes: bool,
+}
 
 /// Runs `annulus redis ..`.
 pub async fn run(global: &Global, command: RedisCommand) -> Result {
@@ -25,7 +87,7 @@ async fn serve(global: &Global, args: RedisServeArgs) -> Result {
     let control = global
         .endpoints
         .iter()
-        .map(|text| config::endpoint(text, "--endpoints"));
+        .map(|text| values::endpoint(text, "--endpoints"));
     let advertise = args.advertise.as_deref();
     let config = RedisNodeConfig {
         dir: args.data_dir,
@@ -35,18 +97,15 @@ async fn serve(global: &Global, args: RedisServeArgs) -> Result {
         weight: config::weight(args.weight)?,
         listen: args.listen,
         advertise: advertise
-            .map(|text| config::endpoint(text, "--advertise"))
+            .map(|text| values::endpoint(text, "--advertise"))
             .transpose()?,
         server: args.server,
         control: control.collect::<Result<_>>()?,
         copy_limits: args.copying.or(CopyLimits::default()),
     };
-    let node = RedisNode::start(config).await.map_err(|error| {
-        Failure::failed(
-            format!("cannot start: {error}"),
-            "correct what it names, and start it again",
-        )
-    })?;
+    let node = RedisNode::start(config)
+        .await
+        .map_err(super::cannot_start)?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", node.local_addr());
     let why = closing.wait(args.until_stdin_closes).await;

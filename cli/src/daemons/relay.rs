@@ -1,25 +1,55 @@
 //! `annulus relay`: serves the control plane's watch streams again.
 
+use std::{net::SocketAddr, path::PathBuf};
+
 use annulus_relay::{Config, Relay};
+use annulus_ring::RingName;
+use clap::Args;
 
 use crate::{
-    args::{Global, RelayArgs},
-    closing::Closing,
-    config,
+    daemons::closing::Closing,
     exit::{Failure, Result},
+    input::{
+        Global,
+        values::{self, parse_address},
+    },
 };
+
+/// `annulus relay`.
+#[derive(Clone, Debug, Args)]
+pub struct RelayArgs {
+    /// Servers or other relays to watch [default: the endpoints]
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
+    pub upstream: Vec<String>,
+    /// Address to listen on
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub listen: SocketAddr,
+    /// Rings to watch from startup; others are added on demand
+    #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',')]
+    pub rings: Vec<RingName>,
+    /// Cache snapshots in this directory and load them at startup
+    #[arg(long, value_name = "DIR")]
+    pub cache_dir: Option<PathBuf>,
+    /// Maximum number of concurrent watch streams
+    #[arg(long, value_name = "N", default_value_t = annulus_relay::STREAMS)]
+    pub watch_streams: u32,
+    /// Maximum number of watch streams per client address [default: no separate limit]
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    pub watch_streams_per_address: u32,
+    /// Serve `/metrics` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub metrics: Option<SocketAddr>,
+    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    #[arg(long)]
+    pub insecure: bool,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    pub until_stdin_closes: bool,
+}
 
 /// Runs `annulus relay` until a signal comes.
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
-    if !args.listen.ip().is_loopback() && !args.insecure {
-        return Err(Failure::usage(
-            format!(
-                "{} can be reached by others, and nothing is encrypted or authenticated",
-                args.listen
-            ),
-            "listen on a loopback address, or say --insecure",
-        ));
-    }
+    super::config::loopback_unless(args.insecure, "--listen", args.listen)?;
     let upstream = if args.upstream.is_empty() {
         &global.endpoints
     } else {
@@ -27,25 +57,20 @@ pub async fn run(global: &Global, args: RelayArgs) -> Result {
     };
     let upstream = upstream
         .iter()
-        .map(|text| config::endpoint(text, "--upstream"));
+        .map(|text| values::endpoint(text, "--upstream"));
     let mut config = Config::new(upstream.collect::<Result<_>>()?, args.listen);
     config.rings = args.rings;
     config.cache_dir = args.cache_dir;
     config.metrics_listen = args.metrics;
     config.streams.streams = args.watch_streams;
     config.streams.streams_per_address = args.watch_streams_per_address;
-    let mut relay = Relay::start(config).await.map_err(|error| {
-        Failure::failed(
-            format!("cannot start: {error}"),
-            "correct what it names, and start it again",
-        )
-    })?;
+    let mut relay = Relay::start(config).await.map_err(super::cannot_start)?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", relay.local_addr());
     let why = tokio::select! {
         why = closing.wait(args.until_stdin_closes) => why,
         () = relay.ended() => {
-            return Err(Failure::failed("it serves no more", "start it again; it has nothing to lose"));
+            return Err(Failure::failed("the relay stopped unexpectedly", "restart the relay; no data is lost"));
         }
     };
     eprintln!("{why}: stopping");

@@ -10,14 +10,47 @@ use annulus_control_plane::{
     Config, Ended, Server,
     config::{LimitConfig, LinkConfig, LogConfig, WatchConfig},
 };
+use clap::Args;
 use serde::Deserialize;
 
 use crate::{
-    args::ServeArgs,
-    closing::Closing,
-    config::{self, required},
+    daemons::{
+        closing::Closing,
+        config::{self, required},
+        kv_node,
+    },
     exit::{Failure, Result},
+    input::values::{self, from_one, parse_address},
 };
+
+/// `annulus serve`.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ServeArgs {
+    /// Configuration file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Unique server ID, from 1; never reuse one
+    #[arg(long, value_name = "N", value_parser = from_one::<u64>)]
+    pub id: Option<u64>,
+    /// Address to listen on
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub listen: Option<SocketAddr>,
+    /// Address that peers and clients connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
+    /// Directory for the Raft log and its snapshots
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Serve `/metrics` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub metrics: Option<SocketAddr>,
+    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    #[arg(long)]
+    pub insecure: bool,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    pub until_stdin_closes: bool,
+}
 
 /// Runs `annulus serve` until a signal comes.
 pub async fn run(args: &ServeArgs) -> Result {
@@ -25,16 +58,11 @@ pub async fn run(args: &ServeArgs) -> Result {
     make_parent(&config.data_dir).map_err(|error| {
         let shown = config.data_dir.display();
         Failure::failed(
-            format!("cannot make the parent of {shown}: {error}"),
-            "name another --data-dir",
+            format!("cannot create the parent of {shown}: {error}"),
+            "choose another --data-dir",
         )
     })?;
-    let server = Server::start(config).await.map_err(|error| {
-        Failure::failed(
-            format!("cannot start: {error}"),
-            "correct what it names, and start it again",
-        )
-    })?;
+    let server = Server::start(config).await.map_err(super::cannot_start)?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", server.local_addr());
     let why = tokio::select! {
@@ -42,10 +70,10 @@ pub async fn run(args: &ServeArgs) -> Result {
         // What raft cannot go on from ends the process: a supervisor starts it again.
         ended = server.ended() => {
             let reason = match ended {
-                Ended::Stopped => "it was stopped".to_owned(),
+                Ended::Stopped => "the server stopped".to_owned(),
                 Ended::Failed(reason) => reason,
             };
-            return Err(Failure::failed(reason, "start it again; it recovers from its data directory"));
+            return Err(Failure::failed(reason, "restart the process; it recovers from its data directory"));
         }
     };
     eprintln!("{why}: stopping");
@@ -65,7 +93,7 @@ fn make_parent(dir: &Path) -> std::io::Result<()> {
     for missing in above.into_iter().rev() {
         std::fs::create_dir(missing)?;
         if let Some(parent) = missing.parent() {
-            std::fs::File::open(parent)?.sync_all()?;
+            annulus_util::sync_directory(parent)?;
         }
     }
     Ok(())
@@ -97,24 +125,18 @@ fn settings(args: &ServeArgs) -> Result<Config> {
             let keys = config::Keys {
                 command: "annulus serve",
                 known: annulus_control_plane::config::KEYS,
-                other: ("annulus kv serve", crate::kv_node::KEYS),
+                other: ("annulus kv serve", kv_node::KEYS),
             };
             config::load(path, keys)?
         }
         None => File::default(),
     };
-    let id = match args.id {
-        Some(id) => Some(
-            NonZeroU64::new(id)
-                .ok_or_else(|| Failure::usage("--id 0", "number the servers 1, 2, 3, .."))?,
-        ),
-        None => file.server_id,
-    };
+    let id = args.id.and_then(NonZeroU64::new).or(file.server_id);
     let advertise = args.advertise.clone().or(file.advertise);
     let data_dir = args.data_dir.clone().or(file.data_dir);
     let settings = Config {
         advertise: advertise
-            .map(|text| config::endpoint(&text, "--advertise"))
+            .map(|text| values::endpoint(&text, "--advertise"))
             .transpose()?,
         insecure: args.insecure || file.insecure.unwrap_or(false),
         metrics_listen: args.metrics.or(file.metrics_listen),
@@ -135,7 +157,7 @@ fn settings(args: &ServeArgs) -> Result<Config> {
     settings.validate().map_err(|error| {
         Failure::usage(
             format!("{whence}{error}"),
-            "correct the flag or the file; README.md has every key with its default",
+            "correct the flag or the file; the configuration reference lists every key",
         )
     })?;
     Ok(settings)

@@ -53,7 +53,8 @@ impl Process {
             .open(&self.log)
             .map_err(|error| failed(&format!("log {}", self.log.display()), error))?;
         let both = log.try_clone().map_err(|error| failed("log", error))?;
-        let binary = std::env::current_exe().map_err(|error| failed("own binary", error))?;
+        let binary = std::env::current_exe()
+            .map_err(|error| failed("cannot locate the executable", error))?;
         let mut child = Command::new(binary)
             .args(&self.args)
             .arg("--until-stdin-closes")
@@ -79,7 +80,7 @@ impl Process {
         match child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => Err(Failure::failed(
-                format!("{} ended with {status}:\n{}", self.name, tail(&self.log)),
+                format!("{} exited with {status}:\n{}", self.name, tail(&self.log)),
                 format!("read {}", self.log.display()),
             )),
             Err(error) => Err(Failure::failed(
@@ -159,7 +160,7 @@ pub fn free_ports(count: usize, wanted: &[u16]) -> Result<Vec<u16>> {
     if held.len() < count {
         return Err(Failure::failed(
             format!("only {} of {count} loopback ports are free", held.len()),
-            "see with `ss -ltn` what holds them",
+            "find the processes that use them with `ss -ltn`",
         ));
     }
     Ok(held.into_iter().map(|(port, _)| port).collect())

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use annulus_client::{AdminClient, admin::Read};
 use annulus_ring::{NodeId, RingName};
 use tokio::net::TcpStream;
 
@@ -13,13 +14,16 @@ use super::{
     plan::{self, Plan},
 };
 use crate::{
-    args::{self, CreateArgs, Global, Output},
-    connect::Admin,
+    commands::{
+        cluster::initialize,
+        ring::{CreateArgs, bootstrap_request, create_request},
+    },
     exit::{Failure, Kind, Result},
 };
 
 /// How long servers and nodes may take to come up.
 const START_LIMIT: Duration = Duration::from_secs(20);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(25);
 
 /// All processes, and the way to ask them.
@@ -29,7 +33,7 @@ pub struct Cluster {
     /// host:port of each server, by number from 1.
     pub endpoints: Vec<String>,
     /// Asks any server.
-    pub admin: Admin,
+    pub admin: AdminClient,
     dir: PathBuf,
     node_ports: Vec<u16>,
     throttle_bytes_per_s: u64,
@@ -42,7 +46,7 @@ impl Cluster {
         std::fs::create_dir_all(&logs).map_err(|error| {
             Failure::usage(
                 format!("{}: {error}", logs.display()),
-                "name a directory to write to",
+                "choose a writable directory",
             )
         })?;
         let wanted: &[u16] = if well_known_ports {
@@ -60,16 +64,12 @@ impl Cluster {
             .zip(&endpoints)
             .map(|(id, endpoint)| server(id, endpoint, dir, &logs))
             .collect();
-        let global = Global {
-            endpoints: endpoints.clone(),
-            output: Output::Table,
-            timeout: Duration::from_secs(5),
-        };
+        let admin = crate::admin::connect(&endpoints, CALL_TIMEOUT)?;
         let mut cluster = Self {
             servers,
             nodes: Vec::new(),
             endpoints,
-            admin: Admin::new(&global)?,
+            admin,
             dir: dir.to_owned(),
             node_ports,
             throttle_bytes_per_s: plan.throttle_bytes_per_s,
@@ -104,12 +104,12 @@ impl Cluster {
         for endpoint in self.endpoints.clone() {
             while TcpStream::connect(&endpoint).await.is_err() {
                 let failure =
-                    Failure::failed(format!("{endpoint} does not listen"), "read the logs");
+                    Failure::failed(format!("{endpoint} is not listening"), "read the logs");
                 self.again(failure, deadline).await?;
             }
         }
         loop {
-            match self.admin.init_cluster(&servers, None).await {
+            match initialize(&servers, None, CALL_TIMEOUT).await {
                 Ok(_) => break,
                 Err(failure) => self.again(failure, deadline).await?,
             }
@@ -125,7 +125,7 @@ impl Cluster {
             seed: 0,
             soak: Some(plan::SOAK),
             grace: Some(plan::GRACE),
-            kind: args::Kind::Durable,
+            kind: crate::commands::ring::Kind::Durable,
             warm_up: None,
             hit_ratio: None,
             stop_when_isolated: false,
@@ -134,7 +134,7 @@ impl Cluster {
             accept: false,
         };
         loop {
-            match self.admin.create_ring(&create).await {
+            match self.admin.create_ring(create_request(&create)).await {
                 Ok(_) => break,
                 Err(failure) => self.again(failure, deadline).await?,
             }
@@ -148,7 +148,8 @@ impl Cluster {
             .collect();
         // Refused as long as a node has not said hello.
         loop {
-            match self.admin.found_ring(&ring, &founders, false).await {
+            let request = bootstrap_request(&ring, &founders, false);
+            match self.admin.found_ring(request).await {
                 Ok(_) => return Ok(()),
                 Err(failure) => self.again(failure, deadline).await?,
             }
@@ -156,13 +157,20 @@ impl Cluster {
     }
 
     /// Waits a moment before the next try; fails for good at the deadline or if a child ended.
-    async fn again(&mut self, failure: Failure, deadline: Instant) -> Result {
+    async fn again(&mut self, failure: impl Into<Failure>, deadline: Instant) -> Result {
+        let failure: Failure = failure.into();
         self.check()?;
         if Instant::now() >= deadline || failure.kind() == Kind::Usage {
             return Err(failure);
         }
         tokio::time::sleep(ASK_EVERY).await;
         Ok(())
+    }
+
+    /// Number of the leader, if one is known to a server that answers for it.
+    pub async fn leader(&self) -> Option<u64> {
+        let status = self.admin.cluster_status(Read::Linearizable).await.ok()?;
+        (status.leader_id != 0).then_some(status.leader_id)
     }
 
     /// Fails if a process ended by itself.

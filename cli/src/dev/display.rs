@@ -7,7 +7,7 @@ use std::{
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use crate::render::grouped;
+use crate::output::render::grouped;
 
 /// How often plain lines repeat what has not changed in kind.
 const PLAIN_EVERY: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ impl Bars {
                 .progress_chars("=> "),
         );
         copies.set_prefix("copies");
-        let (load, verdict) = (line("load"), line("verdict"));
+        let (load, verdict) = (line("load"), line("checks"));
         Self {
             all,
             nodes,

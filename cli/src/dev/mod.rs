@@ -28,15 +28,37 @@ use annulus_kv::{
     KvClient,
     load::{Load, LoadConfig},
 };
+use clap::Args;
 
 use self::{cluster::Cluster, display::Display, plan::Plan, summary::Summary};
 use crate::{
-    args::{DevArgs, Global},
-    closing::Closing,
+    admin::survey,
+    commands::kv,
+    daemons::closing::Closing,
     exit::{Failure, Result},
-    kv,
-    render::{self, grouped},
+    input::Global,
+    output::render::{self, grouped},
 };
+
+/// `annulus dev`.
+#[derive(Clone, Debug, Args)]
+pub struct DevArgs {
+    /// Load keys from this file, one per line, instead of synthetic keys
+    #[arg(long, value_name = "FILE")]
+    pub keys: Option<PathBuf>,
+    /// Number of synthetic keys [default: 100000, with --short 20000]
+    #[arg(long, value_name = "N", conflicts_with = "keys")]
+    pub key_count: Option<usize>,
+    /// Keep data and logs here instead of in a temporary directory
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Keep the cluster running after the demo
+    #[arg(long)]
+    pub serve: bool,
+    /// Run a shorter demo with fewer keys
+    #[arg(long)]
+    pub short: bool,
+}
 
 /// How long one operation of the load may take before its caller gives up.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -66,7 +88,8 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
             serve(&cluster, &mut closing).await;
             Ok(())
         }
-        told => told,
+        Ok(()) => Ok(()),
+        Err(failure) => Err(survey::diagnose(&cluster.endpoints, failure).await),
     };
     cluster.stop().await;
     if told.is_err() {
@@ -98,7 +121,7 @@ async fn tell(
     first_write(&client, &plan.keys[0]).await?;
     let ready = start.elapsed();
     display.say(format!(
-        "ready in {:.2} s: ring founded, first write read back",
+        "ready in {:.2} s: ring bootstrapped, first write read back",
         ready.as_secs_f64()
     ));
 
@@ -151,8 +174,8 @@ async fn first_write(client: &KvClient, key: &[u8]) -> Result {
     match client.get(key).await.map_err(kv::failure)?.value {
         Some(value) if value == "ready" => Ok(()),
         found => Err(Failure::failed(
-            format!("the first write was acknowledged and reads as {found:?}"),
-            "this must not happen: keep the logs and report it",
+            format!("the first write was acknowledged, but a read returned {found:?}"),
+            "this is a bug: keep the logs and report it",
         )),
     }
 }
@@ -171,7 +194,7 @@ async fn serve(cluster: &Cluster, closing: &mut Closing) {
          \n  annulus kv get {ring} greeting\
          \n  annulus watch {ring}                  # leave it open while you\
          \n  annulus node drain {ring} n5\
-         \n  kill -9 the process of a server, and ask again\n"
+         \n  # then kill -9 a server process and repeat these commands\n"
     );
     let why = closing.wait(false).await;
     eprintln!("{why}: stopping");
@@ -193,7 +216,7 @@ impl Home {
             });
         };
         let unusable = |error: std::io::Error| {
-            let next = "name a directory to write to";
+            let next = "choose a writable directory";
             Failure::usage(format!("--data-dir {}: {error}", dir.display()), next)
         };
         std::fs::create_dir_all(dir).map_err(unusable)?;
@@ -201,7 +224,7 @@ impl Home {
         if std::fs::read_dir(dir).map_err(unusable)?.next().is_some() {
             return Err(Failure::usage(
                 format!("--data-dir {} is not empty", dir.display()),
-                "name a new or empty directory",
+                "choose a new or empty directory",
             ));
         }
         // Children get it as an argument and must not depend on where they are started.

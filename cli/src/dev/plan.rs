@@ -6,9 +6,9 @@ use annulus_kv::limits::MAX_KEY_BYTES;
 use bytes::Bytes;
 
 use crate::{
-    args::DevArgs,
+    dev::DevArgs,
     exit::{Failure, Result},
-    key,
+    input::key,
 };
 
 /// Name of the ring.
@@ -57,10 +57,10 @@ impl Plan {
             Some(path) => {
                 let file = key::read_file(path)?;
                 if file.empty_lines > 0 {
-                    notes.push(format!("{} empty line(s) are no keys", file.empty_lines));
+                    notes.push(format!("skipped {} empty line(s)", file.empty_lines));
                 }
                 if file.repeated_lines > 0 {
-                    notes.push(format!("{} line(s) repeat a key", file.repeated_lines));
+                    notes.push(format!("skipped {} duplicate key(s)", file.repeated_lines));
                 }
                 file.keys
             }
@@ -77,13 +77,13 @@ impl Plan {
                     long.len(),
                     MAX_KEY_BYTES
                 ),
-                "shorten it, or leave the line away",
+                "shorten or remove the key",
             ));
         }
         if keys.len() < 2 * WRITERS {
             return Err(Failure::usage(
                 format!("{} keys are too few for {WRITERS} writers", keys.len()),
-                format!("give at least {}", 2 * WRITERS),
+                format!("use at least {}", 2 * WRITERS),
             ));
         }
         let throttle_bytes_per_s = throttle(&keys);

@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use annulus_client::admin::Read;
 use annulus_kv::load::Running;
-use annulus_ring::{NodeId, RingName};
+use annulus_proto::v1::{self, MutationResponse};
+use annulus_ring::RingName;
 
 use super::{
     cluster::{Cluster, node_name},
@@ -11,9 +13,11 @@ use super::{
     plan::{self, Plan},
 };
 use crate::{
-    connect::Accepted,
     exit::{Failure, Result},
-    views::{RingView, nodes_by_state},
+    output::{
+        hints,
+        views::{RingView, nodes_by_state},
+    },
 };
 
 /// How long one change may take: on a busy machine much longer than usual.
@@ -101,23 +105,22 @@ impl Story<'_> {
         self.calm(plan.calm).await?;
 
         let joiner = node_name(plan::JOINER);
-        let node: NodeId = joiner.parse().expect("a plain word is a name");
         self.display.say(format!(
             "joining {joiner}, a seventh node, in {}",
             plan::zone(plan::JOINER)
         ));
         self.cluster.start_node(plan::JOINER)?;
         let start = Instant::now();
+        let request = v1::JoinNodeRequest {
+            ring: ring.to_string(),
+            node: joiner.clone(),
+            ..Default::default()
+        };
         let accepted = loop {
             // Refused until the node has said hello.
-            match self
-                .cluster
-                .admin
-                .join(&ring, &node, (None, None), false, None)
-                .await
-            {
+            match self.cluster.admin.join_node(request.clone()).await {
                 Ok(accepted) => break accepted,
-                Err(failure) if start.elapsed() > CHANGE_LIMIT => return Err(failure),
+                Err(failure) if start.elapsed() > CHANGE_LIMIT => return Err(failure.into()),
                 Err(_) => self.look().await?,
             };
         };
@@ -128,9 +131,13 @@ impl Story<'_> {
         self.calm(plan.calm).await?;
 
         let leaver = node_name(plan::LEAVER);
-        let node: NodeId = leaver.parse().expect("a plain word is a name");
         self.display.say(format!("draining {leaver}"));
-        let accepted = self.cluster.admin.drain(&ring, &node, None, None).await?;
+        let request = v1::DrainNodeRequest {
+            ring: ring.to_string(),
+            node: leaver.clone(),
+            ..Default::default()
+        };
+        let accepted = self.cluster.admin.drain_node(request).await?;
         let drain = self
             .follow(accepted, "drain", &leaver, Leader::Lives)
             .await?;
@@ -138,7 +145,7 @@ impl Story<'_> {
         self.until_gone(&leaver).await?;
         self.cluster.stop_node(plan::LEAVER).await;
         self.display
-            .say(format!("{leaver} is removed, its process stopped"));
+            .say(format!("{leaver} was removed and its process stopped"));
         self.calm(plan.calm).await
     }
 
@@ -159,14 +166,20 @@ impl Story<'_> {
     async fn ring(&mut self) -> Result<Option<RingView>> {
         tokio::time::sleep(ASK_EVERY).await;
         self.cluster.check()?;
-        let ring = self.cluster.admin.ring_quietly(&self.name).await.ok();
+        let ring = self
+            .cluster
+            .admin
+            .ring(&self.name, Read::Linearizable)
+            .await
+            .map(RingView::from)
+            .ok();
         let counts = self.load.counts();
         let mut picture = Picture {
             ops_per_s: self.rate.per_second(counts.reads + counts.acknowledged()),
             lost: counts.lost,
             wrong: counts.wrong_reads,
             epoch: self.figures.epoch,
-            nodes: "no leader answers".to_owned(),
+            nodes: "leader unreachable".to_owned(),
             ..Picture::default()
         };
         if let Some(ring) = &ring {
@@ -185,13 +198,12 @@ impl Story<'_> {
 
     async fn follow(
         &mut self,
-        accepted: Accepted,
+        accepted: MutationResponse,
         kind: &str,
         node: &str,
         leader: Leader,
     ) -> Result<ChangeFigures> {
-        accepted
-            .notes
+        hints::notes(&accepted, &self.name)
             .iter()
             .for_each(|note| self.display.say(format!("note: {note}")));
         let start = Instant::now();
@@ -201,12 +213,12 @@ impl Story<'_> {
             ranges: 0,
             copies: 0,
         };
-        let mut waits_for = String::from("the leader's answer");
+        let mut waits_for = String::from("a response from the leader");
         loop {
             if start.elapsed() > CHANGE_LIMIT {
                 return Err(Failure::failed(
                     format!(
-                        "{kind} of {node} is not done after {CHANGE_LIMIT:?}; it waits for {waits_for}"
+                        "{kind} of {node} is not done after {CHANGE_LIMIT:?}; waiting for {waits_for}"
                     ),
                     "read the logs",
                 ));
@@ -246,12 +258,12 @@ impl Story<'_> {
                 format!(
                     "{kind} of {node} was done before the leader could be killed while copying"
                 ),
-                "give more keys with --keys or --key-count",
+                "use more keys with --keys or --key-count",
             ));
         }
         seen.took = start.elapsed();
         self.display.say(format!(
-            "{kind} of {node} is done in {:.1} s: {} ranges have a new list, {} copies",
+            "{kind} of {node} is done in {:.1} s: {} slots have a new replica set, {} copies",
             seen.took.as_secs_f64(),
             seen.ranges,
             seen.copies
@@ -261,25 +273,25 @@ impl Story<'_> {
 
     /// SIGKILL for the leader; another must lead before it is started again.
     async fn kill_leader(&mut self, copied: (u32, u32)) -> Result {
-        let Some(server) = self.cluster.admin.leader().await else {
+        let Some(server) = self.cluster.leader().await else {
             return Ok(()); // None leads at this moment: the next look tries again.
         };
         self.cluster.kill_server(server).await?;
         let start = Instant::now();
         let (done, all) = copied;
         self.display.say(format!(
-            "server {server}, the leader, is killed at {done}/{all} copies"
+            "killed the leader, server {server}, at {done}/{all} copies"
         ));
         let leaderless = loop {
             if start.elapsed() > CHANGE_LIMIT {
                 return Err(Failure::failed(
-                    format!("no server leads {CHANGE_LIMIT:?} after server {server} was killed"),
+                    format!("no leader {CHANGE_LIMIT:?} after server {server} was killed"),
                     "read the logs of the servers",
                 ));
             }
-            match self.cluster.admin.leader().await {
+            match self.cluster.leader().await {
                 Some(id) if id != server => {
-                    self.display.say(format!("server {id} leads"));
+                    self.display.say(format!("server {id} is the new leader"));
                     break start.elapsed();
                 }
                 _ => self.look().await?,
@@ -289,8 +301,7 @@ impl Story<'_> {
             self.look().await?;
         }
         self.cluster.start_server(server)?;
-        self.display
-            .say(format!("server {server} is started again"));
+        self.display.say(format!("restarted server {server}"));
         self.figures.kill = Some(Kill {
             server,
             copied,
@@ -315,7 +326,7 @@ impl Story<'_> {
             if start.elapsed() > CHANGE_LIMIT {
                 return Err(Failure::failed(
                     format!("{node} is still a member {CHANGE_LIMIT:?} after its drain"),
-                    "read the logs: its retained copies are not released",
+                    "read the logs: its retained replicas have not been deleted",
                 ));
             }
         }

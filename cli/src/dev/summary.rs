@@ -5,14 +5,13 @@ use std::{
     time::Duration,
 };
 
-use serde::{Serialize, Serializer, ser::SerializeStruct};
-
 use annulus_kv::load::{Filled, Report};
+use serde::{Serialize, Serializer, ser::SerializeStruct};
 
 use super::story::{ChangeFigures, Figures};
 use crate::{
     exit::{Failure, Result},
-    render::{Render, Wide, grouped},
+    output::render::{Render, Wide, grouped},
 };
 
 /// Everything that is said at the end.
@@ -49,14 +48,14 @@ impl Summary {
         let (lost, wrong) = (counts.lost, counts.wrong_reads);
         let mut message = format!("{lost} acknowledged writes lost, {wrong} wrong reads");
         if *unread > 0 {
-            message.push_str(&format!(", {unread} keys that no node would read"));
+            message.push_str(&format!(", {unread} unreadable keys"));
         }
         for violation in violations {
             message.push_str(&format!("\n    {violation}"));
         }
         Err(Failure::failed(
             message,
-            "this must not happen: keep the logs and report it",
+            "this is a bug: keep the logs and report it",
         ))
     }
 }
@@ -79,17 +78,17 @@ impl Render for Summary {
         let (writes, deletes) = (grouped(counts.acknowledged()), grouped(counts.deletes));
         row(
             "writes acknowledged",
-            format!("{writes}, deletes among them {deletes}"),
+            format!("{writes}, including {deletes} deletes"),
         )?;
-        row("reads judged", grouped(counts.reads))?;
+        row("reads checked", grouped(counts.reads))?;
         row(
             "steady load",
             format!("{} operations/s", grouped(self.ops_per_s)),
         )?;
         let (refused, unknown) = (grouped(counts.refused), grouped(counts.unknown));
         row(
-            "given up by their callers",
-            format!("{refused} not done, {unknown} of unknown outcome"),
+            "failed operations",
+            format!("{refused} not applied, {unknown} with unknown outcome"),
         )?;
         for (kind, change) in [("join", &self.figures.join), ("drain", &self.figures.drain)] {
             let Some(ChangeFigures {
@@ -105,14 +104,14 @@ impl Render for Summary {
             let took = seconds(*took);
             row(
                 kind,
-                format!("{node} in {took}: {ranges} ranges moved, {copies} copies"),
+                format!("{node} in {took}: {ranges} slots moved, {copies} copies"),
             )?;
         }
         match &self.figures.kill {
             Some(kill) => row(
                 "leader killed",
                 format!(
-                    "server {} at {}/{} copies; another led after {}",
+                    "server {} at {}/{} copies; new leader after {}",
                     kill.server,
                     kill.copied.0,
                     kill.copied.1,
@@ -121,7 +120,7 @@ impl Render for Summary {
             )?,
             None => row("leader killed", "NO".to_owned())?,
         }
-        row("newest epoch", self.figures.epoch.to_string())?;
+        row("latest epoch", self.figures.epoch.to_string())?;
         row("every key read back in", seconds(self.read_back))?;
         row("acknowledged writes lost", grouped(counts.lost))?;
         row("wrong reads", grouped(counts.wrong_reads))

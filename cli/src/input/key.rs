@@ -3,15 +3,28 @@
 //! Nothing is trimmed, added or normalised: a key with a newline at its end is another key.
 
 use std::{
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     io::{BufRead, BufReader, Read},
     path::Path,
 };
 
-use crate::{
-    args::KeyArgs,
-    exit::{Failure, Result},
-};
+use clap::Args;
+
+use crate::exit::{Failure, Result};
+
+/// A key, byte by byte.
+#[derive(Clone, Debug, Args)]
+pub struct KeyArgs {
+    /// Key, used byte for byte
+    #[arg(required_unless_present = "stdin", conflicts_with = "stdin")]
+    pub key: Option<OsString>,
+    /// Decode the key from hexadecimal
+    #[arg(long)]
+    pub hex: bool,
+    /// Read the key from standard input, including any trailing newline
+    #[arg(long)]
+    pub stdin: bool,
+}
 
 /// The bytes of the key that the command line names.
 ///
@@ -74,7 +87,7 @@ fn decoded(digits: &[u8]) -> Result<Vec<u8>> {
         let shown = String::from_utf8_lossy(digits);
         Failure::usage(
             format!("{shown:?} is not hexadecimal: {error}"),
-            "write two digits a byte, such as 00ff, or leave --hex away",
+            "use two digits per byte, such as 00ff, or omit --hex",
         )
     })
 }
@@ -105,14 +118,14 @@ pub struct KeyFile {
 /// Usage, if the file cannot be read or has no key.
 pub fn read_file(path: &Path) -> Result<KeyFile> {
     let shown = path.display();
-    let next = "name a readable file with one key a line";
+    let next = "pass a readable file with one key per line";
     let file = std::fs::File::open(path)
         .map_err(|error| Failure::usage(format!("keys {shown}: {error}"), next))?;
     let file = read_lines(BufReader::new(file))
         .map_err(|error| Failure::usage(format!("keys {shown}: {error}"), next))?;
     if file.keys.is_empty() {
         return Err(Failure::usage(
-            format!("keys {shown}: no line holds a key"),
+            format!("keys {shown}: the file contains no keys"),
             next,
         ));
     }

@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<Spans, String> {
     let slot = |text: &str| {
         text.trim()
             .parse::<u32>()
-            .map_err(|_| format!("{text:?} is no slot; write numbers, such as 3,5-7"))
+            .map_err(|_| format!("{text:?} is not a slot; write numbers, such as 3,5-7"))
     };
     let mut spans = Vec::new();
     for part in text.split(',') {

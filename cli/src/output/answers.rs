@@ -3,26 +3,23 @@
 use annulus_proto::{convert, v1};
 
 use crate::{
-    args::slots,
-    views::{
-        ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView, RingView,
-        ServerView, TransitionView, WarmUpView, WaveView,
+    input::slots,
+    output::{
+        hints,
+        views::{
+            ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView, RingView,
+            ServerView, TransitionView, WarmUpView, WaveView,
+        },
     },
 };
 
 impl From<v1::Freshness> for FreshnessView {
     fn from(freshness: v1::Freshness) -> Self {
-        let v1::Freshness {
-            server_id,
-            applied_index,
-            age_ms,
-            linearizable,
-        } = freshness;
         Self {
-            server_id: server_id.into(),
-            applied_index: applied_index.into(),
-            linearizable,
-            age_ms: age_ms.into(),
+            server_id: freshness.server_id.into(),
+            applied_index: freshness.applied_index.into(),
+            linearizable: freshness.linearizable,
+            age_ms: freshness.age_ms.into(),
         }
     }
 }
@@ -55,7 +52,13 @@ impl From<v1::ClusterStatus> for ClusterView {
 }
 
 impl From<v1::RingStatus> for RingView {
-    fn from(ring: v1::RingStatus) -> Self {
+    fn from(mut ring: v1::RingStatus) -> Self {
+        let waits = ring
+            .transition
+            .iter_mut()
+            .flat_map(|it| &mut it.waiting_for);
+        let reasons = ring.changes.iter_mut().map(|change| &mut change.reason);
+        hints::fill_all(waits.chain(reasons).chain(&mut ring.warnings), &ring.ring);
         let counts = |counts: Vec<v1::EpochCount>| {
             let view = |at: v1::EpochCount| EpochCountView {
                 epoch: at.epoch.into(),
@@ -142,21 +145,13 @@ impl From<v1::ChangeStatus> for ChangeView {
             Ok(v1::ChangeState::Refused) => "refused",
             Ok(v1::ChangeState::Unspecified) | Err(_) => "unknown",
         };
-        let v1::ChangeStatus {
-            id,
-            kind,
-            node,
-            reason,
-            about,
-            ..
-        } = change;
         Self {
-            id: id.into(),
-            kind,
-            node,
-            about,
+            id: change.id.into(),
+            kind: change.kind,
+            node: change.node,
+            about: change.about,
             state,
-            reason,
+            reason: change.reason,
         }
     }
 }
@@ -195,17 +190,11 @@ fn object(sentence: String) -> String {
 
 impl From<v1::WaveStatus> for WaveView {
     fn from(wave: v1::WaveStatus) -> Self {
-        let v1::WaveStatus {
-            id,
-            owner,
-            successor,
-            ranges,
-        } = wave;
         Self {
-            id: id.into(),
-            owner,
-            successor,
-            ranges,
+            id: wave.id.into(),
+            owner: wave.owner,
+            successor: wave.successor,
+            ranges: wave.ranges,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use annulus_ring::{Member, Snapshot, placement};
 use serde::Serialize;
 
-use crate::render::Wide;
+use crate::output::render::Wide;
 
 /// One difference between two snapshots of a ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -122,21 +122,21 @@ impl fmt::Display for Change {
                     "{node} is a member: {state}, zone {zone}, weight {weight}"
                 )
             }
-            Self::MemberGone { node, state } => write!(f, "{node} is gone (was {state})"),
+            Self::MemberGone { node, state } => write!(f, "{node} left the ring (was {state})"),
             Self::MemberState { node, from, to } => write!(f, "{node} {from} -> {to}"),
-            Self::MemberMoved { node, from, to } => write!(f, "{node} listens at {to}, not {from}"),
+            Self::MemberMoved { node, from, to } => write!(f, "{node} address {from} -> {to}"),
             Self::MemberZone { node, from, to } => {
-                write!(f, "{node} is in zone {to}, not {from}")
+                write!(f, "{node} zone {from} -> {to}")
             }
-            Self::MemberWeight { node, from, to } => write!(f, "{node} weighs {to}, not {from}"),
+            Self::MemberWeight { node, from, to } => write!(f, "{node} weight {from} -> {to}"),
             Self::MemberAvailability { node, down: true } => {
-                write!(f, "{node} is down: tried last")
+                write!(f, "{node} is down; clients try it last")
             }
             Self::MemberAvailability { node, down: false } => write!(f, "{node} is up again"),
             Self::Lists { ranges, owners } => {
                 write!(
                     f,
-                    "{ranges} range(s) have a new list, {owners} of them a new owner"
+                    "{ranges} slot(s) have a new replica set, {owners} of them a new owner"
                 )
             }
             Self::TransitionBegan {
@@ -147,16 +147,13 @@ impl fmt::Display for Change {
             } => {
                 write!(
                     f,
-                    "transition {id} begins, {step}: {ranges} range(s), {copies} copies"
+                    "transition {id} begins, {step}: {ranges} slot(s), {copies} copies"
                 )
             }
             Self::TransitionStep { id, from, to } => write!(f, "transition {id} {from} -> {to}"),
             Self::TransitionEnded { id, settled: true } => write!(f, "transition {id} is settled"),
             Self::TransitionEnded { id, settled: false } => {
-                write!(
-                    f,
-                    "transition {id} is withdrawn: the lists are the old ones"
-                )
+                write!(f, "transition {id} was aborted: replica sets are unchanged")
             }
         }
     }
@@ -387,7 +384,7 @@ mod tests {
             told(&snapshot(1), &moving(2, Step::Prepared)),
             [
                 "n2 is a member: copying, zone z1, weight 100",
-                "transition 4 begins, prepared: 1 range(s), 1 copies",
+                "transition 4 begins, prepared: 1 slot(s), 1 copies",
             ]
         );
         assert_eq!(
@@ -401,15 +398,15 @@ mod tests {
             told(&moving(8, Step::Switched), &settled),
             [
                 "n2 copying -> active",
-                "1 range(s) have a new list, 0 of them a new owner",
+                "1 slot(s) have a new replica set, 0 of them a new owner",
                 "transition 4 is settled",
             ]
         );
         assert_eq!(
             told(&moving(8, Step::Copying), &snapshot(9)),
             [
-                "n2 is gone (was copying)",
-                "transition 4 is withdrawn: the lists are the old ones",
+                "n2 left the ring (was copying)",
+                "transition 4 was aborted: replica sets are unchanged",
             ]
         );
     }
@@ -418,7 +415,7 @@ mod tests {
     fn a_hand_over_changes_owners() {
         let mut new = snapshot(2);
         new.layout.slots.set(Slot(0), &[Handle(1), Handle(0)]);
-        let expected = ["1 range(s) have a new list, 1 of them a new owner"];
+        let expected = ["1 slot(s) have a new replica set, 1 of them a new owner"];
         assert_eq!(told(&snapshot(1), &new), expected);
     }
 }

@@ -7,14 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use annulus_client::{AdminClient, admin::Read};
 use annulus_ring::RingName;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
-    args::{Global, Output},
-    connect::Admin,
     exit::{Failure, Result},
-    views::{ChangeView, RingView},
+    input::{DEFAULT_ENDPOINTS, Global},
+    output::{
+        render::Output,
+        views::{ChangeView, RingView},
+    },
 };
 
 /// How often the control plane is asked.
@@ -23,13 +26,13 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 const PLAIN_EVERY: Duration = Duration::from_secs(2);
 
 /// Waits until the change has ended; Ctrl-C ends only the waiting.
-pub async fn wait(global: &Global, admin: &Admin, ring: &RingName, change: u64) -> Result {
+pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change: u64) -> Result {
     tokio::select! {
         ended = until_ended(admin, ring, change) => ended,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
             Err(Failure::unknown(
-                format!("stopped waiting; change {change} of ring {ring} goes on"),
+                format!("stopped waiting; change {change} of ring {ring} continues"),
                 how_to_go_on(global, ring, change),
             ))
         }
@@ -39,24 +42,29 @@ pub async fn wait(global: &Global, admin: &Admin, ring: &RingName, change: u64) 
 /// How to look at a running change, and how to withdraw it.
 pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
     let endpoints = global.endpoints.join(",");
-    let with = if endpoints == crate::args::DEFAULT_ENDPOINTS {
+    let with = if endpoints == DEFAULT_ENDPOINTS {
         String::new()
     } else {
         format!(" --endpoints {endpoints}")
     };
     format!(
-        "look with `annulus status{with}`, withdraw it with `annulus node abort {ring} {change}{with}`"
+        "follow it with `annulus status{with}`, or abort it with `annulus node abort \
+         {ring} {change}{with}`"
     )
 }
 
 /// Waits until the conversion that `begun` began took effect, in the epoch that is answered.
-pub async fn wait_until_converted(admin: &Admin, ring: &RingName, begun: u64) -> Result<u64> {
+pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
     let mut every = tokio::time::interval(ASK_EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
         // No answer is no end: the next server may know.
-        let Ok(status) = admin.ring_quietly(ring).await else {
+        let Ok(status) = admin
+            .ring(ring, Read::Linearizable)
+            .await
+            .map(RingView::from)
+        else {
             continue;
         };
         if status.converted_epoch.0 > begun {
@@ -64,22 +72,26 @@ pub async fn wait_until_converted(admin: &Admin, ring: &RingName, begun: u64) ->
         }
         if status.converting_since_epoch.0 != begun {
             return Err(Failure::failed(
-                "a member did not stop serving in time, so the conversion was given up and all is \
-                 as before",
-                "look at the nodes with `annulus status`, and ask for it again",
+                "the conversion was canceled because a node did not stop serving in time; \
+                 the ring is unchanged",
+                "check the nodes with `annulus status`, then retry",
             ));
         }
     }
 }
 
-async fn until_ended(admin: &Admin, ring: &RingName, change: u64) -> Result {
+async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Result {
     let mut meter = Meter::new(change);
     let mut every = tokio::time::interval(ASK_EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
         // No answer is no end: the change does not need us, and the next server may know.
-        let status = match admin.ring_quietly(ring).await {
+        let status = match admin
+            .ring(ring, Read::Linearizable)
+            .await
+            .map(RingView::from)
+        {
             Ok(status) => status,
             Err(error) => {
                 meter.no_answer(&error.to_string());
@@ -89,7 +101,7 @@ async fn until_ended(admin: &Admin, ring: &RingName, change: u64) -> Result {
         let Some(view) = status.change(change) else {
             return Err(Failure::failed(
                 format!("change {change} of ring {ring} is no longer listed"),
-                format!("`annulus ring show {ring}` lists the last changes"),
+                format!("`annulus ring show {ring}` lists recent changes"),
             ));
         };
         if let Some(end) = ended(view, ring) {
@@ -108,12 +120,12 @@ fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
     match *state {
         "done" => Some(Ok(())),
         "aborted" => Some(Err(Failure::failed(
-            format!("change {id}, {sentence}, was aborted: the lists are as before"),
-            format!("ask for it again; `annulus ring show {ring}` lists the last changes"),
+            format!("change {id}, {sentence}, was aborted: replica sets are unchanged"),
+            format!("submit it again; `annulus ring show {ring}` lists recent changes"),
         ))),
         "refused" => Some(Err(Failure::refused(
             format!("change {id}, {sentence}: {reason}"),
-            "it passed when it was queued; what was done before it made it impossible",
+            "the ring changed while this change was queued; check `annulus ring show RING`",
         ))),
         _ => None,
     }
@@ -167,7 +179,7 @@ impl Meter {
         self.line(
             &format!("change {}", self.change),
             (0, 0),
-            format!("no answer yet: {first}"),
+            format!("no response yet: {first}"),
         );
     }
 
@@ -213,7 +225,7 @@ pub fn say_accepted(global: &Global, sentence: &str, notes: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{exit::Kind, render::Wide};
+    use crate::{exit::Kind, output::render::Wide};
 
     fn change(state: &'static str) -> ChangeView {
         let (kind, node, reason) = ("join".to_owned(), "n7".to_owned(), "why".to_owned());

@@ -9,13 +9,23 @@ use std::{
     io::{self, Write},
 };
 
+pub use annulus_simulate::text::grouped;
+use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::{Serialize, Serializer};
 
-use crate::{
-    args::Output,
-    exit::{Failure, Result},
-};
+use crate::exit::{Failure, Result};
+
+/// How data is printed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Output {
+    /// Human-readable text
+    Table,
+    /// JSON; 64-bit integers are strings
+    Json,
+    /// CSV (`simulate` and `compare` only)
+    Csv,
+}
 
 /// A number of 64 bits: a decimal string in JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,22 +90,17 @@ pub fn print(output: Output, value: &impl Render) -> Result {
 /// # Errors
 /// See [`print`].
 pub fn print_item(output: Output, value: &impl Render) -> Result {
-    let mut bytes = Vec::new();
-    match output {
-        Output::Table => value.table(&mut bytes)?,
-        Output::Json => {
-            serde_json::to_writer(&mut bytes, value).map_err(io::Error::from)?;
-            bytes.push(b'\n');
-        }
-        Output::Csv => return Err(no_csv()),
+    if output != Output::Json {
+        return print(output, value);
     }
-    write_all(&bytes)
+    let line = serde_json::to_string(value).map_err(io::Error::from)? + "\n";
+    write_all(line.as_bytes())
 }
 
 fn no_csv() -> Failure {
     Failure::usage(
         "only `annulus simulate` and `annulus compare` print CSV",
-        "say -o json",
+        "use -o json",
     )
 }
 
@@ -144,20 +149,6 @@ pub fn span(ms: u64) -> String {
         60_000..3_600_000 => format!("{} min {} s", ms / 60_000, ms / 1_000 % 60),
         _ => format!("{} h {} min", ms / 3_600_000, ms / 60_000 % 60),
     }
-}
-
-/// A number with thousands set apart.
-#[must_use]
-pub fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (at, digit) in digits.char_indices() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 /// Bytes for people, from a number of them: three digits, rounded down.

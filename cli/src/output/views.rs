@@ -1,7 +1,7 @@
 //! What the control plane says of itself, in the forms that are printed.
 //!
 //! The fields and their names are what programs read from `-o json`: they are added, never
-//! renamed. See `crate::render` for why wide numbers are strings.
+//! renamed. See `crate::output::render` for why wide numbers are strings.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use std::{
 
 use serde::Serialize;
 
-use crate::render::{self, Render, Wide, span};
+use crate::output::render::{self, Render, Wide, span};
 
 /// Who answered, and how old the answer may be.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -32,7 +32,7 @@ impl FreshnessView {
         } else {
             let age = span(self.age_ms.0);
             format!(
-                "STALE: from server {} alone, which heard a leader {age} ago",
+                "STALE: local state of server {}, last contact with a leader {age} ago",
                 self.server_id
             )
         }
@@ -284,7 +284,7 @@ impl TransitionView {
     #[must_use]
     pub fn sentence(&self) -> String {
         format!(
-            "{} at step {} {}: {} range(s) change, copied {}/{}, verified {}/{}",
+            "{} at step {} {}: {} slot(s) change, copied {}/{}, verified {}/{}",
             self.id,
             self.step,
             self.step_name,
@@ -335,9 +335,9 @@ impl ClusterView {
             let id = self.freshness.server_id;
             return writeln!(
                 out,
-                "server {id} belongs to no cluster: `annulus cluster init` founds one, once and for \
-                 all its servers.\nIf it belonged to one, it was started without its own data \
-                 directory: give it that one back."
+                "server {id} belongs to no cluster: run `annulus cluster init` once, with \
+                 all servers in --endpoints in ID order.\nIf it was in a cluster before, \
+                 restart it with its original data directory."
             );
         }
         let leader = match (&self.leader_id, &self.leader_endpoint) {
@@ -375,7 +375,7 @@ impl ClusterView {
     pub fn servers_table(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
         writeln!(out)?;
-        let mut table = render::columns(&["SERVER", "ENDPOINT", "ROLE", "HEARD", "MATCHED"]);
+        let mut table = render::columns(&["SERVER", "ENDPOINT", "ROLE", "HEARTBEAT", "MATCHED"]);
         for server in &self.servers {
             let role = match (server.voter, Some(server.id) == self.leader_id) {
                 (_, true) => "leader",
@@ -388,7 +388,7 @@ impl ClusterView {
             let heard = match (&server.trouble, server.heard_ms_ago) {
                 _ if server.diverged => "DIVERGED".to_owned(),
                 (Some(_), None) => "DOWN".to_owned(),
-                (Some(_), Some(ms)) => format!("DOWN, heard {} ago", span(ms.0)),
+                (Some(_), Some(ms)) => format!("DOWN, last heartbeat {} ago", span(ms.0)),
                 (None, Some(ms)) => format!("{} ago", span(ms.0)),
                 (None, None) => "-".to_owned(),
             };
@@ -457,7 +457,7 @@ impl RingView {
     fn title(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,
-            "ring {}  epoch {}  layout epoch {}  checksum {}  2^{} ranges  rf {} w {} r {}{}",
+            "ring {}  epoch {}  layout epoch {}  checksum {}  2^{} slots  rf {} w {} r {}{}",
             self.ring,
             self.epoch,
             self.layout_epoch,
@@ -477,7 +477,7 @@ impl RingView {
             let ring = &self.ring;
             writeln!(
                 out,
-                "  not founded: `annulus ring found {ring} NODE..` does that"
+                "  not bootstrapped: run `annulus ring bootstrap {ring} NODE..`"
             )?;
         }
         writeln!(out, "  nodes       {}", nodes_by_state(&self.nodes))?;
@@ -493,8 +493,8 @@ impl RingView {
             let heard = node.heard();
             writeln!(
                 out,
-                "  {:<10}  {} at {}, last heard {heard}",
-                node.word.as_deref().unwrap_or("not linked"),
+                "  {:<10}  {} at {}, last heartbeat {heard}",
+                node.word.as_deref().unwrap_or("offline"),
                 node.node,
                 node.endpoint
             )?;
@@ -527,19 +527,19 @@ impl RingView {
             } = wave;
             writeln!(
                 out,
-                "  hand-over   wave {id}: {ranges} range(s) from {owner} to {successor}"
+                "  handover    batch {id}: {ranges} slot(s) from {owner} to {successor}"
             )?;
         }
-        writeln!(out, "  acting by   nodes: {}", by_epoch(&self.nodes_at))?;
+        writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
         writeln!(
             out,
-            "              watchers here: {}",
+            "              watchers of this server: {}",
             by_epoch(&self.watchers_at)
         )?;
         if self.short_ranges > 0 {
             writeln!(
                 out,
-                "  SHORT       {} range(s) have too few replicas",
+                "  WARNING     {} slot(s) have too few replicas",
                 self.short_ranges
             )?;
         }
@@ -547,7 +547,7 @@ impl RingView {
             let ranges = self.unspread_ranges;
             writeln!(
                 out,
-                "  UNSPREAD    {ranges} range(s) are in fewer zones than possible"
+                "  WARNING     {ranges} slot(s) are in fewer zones than possible"
             )?;
         }
         for pin in &self.pins {
@@ -561,7 +561,7 @@ impl RingView {
         if self.retained_copies > 0 {
             writeln!(
                 out,
-                "  retained    {} copies wait for grace and permit",
+                "  retained    {} replicas await their grace period and deletion authorization",
                 self.retained_copies
             )?;
         }
@@ -583,7 +583,7 @@ impl Render for RingView {
         )?;
         if self.kind == "cache" {
             let warm_up = match &self.warm_up {
-                None => "none, gainers begin cold".to_owned(),
+                None => "none, incoming replicas start cold".to_owned(),
                 Some(WarmUpView {
                     limit_ms,
                     hit_ratio_permille: 0,
@@ -591,7 +591,7 @@ impl Render for RingView {
                 Some(WarmUpView {
                     limit_ms,
                     hit_ratio_permille: hits,
-                }) => format!("until {hits} of 1000 hit, {} at most", span(limit_ms.0)),
+                }) => format!("until {hits} hits per 1000, {} at most", span(limit_ms.0)),
             };
             let isolated = if self.serve_when_isolated {
                 "serves"
@@ -601,11 +601,11 @@ impl Render for RingView {
             writeln!(out, "  cache       warm-up {warm_up}  isolated {isolated}")?;
         }
         if let Some(window_ms) = self.safety_window_ms {
-            writeln!(out, "  window      {}", span(window_ms.0))?;
+            writeln!(out, "  isolation   safety window {}", span(window_ms.0))?;
         }
         if !self.changes.is_empty() {
             writeln!(out)?;
-            let header = ["CHANGE", "KIND", "NODE", "ABOUT", "STATE", "REASON"];
+            let header = ["CHANGE", "KIND", "NODE", "DETAILS", "STATE", "REASON"];
             let mut table = render::columns(&header);
             for change in &self.changes {
                 let ChangeView {
@@ -631,7 +631,15 @@ impl Render for RingView {
 /// The writer's.
 pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
     let header = [
-        "NODE", "ZONE", "WEIGHT", "STATE", "OWNS", "HOLDS", "ADOPTED", "HEARD", "ENDPOINT",
+        "NODE",
+        "ZONE",
+        "WEIGHT",
+        "STATE",
+        "OWNED",
+        "REPLICAS",
+        "EPOCH",
+        "HEARTBEAT",
+        "ENDPOINT",
     ];
     let mut table = render::columns(&header);
     for node in nodes {
@@ -715,7 +723,7 @@ mod tests {
         let mut out = Vec::new();
         ring.screen(&mut out).expect("memory");
         let text = String::from_utf8(out).expect("text");
-        assert!(text.contains("transition  3 at step 3 copying: 40 range(s) change, copied 12/40"));
+        assert!(text.contains("transition  3 at step 3 copying: 40 slot(s) change, copied 12/40"));
         assert!(text.contains("waits for   n7 to copy 28 ranges"));
     }
 

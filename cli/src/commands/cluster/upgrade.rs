@@ -3,26 +3,33 @@
 use std::io::{self, Write};
 
 use annulus_proto::v1;
+use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    args::{Global, UpgradeCommand},
-    connect::Admin,
     exit::Result,
-    render::{self, Render, Wide},
+    input::Global,
+    output::render::{self, Render, Wide},
 };
 
+/// `annulus cluster upgrade ..`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Show the feature level and the version of each server and agent
+    Status,
+    /// Raise the feature level; this rules out a downgrade
+    Finalize,
+}
+
 pub async fn run(global: &Global, command: UpgradeCommand) -> Result {
-    let admin = Admin::new(global)?;
+    let admin = global.admin()?;
     match command {
         UpgradeCommand::Status => {
-            let status = admin.explained(admin.client.upgrade_status().await).await?;
+            let status = admin.upgrade_status().await?;
             render::print(global.output, &Status::from(status))
         }
         UpgradeCommand::Finalize => {
-            let response = admin
-                .explained(admin.client.finalize_upgrade().await)
-                .await?;
+            let response = admin.finalize_upgrade().await?;
             render::print(
                 global.output,
                 &Finalized {

@@ -8,15 +8,14 @@ use std::{
 use serde::Serialize;
 
 use crate::{
-    args::Global,
-    connect::Admin,
     exit::{Failure, Result},
-    render::{self, Render, Wide},
+    input::Global,
+    output::render::{self, Render, Wide},
 };
 
 pub async fn run(global: &Global) -> Result {
-    let admin = Admin::new(global)?;
-    let response = admin.explained(admin.client.verify_state().await).await?;
+    let admin = global.admin()?;
+    let response = admin.verify_state().await?;
     let servers = response.servers.iter().map(|server| Server {
         id: server.id.into(),
         state_hash: (!server.state_hash.is_empty()).then(|| hex::encode(&server.state_hash)),

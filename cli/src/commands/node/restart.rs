@@ -2,15 +2,15 @@
 
 use std::io::{self, Write};
 
+use annulus_client::AdminClient;
 use annulus_proto::v1::OkToRestartResponse;
 use annulus_ring::{NodeId, RingName};
 use serde::Serialize;
 
 use crate::{
-    args::Global,
-    connect::Admin,
     exit::{Failure, Result},
-    render::{self, Render},
+    input::Global,
+    output::render::{self, Render},
 };
 
 #[derive(Serialize)]
@@ -64,7 +64,7 @@ impl Render for Answer {
         {
             writeln!(
                 out,
-                "not {node}: slot {slot} would have {up} member(s) up, {need} are needed"
+                "cannot stop {node}: slot {slot} would have {up} live replica(s) and needs {need}"
             )?;
         }
         Ok(())
@@ -72,19 +72,24 @@ impl Render for Answer {
 }
 
 /// Prints the batches; whether the nodes can be stopped is the exit code.
-pub async fn run(global: &Global, admin: &Admin, ring: &RingName, nodes: &[NodeId]) -> Result {
+pub async fn run(
+    global: &Global,
+    admin: &AdminClient,
+    ring: &RingName,
+    nodes: &[NodeId],
+) -> Result {
     let answer = Answer::new(ring, admin.ok_to_restart(ring, nodes).await?);
     render::print(global.output, &answer)?;
     let blocked: Vec<&str> = answer.blocked.iter().map(|one| one.node.as_str()).collect();
     if !blocked.is_empty() {
         return Err(Failure::refused(
             format!("{} cannot be stopped now", blocked.join(", ")),
-            "wait until the others are back; `annulus status` shows who is missing",
+            "wait for the other nodes to recover; `annulus status` shows which are down",
         ));
     }
     if !nodes.is_empty() && !answer.together {
         return Err(Failure::refused(
-            "not all of them at once",
+            "these nodes cannot all be stopped at once",
             "stop one batch, wait until `annulus status` shows it up, then stop the next",
         ));
     }

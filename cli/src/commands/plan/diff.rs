@@ -11,7 +11,7 @@ use super::{
     table::amount,
     view::{Amount, Head, ListView, Outlook, PlanView},
 };
-use crate::render::{self, Hex64, Render, Wide, span};
+use crate::output::render::{self, Hex64, Render, Wide, span};
 
 /// Ranges shown in a table; all are in JSON.
 const RANGES: usize = 20;
@@ -139,12 +139,11 @@ impl Render for Diff {
         if !self.same_base {
             writeln!(
                 out,
-                "made on different layouts: a range that one of them leaves as it is may have \
-                 another list there"
+                "the plans start from different layouts: unchanged slots may also differ"
             )?;
         }
         if self.is_equal() {
-            return writeln!(out, "no difference: the same changes, the same lists");
+            return writeln!(out, "no difference: same changes and replica sets");
         }
         let (one, other) = (self.one.plan, self.other.plan);
         for (plan, changes) in [
@@ -159,12 +158,12 @@ impl Render for Diff {
             writeln!(out)?;
             let mut table = render::columns(&[
                 "PLAN",
-                "RANGES",
+                "SLOTS",
                 "COPIES",
                 "BYTES",
                 "TIME",
-                "HAND-OVERS",
-                "EVENING",
+                "HANDOVERS",
+                "REBALANCED",
             ]);
             for (plan, figure) in [(one, first), (other, second)] {
                 table.add_row([
@@ -181,12 +180,12 @@ impl Render for Diff {
         }
         writeln!(
             out,
-            "\n{} range(s) end up with another list",
+            "\n{} slot(s) end up with different replica sets",
             self.ranges.len()
         )?;
         let list = |list: &Option<Vec<String>>| {
             list.as_ref()
-                .map_or("as it is".to_owned(), |list| list.join(" "))
+                .map_or("unchanged".to_owned(), |list| list.join(" "))
         };
         for range in self.ranges.iter().take(RANGES) {
             writeln!(
@@ -211,7 +210,7 @@ mod tests {
     use annulus_proto::v1::{self, planned_change::Change};
 
     use super::*;
-    use crate::plan::view;
+    use crate::commands::plan::view;
 
     fn plan(id: u64, nodes: &[&str], lists: &[(u32, &[&str])]) -> (PlanView, Vec<ListView>) {
         let drain = |node: &&str| v1::PlannedChange {
@@ -251,9 +250,9 @@ mod tests {
         for part in [
             "only in plan 1: drain a\n",
             "only in plan 2: drain c\n",
-            "2 range(s) end up with another list",
-            "slot 0 (ffffffffffffffff,3fffffffffffffff]  c d  |  as it is",
-            "as it is  |  d",
+            "2 slot(s) end up with different replica sets",
+            "slot 0 (ffffffffffffffff,3fffffffffffffff]  c d  |  unchanged",
+            "unchanged  |  d",
         ] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 use super::view::{Amount, BeforeAfter, Export, Head, Load, Node, Outlook, PlanView};
-use crate::render::{self, Render, Wide, ago, grouped, size, span};
+use crate::output::render::{self, Render, Wide, ago, grouped, size, span};
 
 /// Pairs shown in a table; all are in JSON.
 const PAIRS: usize = 40;
@@ -74,7 +74,7 @@ impl Render for PlanView {
         let Some(outlook) = &self.outlook else {
             return writeln!(
                 out,
-                "  {} range(s) change; the layout that it was made on is no longer kept",
+                "  {} slot(s) change; the plan's base layout is no longer stored",
                 self.head.changed_ranges
             );
         };
@@ -97,29 +97,30 @@ impl Outlook {
     fn summary(&self, out: &mut dyn Write, changed_ranges: u32) -> io::Result<()> {
         writeln!(
             out,
-            "  copies      {} of {changed_ranges} range(s), about {} and {} keys (estimated from \
-             what nodes report)",
+            "  copies      {} of {changed_ranges} slot(s), about {} and {} keys (estimated from \
+             node reports)",
             self.copies,
             amount(self.copied),
             keys(self.copied)
         )?;
         let time = match self.copy_ms {
             Some(ms) => format!("at least {} of copying", span(ms.0)),
-            None => "as long as copying takes without a limit (--throttle foretells it)".to_owned(),
+            None => "unthrottled copying (pass --throttle for an estimate)".to_owned(),
         };
         let (soak, grace) = (span(self.soak_ms.0), span(self.grace_ms.0));
         writeln!(
             out,
-            "  time        {time}, then a soak of {soak}; copies given up are kept for {grace}"
+            "  time        {time}, then a soak of {soak}; outgoing replicas are retained \
+             for {grace}"
         )?;
         writeln!(
             out,
-            "  hand-overs  {} before copying, in {} wave(s); {} afterwards to even the owners out",
+            "  handovers   {} before copying, in {} batch(es); {} afterwards to rebalance owners",
             self.leaving_hand_overs, self.leaving_waves, self.evening_hand_overs
         )?;
         writeln!(
             out,
-            "  spread      too few replicas: {} range(s); too few zones: {} range(s)",
+            "  spread      too few replicas: {} slot(s); too few zones: {} slot(s)",
             both(self.short_ranges),
             both(self.unspread_ranges)
         )
@@ -130,7 +131,7 @@ impl Outlook {
             return Ok(());
         }
         writeln!(out)?;
-        let mut table = render::columns(&["FROM", "TO", "RANGES", "BYTES", "KEYS", "ZONES"]);
+        let mut table = render::columns(&["FROM", "TO", "SLOTS", "BYTES", "KEYS", "ZONES"]);
         for pair in self.pairs.iter().take(PAIRS) {
             let zones = if pair.crosses_zones { "across" } else { "same" };
             table.add_row([
@@ -152,8 +153,8 @@ impl Outlook {
     fn nodes(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
         let mut table = render::columns(&[
-            "NODE", "ZONE", "WEIGHT", "HOLDS", "OWNS", "SHARE", "BYTES", "KEYS", "GAINS", "GIVES",
-            "PEAK", "FREE", "TIME",
+            "NODE", "ZONE", "WEIGHT", "REPLICAS", "OWNED", "SHARE", "BYTES", "KEYS", "INCOMING",
+            "OUTGOING", "PEAK", "FREE", "TIME",
         ]);
         self.nodes.iter().for_each(|node| {
             table.add_row(node_row(node));
@@ -178,7 +179,7 @@ impl Outlook {
 
     fn ways_back(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
-        let mut table = render::columns(&["UNDONE AT", "BY", "IN VAIN", "COST"]);
+        let mut table = render::columns(&["UNDO AT", "METHOD", "WASTED", "COST"]);
         for undo in &self.undo {
             let at = match undo.step {
                 0 => undo.step_name.to_owned(),
@@ -186,7 +187,7 @@ impl Outlook {
             };
             table.add_row([
                 at,
-                undo.way.clone(),
+                undo.way.replace("flip back", "roll back"),
                 amount(undo.wasted),
                 undo.words.clone(),
             ]);
@@ -231,7 +232,8 @@ pub(super) struct PlanList {
 
 impl Render for PlanList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut table = render::columns(&["PLAN", "STATE", "LAYOUT", "RANGES", "MADE", "CHANGES"]);
+        let mut table =
+            render::columns(&["PLAN", "STATE", "LAYOUT", "SLOTS", "CREATED", "CHANGES"]);
         for plan in &self.plans {
             table.add_row([
                 plan.plan.to_string(),
@@ -337,12 +339,12 @@ mod tests {
         for part in [
             "plan 3 of ring users: join x",
             "open, on layout epoch 9007199254740993",
-            "copies      5 of 5 range(s), about 15.9 EiB and 50 keys",
+            "copies      5 of 5 slot(s), about 15.9 EiB and 50 keys",
             "at least 1 min 1 s of copying, then a soak of 1.0 s",
-            "a     x   5       5.0 MiB  50    across",
+            "a     x   5      5.0 MiB  50    across",
             "0.00 % -> 10.41 %",
             "1.0 MiB, LACKS 4.0 MiB",
-            "7 switched  flip back",
+            "7 switched  roll back",
             "WARNING: look out",
         ] {
             assert!(told.contains(part), "{part} is missing in\n{told}");
@@ -356,7 +358,7 @@ mod tests {
         stale.outlook = None;
         let told = text(&PlanView::new("users", stale));
         assert!(told.contains("STALE: made on layout epoch"), "{told}");
-        assert!(told.contains("no longer kept"), "{told}");
+        assert!(told.contains("no longer stored"), "{told}");
         let mut committed = status();
         committed.layout_epoch += 1;
         committed.committed = vec![7, 8];

@@ -6,7 +6,11 @@ use annulus_ring::Slot;
 use serde::Serialize;
 
 use super::words;
-use crate::render::{Hex64, Wide};
+use crate::output::{
+    hints,
+    render::{Hex64, Wide},
+    views::TransitionView,
+};
 
 /// What every view of a plan begins with.
 #[derive(Clone, Debug, Serialize)]
@@ -247,7 +251,11 @@ pub struct Export {
 }
 
 impl PlanView {
-    pub(super) fn new(ring: &str, plan: v1::PlanStatus) -> Self {
+    pub(super) fn new(ring: &str, mut plan: v1::PlanStatus) -> Self {
+        if let Some(outlook) = &mut plan.outlook {
+            let undo = outlook.undo.iter_mut().map(|undo| &mut undo.words);
+            hints::fill_all(undo.chain(&mut outlook.warnings), ring);
+        }
         Self {
             head: Head::new(ring, &plan),
             outlook: plan.outlook.map(Outlook::from),
@@ -385,7 +393,7 @@ impl From<v1::PlanUndo> for Undo {
             step_name: match undo.step {
                 0 => "not begun",
                 8 => "settled",
-                step => crate::views::TransitionView::name_of(step),
+                step => TransitionView::name_of(step),
             },
             way: undo.way,
             copies: undo.copies,

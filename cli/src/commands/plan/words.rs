@@ -4,11 +4,9 @@ use annulus_proto::v1::{self, planned_change::Change};
 use annulus_ring::{NodeId, Zone};
 
 use crate::{
-    args::{
-        plan::SaidArgs,
-        slots::{self, told},
-    },
+    commands::plan::SaidArgs,
     exit::{Failure, Result},
+    input::slots::{self, told},
 };
 
 const VERBS: [&str; 12] = [
@@ -44,18 +42,20 @@ pub fn parse(words: &[String], said: &SaidArgs) -> Result<Vec<v1::PlannedChange>
             _ if VERBS.contains(&word.as_str()) => verb = Some((word.as_str(), false)),
             Some((kind, true)) => changes.push(change(kind, word, said)?),
             None => {
-                return Err(wrong(format!("{word:?} is no change")));
+                return Err(wrong(format!("{word:?} is not a change")));
             }
         }
     }
     if let Some((kind, false)) = verb {
-        return Err(wrong(format!("{kind:?} of what?")));
+        return Err(wrong(format!("{kind:?} needs an argument")));
     }
     let dead = changes.iter().filter(|change| buries(change)).count();
     if dead != 1 && (said.lost.is_some() || said.stopped.is_some()) {
         return Err(Failure::usage(
-            format!("--lost and --stopped speak of one dead member, the plan has {dead}"),
-            "make a plan for each dead member of which there is something to say",
+            format!(
+                "--lost and --stopped apply to exactly one dead member, but the plan has {dead}"
+            ),
+            "make a separate plan for each dead member that needs these flags",
         ));
     }
     Ok(changes
@@ -112,7 +112,7 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
             let (name, weight) = pair("NODE=WEIGHT, such as n3=200")?;
             let weight = weight
                 .parse()
-                .map_err(|_| wrong(format!("weight {word}: {weight:?} is no weight")))?;
+                .map_err(|_| wrong(format!("weight {word}: {weight:?} is not a weight")))?;
             Change::Weight(v1::PlannedWeight {
                 node: node(name)?,
                 weight,
@@ -176,7 +176,7 @@ fn wrong(what: String) -> Failure {
     Failure::usage(
         what,
         "write changes as in `join n7 drain n1 n2 weight n3=200 replace n4=n8`; `annulus plan make \
-         --help` has them all",
+         --help` shows the syntax",
     )
 }
 
@@ -205,7 +205,7 @@ pub fn show(change: &v1::PlannedChange) -> String {
         Some(Change::Unpin(unpin)) if unpin.slots.is_empty() => format!("unpin {}", unpin.node),
         Some(Change::Unpin(unpin)) => format!("unpin {}={}", unpin.node, told(&unpin.slots)),
         // A server newer than this command.
-        None => "a change that this command does not know".to_owned(),
+        None => "unknown change (the server is newer than this CLI)".to_owned(),
     }
 }
 
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn what_is_no_change_is_named() {
         for (line, word) in [
-            ("n7", "\"n7\" is no change"),
-            ("join", "\"join\" of what?"),
-            ("join n7 drain", "\"drain\" of what?"),
+            ("n7", "\"n7\" is not a change"),
+            ("join", "\"join\" needs an argument"),
+            ("join n7 drain", "\"drain\" needs an argument"),
             ("weight n3", "expected NODE=WEIGHT"),
-            ("weight n3=much", "\"much\" is no weight"),
+            ("weight n3=much", "\"much\" is not a weight"),
             ("replace n3", "expected NODE=BY"),
             ("join -x", "join -x"),
             ("zone n3", "expected NODE=ZONE"),
@@ -300,7 +300,7 @@ mod tests {
             ("replication 5/3/3/3", "expected RF/W/R"),
             ("pin n2", "expected NODE=SLOTS"),
             ("pin n2=7-3", "ends before it begins"),
-            ("unpin n2=", "is no slot"),
+            ("unpin n2=", "is not a slot"),
         ] {
             let failure = read(line).expect_err(line);
             assert_eq!(failure.kind(), Kind::Usage);

@@ -1,0 +1,103 @@
+//! Turns an [`AdminError`] into a message, a next step and an exit code.
+
+use std::sync::Arc;
+
+use annulus_client::AdminError;
+
+use crate::exit::{Failure, Kind};
+
+/// The next step after a malformed response.
+pub const REPORT_BUG: &str = "try another server with --endpoints, and report this as a bug";
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        let kind = match &error {
+            AdminError::Refused { name, message } => {
+                return Self::refused(format!("{message} ({name})"), next_step(name, message));
+            }
+            AdminError::Invalid { message } => {
+                return Self::usage(message, "correct the command; --help shows its usage");
+            }
+            _ if error.is_unsupported() => {
+                return Self::unavailable(
+                    error,
+                    "include an upgraded control-plane server in --endpoints",
+                );
+            }
+            AdminError::Unavailable { .. } => Kind::Unavailable,
+            AdminError::Unknown { .. } => Kind::Unknown,
+            _ => return Self::failed(error, REPORT_BUG),
+        };
+        // `survey::diagnose` adds the cause and the next step before the failure is printed.
+        let mut failure = Self::new(kind, &error, "");
+        failure.unanswered = Some(Arc::new(error));
+        failure
+    }
+}
+
+/// The flag or command that resolves a rejection. Empty where the message already names a step.
+fn next_step(reason: &str, message: &str) -> String {
+    // The API carries only a reason name and a message, so values come from the message.
+    let slots = message
+        .rsplit_once("(slots ")
+        .and_then(|(_, rest)| rest.split_once(')'))
+        .map(|(slots, _)| slots);
+    let node = message
+        .strip_prefix("node ")
+        .and_then(|rest| rest.split(' ').next())
+        .unwrap_or("NODE");
+    let quoted = slots.unwrap_or("SLOTS");
+    match reason {
+        "MayLose" => return format!("to accept the loss, retry with `--lost {quoted}`"),
+        "Survivors" if slots.is_none() => "retry without `--begin-empty`",
+        "NoSurvivor" | "Survivors" => {
+            return format!("to give up the data, retry with `--begin-empty {quoted}`");
+        }
+        "NotStopped" => "stop the process, then retry with `--stopped \"who checked, and how\"`",
+        "NodeDown" | "EmptiedDirectory" => {
+            return format!("to force its removal, run `annulus node remove RING {node} --dead`");
+        }
+        "InMaintenance" => return format!("run `annulus node maintain RING {node} --end`"),
+        "Replication" if message.contains("more than half") => {
+            "create the ring with --safety-window, which stops an isolated owner, or pass \
+             --accept to risk split brain"
+        }
+        "Replication" if message.contains("more than rf") => {
+            "raise --w or --r; --accept takes the risk of losing writes"
+        }
+        "NotACache" => "create the ring with --kind cache, or omit the setting",
+        "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
+        "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",
+        "CarriesAll" | "ZoneLost" | "TooManyAway" => "to proceed anyway, retry with --accept",
+        "EndpointTaken" => "restart the node with a different --advertise",
+        "NotRegistered" => {
+            "`annulus kv serve --help` shows how to start a node; `annulus node list RING` lists \
+             the registered nodes"
+        }
+        "ShortensLists" | "EmptiesZone" => "add a node with `annulus node join RING NODE`",
+        "StaleLayout" => "retry with the current layout epoch in --expect-layout",
+        "StaleTarget" => "retry: the ring changed during the request",
+        "FlipsBack" => "wait for the rollback; `annulus status RING` shows its progress",
+        "ChangeEnded" => "`annulus ring show RING` lists the changes",
+        _ => "",
+    }
+    .to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_steps_carry_the_values_of_the_rejection() {
+        for (reason, message, expected) in [
+            ("MayLose", "accept the loss (slots 3,5-7)", "`--lost 3,5-7`"),
+            ("Survivors", "name those (slots 4)", "`--begin-empty 4`"),
+            ("Survivors", "no slot", "without `--begin-empty`"),
+            ("NodeDown", "node n3 is down", "remove RING n3 --dead`"),
+        ] {
+            let next = next_step(reason, message);
+            assert!(next.contains(expected), "{next}");
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Finds out why no server answered: a lost quorum and a wrong port need different fixes.
+
+use std::time::Duration;
+
+use annulus_client::{AdminClient, AdminConfig, AdminError, admin::Read};
+use annulus_ring::Endpoint;
+use futures::future::join_all;
+
+use crate::{
+    exit::Failure,
+    output::views::{ClusterView, ServerView},
+};
+
+/// How long a server may take to say that it is there, when it is asked why others were not.
+pub const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
+
+/// Adds each server's reachability to the failure of an unanswered call. Other failures pass through.
+pub async fn diagnose(endpoints: &[String], failure: Failure) -> Failure {
+    let Some(error) = &failure.unanswered else {
+        return failure;
+    };
+    let survey = survey(endpoints).await;
+    match **error {
+        AdminError::Unknown { .. } => Failure::unknown(
+            survey.sentence(error),
+            "check with `annulus status` whether the change was applied before you retry",
+        ),
+        _ => survey.failure(error),
+    }
+}
+
+/// Asks every server by itself whether it is there.
+pub async fn survey(endpoints: &[String]) -> Survey {
+    let endpoints: Vec<Endpoint> = endpoints
+        .iter()
+        .filter_map(|text| text.trim().parse().ok())
+        .collect();
+    let first = probe(&endpoints).await;
+    // One without its own data directory knows of no servers, and must not speak for the rest.
+    let known = first.iter().filter_map(|(_, view)| view.as_ref());
+    let known = known.max_by_key(|view| (view.servers.len(), view.freshness.applied_index));
+    let servers: Vec<ServerView> = known.map(|view| view.servers.clone()).unwrap_or_default();
+    // Servers that were not named as endpoints may be the ones that matter.
+    let others: Vec<Endpoint> = servers
+        .iter()
+        .filter_map(|server| server.endpoint.parse().ok())
+        .filter(|endpoint| !endpoints.contains(endpoint))
+        .collect();
+    let second = probe(&others).await;
+    let answers: Vec<_> = first.into_iter().chain(second).collect();
+    let newest = answers
+        .iter()
+        .filter_map(|(_, view)| view.as_ref())
+        .max_by_key(|view| view.freshness.applied_index);
+    Survey {
+        stale: newest.cloned(),
+        strangers: answers
+            .iter()
+            .filter(|(_, view)| view.as_ref().is_some_and(|view| view.servers.is_empty()))
+            .map(|(endpoint, _)| endpoint.to_string())
+            .filter(|endpoint| servers.iter().any(|server| server.endpoint == *endpoint))
+            .collect(),
+        servers,
+        silent: answers
+            .iter()
+            .filter(|(_, view)| view.is_none())
+            .map(|(endpoint, _)| endpoint.to_string())
+            .collect(),
+    }
+}
+
+async fn probe(endpoints: &[Endpoint]) -> Vec<(Endpoint, Option<ClusterView>)> {
+    join_all(endpoints.iter().map(|endpoint| async move {
+        let config = AdminConfig {
+            deadline: PROBE_LIMIT,
+            ..AdminConfig::new(vec![endpoint.clone()])
+        };
+        let view = match AdminClient::start(config) {
+            Ok(client) => client.cluster_status(Read::Local).await.ok(),
+            Err(_) => None,
+        };
+        (endpoint.clone(), view.map(ClusterView::from))
+    }))
+    .await
+}
+
+/// Who is there.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// What the best informed server that answered knows; none answered if absent.
+    pub stale: Option<ClusterView>,
+    /// The cluster's servers, as far as one that answered knows them.
+    servers: Vec<ServerView>,
+    /// Endpoints that gave no answer.
+    pub silent: Vec<String>,
+    /// Endpoints of the cluster's servers whose answer is that they belong to no cluster.
+    strangers: Vec<String>,
+}
+
+impl Survey {
+    fn sentence(&self, error: &AdminError) -> String {
+        let error = met(error);
+        match &self.stale {
+            None => format!("no server is reachable: {error}"),
+            Some(_) if self.servers.is_empty() => {
+                "the servers are running but do not belong to a cluster yet".to_owned()
+            }
+            Some(_) => {
+                let silent = self.named(&self.silent);
+                let strangers = self.named(&self.strangers);
+                let all = self.servers.len();
+                let (there, needed) = (all - silent.len() - strangers.len(), all / 2 + 1);
+                let mut sentence = if there < needed {
+                    format!("no quorum: {there} of {all} reachable, {needed} needed")
+                } else {
+                    format!(
+                        "{there} of {all} servers reachable, but none can reach a leader: {error}"
+                    )
+                };
+                if there < needed && !silent.is_empty() {
+                    sentence.push_str(&format!("; no response from {}", silent.join(", ")));
+                }
+                for stranger in strangers {
+                    sentence.push_str(&format!("; {stranger} {STRANGER}"));
+                }
+                sentence
+            }
+        }
+    }
+
+    /// Those of the cluster's servers that listen at these endpoints.
+    fn named(&self, endpoints: &[String]) -> Vec<String> {
+        self.servers
+            .iter()
+            .filter(|server| endpoints.contains(&server.endpoint))
+            .map(|server| format!("server {} at {}", server.id, server.endpoint))
+            .collect()
+    }
+
+    fn failure(&self, error: &AdminError) -> Failure {
+        let next = match &self.stale {
+            None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
+            Some(_) if self.servers.is_empty() => {
+                "run `annulus cluster init` once, with all servers in --endpoints in ID order"
+            }
+            Some(_) if !self.strangers.is_empty() => {
+                "restart each server with its original data directory; do not run `annulus \
+                 cluster init` again"
+            }
+            Some(_) => {
+                "start the unreachable servers; `annulus status --local` shows the last known state"
+            }
+        };
+        Failure::unavailable(self.sentence(error), next)
+    }
+}
+
+/// What each server met, without the kind of error, which is said already.
+fn met(error: &AdminError) -> String {
+    match error {
+        AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
+            let each = tried
+                .iter()
+                .map(|(endpoint, why)| format!("{endpoint}: {why}"));
+            each.collect::<Vec<_>>().join("; ")
+        }
+        error => error.to_string(),
+    }
+}
+
+/// What is said of a server that the cluster lists and that knows nothing of it.
+const STRANGER: &str = "reports that it belongs to no cluster: it was started without its \
+ original data directory";
+
+/// Why no cluster was founded: those of its servers that do not answer, or else what they said.
+pub fn not_founded(error: &AdminError, servers: &[(u64, Endpoint)], silent: &[String]) -> Failure {
+    let silent: Vec<String> = servers
+        .iter()
+        .filter(|(_, endpoint)| silent.iter().any(|silent| silent == endpoint.as_str()))
+        .map(|(id, endpoint)| format!("server {id} at {endpoint} is unreachable"))
+        .collect();
+    let what = match (silent.is_empty(), error) {
+        (false, _) => silent.join(", "),
+        (true, AdminError::Unavailable { tried }) => {
+            let mut said: Vec<&str> = tried.iter().map(|(_, why)| why.as_str()).collect();
+            said.dedup();
+            said.join("; ")
+        }
+        (true, error) => error.to_string(),
+    };
+    let what = match what.strip_suffix("; nothing was changed") {
+        Some(what) => what.to_owned(),
+        None => what,
+    };
+    Failure::unavailable(
+        format!("{what}; nothing was changed"),
+        "start every listed server or correct its address, then retry",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1;
+
+    use super::*;
+    use crate::{exit::Kind, output::render::Wide};
+
+    fn server(id: u64) -> ServerView {
+        let endpoint = format!("127.0.0.1:700{id}");
+        ServerView {
+            id: Wide(id),
+            endpoint,
+            voter: true,
+            ..ServerView::default()
+        }
+    }
+
+    fn survey(servers: u64, silent: &[u64]) -> Survey {
+        Survey {
+            stale: Some(ClusterView::from(v1::ClusterStatus::default())),
+            servers: (1..=servers).map(server).collect(),
+            silent: silent.iter().map(|id| server(*id).endpoint).collect(),
+            strangers: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_server_without_its_directory_is_named_and_not_told_to_found_another_cluster() {
+        let error = AdminError::Unavailable { tried: Vec::new() };
+        let survey = Survey {
+            strangers: vec![server(3).endpoint],
+            ..survey(3, &[2])
+        };
+        let text = survey.failure(&error).to_string();
+        for part in [
+            "no quorum: 1 of 3 reachable",
+            "no response from server 2 at 127.0.0.1:7002",
+            "server 3 at 127.0.0.1:7003 reports that it belongs to no cluster",
+            "do not run `annulus cluster init`",
+        ] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_founding_that_one_server_misses_names_that_server() {
+        let at = |id: u64| (id, server(id).endpoint.parse().expect("an endpoint"));
+        let tried = vec![(at(1).1, "something".to_owned())];
+        let error = AdminError::Unavailable { tried };
+        let failure = not_founded(&error, &[at(1), at(2), at(3)], &[server(3).endpoint]);
+        assert_eq!(failure.kind(), Kind::Unavailable);
+        let text = failure.to_string();
+        let expected =
+            "unavailable: server 3 at 127.0.0.1:7003 is unreachable; nothing was changed\n";
+        assert!(text.starts_with(expected), "{text}");
+        let text = not_founded(&error, &[at(1)], &[]).to_string();
+        assert!(text.contains("something; nothing was changed"), "{text}");
+    }
+
+    #[test]
+    fn a_lost_quorum_names_who_does_not_answer() {
+        let error = AdminError::Unavailable { tried: Vec::new() };
+        let failure = survey(3, &[2, 3]).failure(&error);
+        assert_eq!(failure.kind(), Kind::Unavailable);
+        let text = failure.to_string();
+        assert!(
+            text.contains("no quorum: 1 of 3 reachable, 2 needed"),
+            "{text}"
+        );
+        assert!(
+            text.contains("server 2 at 127.0.0.1:7002, server 3 at 127.0.0.1:7003"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn servers_of_no_cluster_are_told_how_to_found_one() {
+        let error = AdminError::Unavailable { tried: Vec::new() };
+        let text = survey(0, &[]).failure(&error).to_string();
+        assert!(text.contains("annulus cluster init"), "{text}");
+        let text = Survey::default().failure(&error).to_string();
+        assert!(
+            text.contains("no server is reachable") && text.contains("--endpoints"),
+            "{text}"
+        );
+    }
+}

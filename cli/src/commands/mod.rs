@@ -1,0 +1,262 @@
+//! The top-level commands. Each module owns its arguments, its API call and its view.
+
+pub mod cluster;
+pub mod explain;
+pub mod follow;
+pub mod kv;
+pub mod lookup;
+pub mod node;
+pub mod plan;
+pub mod ring;
+pub mod simulate;
+pub mod status;
+pub mod watch;
+pub mod watchers;
+pub mod why_kept;
+pub mod zone;
+
+use clap::{Parser, Subcommand};
+
+use crate::{
+    daemons::{redis, relay, serve},
+    dev,
+    exit::Result,
+    input::Global,
+};
+
+const AFTER_HELP: &str = "\
+Examples:
+  annulus dev --serve
+  annulus status
+
+Exit codes:
+  0  success
+  1  failed, possibly in part; the message says what was done
+  2  invalid command line or configuration
+  3  refused by the cluster; the message says why
+  4  unavailable; nothing was changed
+  5  unknown outcome; check the state before you retry
+  6  key not found (`kv get`)";
+
+/// Annulus decides which node owns each key of a sharded cache or store
+#[derive(Debug, Parser)]
+#[command(name = "annulus", version, after_help = AFTER_HELP, propagate_version = true)]
+pub struct Cli {
+    /// What holds for every command.
+    #[command(flatten)]
+    pub global: Global,
+    /// What to do.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// All commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run a local demo cluster with a join, a failover and a drain
+    #[command(after_help = "Example:\n  annulus dev --short --serve")]
+    Dev(dev::DevArgs),
+    /// Run a control-plane server
+    #[command(
+        after_help = "Example:\n  annulus serve --id 1 --listen 127.0.0.1:7001 --data-dir data/s1"
+    )]
+    Serve(serve::ServeArgs),
+    /// Run a relay that fans out ring updates to many watchers
+    #[command(after_help = "Example:\n  annulus relay --listen 127.0.0.1:7010 --ring users")]
+    Relay(relay::RelayArgs),
+    /// Initialize, inspect and upgrade the control plane
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Create, bootstrap, configure and inspect rings
+    #[command(subcommand)]
+    Ring(ring::RingCommand),
+    /// Join, drain, replace and inspect data nodes
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Drain a whole zone
+    #[command(subcommand)]
+    Zone(zone::ZoneCommand),
+    /// Preview, compare and commit membership changes
+    #[command(subcommand)]
+    Plan(plan::PlanCommand),
+    /// Explain a key's placement or a change's progress
+    #[command(subcommand)]
+    Explain(explain::ExplainCommand),
+    /// Show why retained replicas have not been deleted
+    #[command(after_help = "Example:\n  annulus why-kept users n1")]
+    WhyKept(why_kept::WhyKeptArgs),
+    /// Show the leader, rings, nodes and running changes
+    #[command(after_help = "Example:\n  annulus status users")]
+    Status(status::StatusArgs),
+    /// Stream a ring's epochs and what changed in each
+    #[command(after_help = "Example:\n  annulus watch users -o json")]
+    Watch(watch::WatchArgs),
+    /// Show each watcher's epoch and lag
+    #[command(after_help = "Example:\n  annulus watchers users")]
+    Watchers(watchers::WatchersArgs),
+    /// Show a key's slot, owner and replicas
+    #[command(after_help = "Example:\n  annulus lookup users user:42")]
+    Lookup(lookup::LookupArgs),
+    /// Run a node of the reference key-value store, or read and write keys
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    /// Run an agent that adds a Redis server to a cache ring
+    #[command(subcommand)]
+    Redis(redis::RedisCommand),
+    /// Simulate balance and data movement as nodes join, leave or fail
+    #[command(after_help = "Example:\n  annulus simulate --nodes 12 --zones 3")]
+    Simulate(Box<simulate::SimulateArgs>),
+    /// Compare placement algorithms or hash functions on the same keys
+    #[command(after_help = "Example:\n  annulus compare --nodes 12")]
+    Compare(Box<simulate::CompareArgs>),
+}
+
+/// The headings of `annulus --help`, with their commands.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Get started", &["dev"]),
+    (
+        "Run servers and data nodes",
+        &["serve", "relay", "kv", "redis"],
+    ),
+    (
+        "Manage a cluster",
+        &["cluster", "ring", "node", "zone", "plan"],
+    ),
+    (
+        "Inspect a cluster",
+        &[
+            "status", "lookup", "watch", "watchers", "explain", "why-kept",
+        ],
+    ),
+    ("Analyze placement offline", &["simulate", "compare"]),
+];
+
+/// The complete `annulus` command, as users get it.
+#[must_use]
+pub fn command() -> clap::Command {
+    let command = <Cli as clap::CommandFactory>::command();
+    let styles = command.get_styles();
+    let (header, literal) = (styles.get_header(), styles.get_literal());
+    // clap has no headings for subcommands, so the template lists them.
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        template += &format!("\n{header}{heading}:{header:#}\n");
+        for name in *names {
+            let about = command
+                .find_subcommand(name)
+                .and_then(clap::Command::get_about)
+                .cloned()
+                .unwrap_or_default();
+            template += &format!("  {literal}{name:<8}{literal:#}  {about}\n");
+        }
+    }
+    template += &format!("\n{header}Global options:{header:#}\n{{options}}{{after-help}}");
+    command.help_template(template)
+}
+
+/// Runs the parsed command.
+pub async fn run(global: &Global, command: Command) -> Result {
+    match command {
+        Command::Dev(args) => dev::run(global, &args).await,
+        Command::Serve(args) => serve::run(&args).await,
+        Command::Cluster(command) => cluster::run(global, command).await,
+        Command::Ring(command) => ring::run(global, command).await,
+        Command::Node(command) => node::run(global, command).await,
+        Command::Zone(command) => zone::run(global, command).await,
+        Command::Plan(command) => plan::run(global, command).await,
+        Command::Explain(command) => explain::run(global, command).await,
+        Command::WhyKept(args) => why_kept::run(global, &args).await,
+        Command::Status(args) => status::run(global, &args).await,
+        Command::Watch(args) => watch::run(global, &args).await,
+        Command::Watchers(args) => watchers::run(global, &args).await,
+        Command::Relay(args) => relay::run(global, args).await,
+        Command::Lookup(args) => lookup::run(global, &args).await,
+        Command::Kv(command) => kv::run(global, command).await,
+        Command::Redis(command) => redis::run(global, command).await,
+        Command::Simulate(args) => simulate::run(global, &args),
+        Command::Compare(args) => simulate::compare(global, &args),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clap_finds_no_fault_with_the_definitions() {
+        command().debug_assert();
+    }
+
+    #[test]
+    fn a_key_is_taken_exactly_as_given() {
+        let cli = Cli::try_parse_from(["annulus", "lookup", "users", " a key\n"]).expect("parses");
+        let Command::Lookup(args) = cli.command else {
+            panic!("lookup")
+        };
+        assert_eq!(
+            args.key.key.as_deref(),
+            Some(std::ffi::OsStr::new(" a key\n"))
+        );
+    }
+
+    #[test]
+    fn zero_is_refused_by_name_where_it_would_silently_mean_the_default() {
+        for (line, flag) in [
+            ("ring create users --slot-bits 0", "--slot-bits"),
+            ("ring create users --rf 0", "--rf"),
+            ("ring create users --w 0", "--w"),
+            ("ring create users --r 0", "--r"),
+            ("ring dump users --epoch 0", "--epoch"),
+            ("watch users --count 0", "--count"),
+            ("kv load users --run 1s --rate 0", "--rate"),
+            ("serve --id 0", "--id"),
+        ] {
+            let words = ["annulus"].into_iter().chain(line.split(' '));
+            let error = Cli::try_parse_from(words).expect_err(line).to_string();
+            let limits = error.contains("1..=") || error.contains("1 or more");
+            assert!(error.contains(flag) && limits, "{error}");
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let command = command();
+        let mut all: Vec<_> = command
+            .get_subcommands()
+            .map(clap::Command::get_name)
+            .collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|group| group.1).copied().collect();
+        all.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(all, grouped);
+    }
+
+    fn assert_parses(line: &str) {
+        if let Err(error) = command().try_get_matches_from(line.split_whitespace()) {
+            panic!("{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn every_example_parses() {
+        let mut pending = vec![command()];
+        while let Some(next) = pending.pop() {
+            let help = next
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            help.lines()
+                .filter(|line| line.starts_with("  annulus "))
+                .for_each(assert_parses);
+            pending.extend(next.get_subcommands().cloned());
+        }
+    }
+
+    #[test]
+    fn bootstrap_is_also_spelled_found() {
+        for verb in ["bootstrap", "found"] {
+            assert_parses(&format!("annulus ring {verb} users n1 n2"));
+            assert_parses(&format!("annulus ring create users --{verb}-with n1,n2"));
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! The view of `annulus ring dump`.
+
+use std::io::{self, Write};
+
+use annulus_ring::Snapshot;
+use serde::Serialize;
+
+use crate::output::render::{self, Hex64, Render, Wide};
+
+/// A whole snapshot.
+#[derive(Serialize)]
+pub struct Dump {
+    cluster_id: String,
+    ring: String,
+    generation: Wide,
+    epoch: Wide,
+    checksum: String,
+    previous_checksum: String,
+    created_at_ms: Wide,
+    hash: &'static str,
+    seed: Wide,
+    rf: u8,
+    w: u8,
+    r: u8,
+    slot_bits: u8,
+    members: Vec<DumpMember>,
+    ranges: Vec<DumpRange>,
+    transition: Option<DumpTransition>,
+}
+
+#[derive(Serialize)]
+struct DumpMember {
+    node: String,
+    incarnation: Wide,
+    zone: String,
+    weight: u32,
+    endpoint: String,
+    state: &'static str,
+}
+
+/// `(start, end]` and who holds it, owner first.
+#[derive(Serialize)]
+struct DumpRange {
+    slot: u32,
+    start: Hex64,
+    end: Hex64,
+    replicas: Vec<String>,
+    /// The list it gets from the running transition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target: Option<Vec<String>>,
+}
+
+#[derive(Serialize)]
+struct DumpTransition {
+    id: Wide,
+    step: u8,
+    step_name: &'static str,
+    changed_ranges: usize,
+    /// rf, w and r of the new lists, where they are others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replication: Option<annulus_ring::Replication>,
+}
+
+impl Dump {
+    pub fn new(snapshot: &Snapshot, checksum: String) -> Self {
+        let table = &snapshot.layout.slots;
+        let replication = snapshot.layout.replication;
+        let names = |list: &[annulus_ring::Handle]| -> Vec<String> {
+            list.iter()
+                .filter_map(|handle| snapshot.member_by_handle(*handle))
+                .map(|member| member.node_id.to_string())
+                .collect()
+        };
+        let target = |slot: annulus_ring::Slot| {
+            let target = &snapshot.transition.as_ref()?.target;
+            let at = target
+                .binary_search_by_key(&slot, |change| change.slot)
+                .ok()?;
+            Some(names(&target[at].to))
+        };
+        Self {
+            cluster_id: snapshot.cluster_id.to_string(),
+            ring: snapshot.ring.to_string(),
+            generation: Wide(snapshot.generation.0),
+            epoch: Wide(snapshot.epoch.0),
+            checksum,
+            previous_checksum: snapshot.previous_checksum.to_string(),
+            created_at_ms: Wide(snapshot.created_at_ms),
+            hash: snapshot.layout.hash.as_str(),
+            seed: Wide(snapshot.layout.seed),
+            rf: replication.rf,
+            w: replication.w,
+            r: replication.r,
+            slot_bits: table.bits(),
+            members: snapshot
+                .members
+                .iter()
+                .map(|member| DumpMember {
+                    node: member.node_id.to_string(),
+                    incarnation: Wide(member.incarnation.0),
+                    zone: member.zone.to_string(),
+                    weight: member.weight.get(),
+                    endpoint: member.endpoint.to_string(),
+                    state: member.state.as_str(),
+                })
+                .collect(),
+            ranges: table
+                .slots()
+                .map(|slot| {
+                    let range = slot.range(table.bits());
+                    DumpRange {
+                        slot: slot.0,
+                        start: Hex64(range.start.0),
+                        end: Hex64(range.end.0),
+                        replicas: names(table.list(slot)),
+                        target: target(slot),
+                    }
+                })
+                .collect(),
+            transition: snapshot
+                .transition
+                .as_ref()
+                .map(|transition| DumpTransition {
+                    id: Wide(transition.id.0),
+                    step: transition.step.number(),
+                    step_name: transition.step.as_str(),
+                    changed_ranges: transition.target.len(),
+                    replication: transition.replication,
+                }),
+        }
+    }
+}
+
+impl Render for Dump {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(
+            out,
+            "ring {}  epoch {}  checksum {}",
+            self.ring, self.epoch, self.checksum
+        )?;
+        if let Some(DumpTransition {
+            id,
+            step,
+            step_name,
+            changed_ranges,
+            replication,
+        }) = &self.transition
+        {
+            write!(
+                out,
+                "transition {id} at step {step} {step_name}: {changed_ranges} slot(s)"
+            )?;
+            match replication {
+                Some(new) => writeln!(out, ", to rf {} w {} r {}", new.rf, new.w, new.r)?,
+                None => writeln!(out)?,
+            }
+        }
+        writeln!(out)?;
+        let mut table = render::columns(&["NODE", "ZONE", "WEIGHT", "STATE", "ENDPOINT"]);
+        for member in &self.members {
+            let DumpMember {
+                node,
+                zone,
+                weight,
+                endpoint,
+                state,
+                ..
+            } = member;
+            table.add_row([node, zone, &weight.to_string(), *state, endpoint]);
+        }
+        render::write_table(out, &table)?;
+        writeln!(out)?;
+        for range in &self.ranges {
+            write!(
+                out,
+                "({},{}]  {}",
+                range.start,
+                range.end,
+                range.replicas.join(" ")
+            )?;
+            match &range.target {
+                Some(target) => writeln!(out, "  ->  {}", target.join(" "))?,
+                None => writeln!(out)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_ring::{
+        Checksum, ClusterId, Epoch, Generation, Handle, HashName, Layout, Replication, Slot,
+        SlotTable,
+    };
+    use serde_json::Value;
+
+    use super::*;
+
+    /// What a reader that keeps numbers as doubles makes of a document.
+    fn through_doubles(value: Value) -> Value {
+        match value {
+            Value::Number(number) => {
+                let double = number.as_f64().expect("a number");
+                Value::from(double as u64)
+            }
+            Value::Array(items) => items.into_iter().map(through_doubles).collect(),
+            Value::Object(fields) => fields
+                .into_iter()
+                .map(|(key, value)| (key, through_doubles(value)))
+                .collect(),
+            other => other,
+        }
+    }
+
+    #[test]
+    fn c10_64_bit_tokens_survive_readers_that_know_only_doubles() {
+        let mut slots = SlotTable::empty(4, 1);
+        slots.slots().for_each(|slot| slots.set(slot, &[Handle(7)]));
+        let member = annulus_ring::Member {
+            node_id: "n1".parse().expect("a name"),
+            incarnation: annulus_ring::Incarnation(u64::MAX - 2),
+            handle: Handle(7),
+            zone: "z1".parse().expect("a name"),
+            weight: annulus_ring::Weight::new(1).expect("in range"),
+            endpoint: "127.0.0.1:7101".parse().expect("an endpoint"),
+            state: annulus_ring::MemberState::Active,
+            availability: annulus_ring::Availability::Up,
+        };
+        let snapshot = Snapshot {
+            format: annulus_ring::snapshot::FORMAT,
+            cluster_id: ClusterId::default(),
+            ring: "users".parse().expect("a name"),
+            generation: Generation(u64::MAX - 1),
+            epoch: Epoch((1 << 53) + 1),
+            previous_checksum: Checksum([0xfe; 32]),
+            created_at_ms: u64::MAX - 3,
+            layout: Layout {
+                placement_version: 1,
+                hash: HashName::Xxh3_64,
+                seed: (1 << 62) + 1,
+                replication: Replication { rf: 1, w: 1, r: 1 },
+                slots,
+            },
+            members: vec![member],
+            transition: None,
+        };
+        let dump = Dump::new(&snapshot, Checksum([0xab; 32]).to_string());
+        let json = serde_json::to_value(&dump).expect("serializes");
+        assert_eq!(through_doubles(json.clone()), json);
+        // And what is in it is the truth, token by token.
+        assert_eq!(json["epoch"], ((1_u64 << 53) + 1).to_string());
+        assert_eq!(json["seed"], ((1_u64 << 62) + 1).to_string());
+        let ranges = json["ranges"].as_array().expect("ranges");
+        for (slot, range) in (0..).map(Slot).zip(ranges) {
+            let token = |field: &str| {
+                let text = range[field].as_str().expect("hexadecimal");
+                u64::from_str_radix(text, 16).expect("hexadecimal")
+            };
+            let expected = slot.range(4);
+            assert_eq!(
+                (token("start"), token("end")),
+                (expected.start.0, expected.end.0)
+            );
+        }
+        assert_eq!(ranges.len(), 16);
+    }
+}

@@ -1,0 +1,49 @@
+//! Command-line input that several commands share.
+
+pub mod key;
+pub mod slots;
+pub mod values;
+
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::{input::values::parse_timeout, output::render::Output};
+
+/// Control-plane servers asked where nothing else is said.
+pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
+
+/// Options that every command understands.
+#[derive(Clone, Debug, Args)]
+pub struct Global {
+    /// Comma-separated control-plane servers; any one is enough
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        env = "ANNULUS_ENDPOINTS",
+        default_value = DEFAULT_ENDPOINTS,
+        value_delimiter = ',',
+        value_name = "HOST:PORT,.."
+    )]
+    pub endpoints: Vec<String>,
+    /// Output format
+    #[arg(
+        short,
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_enum,
+        default_value_t = Output::Table
+    )]
+    pub output: Output,
+    /// Request timeout, including retries; does not limit waiting for a change
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        default_value = "10s",
+        value_parser = parse_timeout
+    )]
+    pub timeout: Duration,
+}

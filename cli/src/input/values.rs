@@ -1,0 +1,160 @@
+//! Parsers for numbers, addresses, durations and sizes.
+
+use std::{net::SocketAddr, str::FromStr, time::Duration};
+
+use bytesize::ByteSize;
+
+use crate::exit::{Failure, Result};
+
+/// A number without an upper bound of its own; 0 would silently mean the default somewhere.
+pub fn from_one<T: FromStr + PartialEq + From<u8>>(text: &str) -> Result<T, String> {
+    match text.parse::<T>() {
+        Ok(number) if number != T::from(0) => Ok(number),
+        Ok(_) | Err(_) => Err("expected a number, 1 or more".to_owned()),
+    }
+}
+
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    if timeout.is_zero() {
+        return Err("the timeout must not be zero; try 10s or 500ms".to_owned());
+    }
+    Ok(timeout)
+}
+
+/// An address to listen on: names are for those who connect.
+pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| {
+        let example = match text.rsplit_once(':') {
+            Some(("localhost", port)) => format!("127.0.0.1:{port}"),
+            _ => "127.0.0.1:7001".to_owned(),
+        };
+        format!("expected IP:PORT, such as {example}; cannot listen on a host name")
+    })
+}
+
+/// An address that others are to use: host and a port that is not 0.
+///
+/// # Errors
+/// [`crate::exit::Kind::Usage`], naming `flag`.
+pub fn endpoint(text: &str, flag: &str) -> Result<annulus_ring::Endpoint> {
+    annulus_ring::Endpoint::new(text)
+        .map_err(|error| Failure::usage(format!("{flag}: {error}"), "write host:port"))
+}
+
+/// Parses a duration such as `250ms`, `1h30m` or `7d`.
+///
+/// # Errors
+/// The unit is missing or unknown, or the value is not a whole number of milliseconds below 2^64.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    if text.parse::<u64>().is_ok() {
+        return Err(format!("{text:?} has no unit; write {text}s or {text}ms"));
+    }
+    let duration = humantime::parse_duration(text)
+        .map_err(|_| format!("{text:?} is not a duration such as 250ms, 10s, 1h30m or 7d"))?;
+    if u64::try_from(duration.as_millis()).is_err() {
+        return Err(format!("{text:?} is too long"));
+    }
+    // The API takes milliseconds, and rounding down to 0 would turn a setting off.
+    if !duration.subsec_nanos().is_multiple_of(1_000_000) {
+        return Err(format!("{text:?} is not a whole number of milliseconds"));
+    }
+    Ok(duration)
+}
+
+/// A duration in the API's unit.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Parses a number of bytes such as `4096`, `50MB` or `1.5GiB`.
+pub fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    let ByteSize(bytes) = text
+        .parse()
+        .map_err(|_| format!("{text:?} is not a size such as 4096, 50MB or 1GiB"))?;
+    // bytesize saturates and rounds down, and 0 often means unlimited.
+    let saturated = bytes == u64::MAX && text.parse::<u64>().is_err();
+    let vanished = bytes == 0 && text.contains(|c| matches!(c, '1'..='9'));
+    T::try_from(bytes)
+        .ok()
+        .filter(|_| !saturated && !vanished)
+        .ok_or_else(|| format!("{text:?} is out of range"))
+}
+
+/// Parses bytes per second: a size, with or without `/s`.
+pub fn parse_rate(text: &str) -> Result<u64, String> {
+    parse_size(text.strip_suffix("/s").unwrap_or(text))
+}
+
+/// Like [`parse_rate`], but rejects 0.
+pub fn parse_nonzero_rate(text: &str) -> Result<u64, String> {
+    match parse_rate(text)? {
+        0 => Err("expected 1 or more bytes per second".to_owned()),
+        rate => Ok(rate),
+    }
+}
+
+/// Rewrites `SIZE` or `MIN..MAX` in plain bytes.
+pub fn parse_size_range(text: &str) -> Result<String, String> {
+    let ends = text
+        .splitn(2, "..")
+        .map(|end| parse_size::<u64>(end.trim()).map(|bytes| bytes.to_string()));
+    Ok(ends.collect::<Result<Vec<_>, _>>()?.join(".."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_no_address_to_listen_on() {
+        let told = parse_address("localhost:7009").expect_err("a name");
+        assert!(told.contains("IP:PORT, such as 127.0.0.1:7009"), "{told}");
+    }
+
+    #[test]
+    fn durations_carry_their_unit() {
+        for (text, ms) in [
+            ("0s", 0),
+            ("250ms", 250),
+            ("10s", 10_000),
+            ("5m", 300_000),
+            ("24h", 86_400_000),
+            ("1h30m", 5_400_000),
+            ("7d", 604_800_000),
+        ] {
+            assert_eq!(parse_duration(text).map(millis), Ok(ms), "{text}");
+        }
+        for bad in [
+            "",
+            "0",
+            "10",
+            "s",
+            "-1s",
+            "500us",
+            "9999999999999999h",
+            "99999999999999999s",
+        ] {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn sizes_and_rates_may_carry_a_unit() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("4096", 4096),
+            ("18446744073709551615", u64::MAX),
+            ("50MB", 50_000_000),
+            ("50MB/s", 50_000_000),
+            ("1.5KiB", 1536),
+        ] {
+            assert_eq!(parse_rate(text), Ok(bytes), "{text}");
+        }
+        for bad in ["", "MB", "-1", "5 apples", "0.5B", "99999999999TB"] {
+            assert!(parse_rate(bad).is_err(), "{bad}");
+        }
+        assert!(parse_nonzero_rate("0MB").is_err());
+        assert_eq!(parse_size_range("100..2KiB").as_deref(), Ok("100..2048"));
+    }
+}

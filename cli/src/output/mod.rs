@@ -1,0 +1,8 @@
+//! Tables, JSON, progress and hints that several commands share.
+
+mod answers;
+pub mod changes;
+pub mod hints;
+pub mod progress;
+pub mod render;
+pub mod views;
