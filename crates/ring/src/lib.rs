@@ -24,8 +24,6 @@
 //! becomes a [`RangeTable`], and [`mod@diff`] says what lies between two of them.
 
 pub mod admission;
-#[doc(hidden)]
-pub mod bait;
 pub mod bounded;
 pub mod copies;
 pub mod diff;

@@ -1,16 +1,15 @@
 //! `cargo x`: what a contributor runs, with no tool to install. CI runs the same.
 
-mod bait;
+mod mutants;
 mod night;
-mod page;
 mod run;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 
 use crate::run::{Cargo, step};
 
-/// Checks, fixes, golden files, baits and long runs.
+/// Checks, fixes, golden files, mutants and long runs.
 #[derive(Debug, Parser)]
 #[command(name = "cargo x")]
 struct Args {
@@ -20,7 +19,7 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Look, do not touch: format, clippy with warnings denied, who may depend on sled
+    /// Check formatting, clippy and which crates depend on sled
     Check,
     /// Format and take clippy's suggestions
     Fix,
@@ -29,14 +28,11 @@ enum Task {
         /// A failure prints its seed
         seed: u64,
     },
-    /// Run many simulated clusters, two at once, and say what they saw
+    /// Run many simulated clusters, two at once, and print a summary
     Seeds {
-        /// How many must count: enough has to come together in each
+        /// How many runs with enough changes and faults to require
         #[arg(default_value_t = 300)]
         count: u64,
-        /// Write the figures into docs/reliability.md
-        #[arg(long)]
-        write: bool,
     },
     /// Run shuffled commands on the state machine alone, with one seed, and print its trace
     Shuffle {
@@ -51,33 +47,26 @@ enum Task {
         /// Another seed, other runs; a failure prints its seed
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Write the figures into docs/reliability.md
-        #[arg(long)]
-        write: bool,
     },
-    /// Judge kept histories again: what clients, watchers, operators and data nodes saw
+    /// Check recorded histories against the invariants
     Judge {
         /// As a failed run has named them
         #[arg(required = true)]
         files: Vec<String>,
-        /// Write the figures into docs/reliability.md
-        #[arg(long)]
-        write: bool,
     },
-    /// Write the scenario tables anew, to be reviewed like code
+    /// Regenerate the scenario tables and the CLI reference
     Golden,
-    /// Write the language-neutral vectors anew, to be reviewed like a protocol
+    /// Regenerate the language-neutral test vectors
     Vectors,
-    /// Show that each bait, a known bug built in on purpose, turns the suite red
-    Bait {
+    /// Check that the tests catch each bug in tests/mutants
+    Mutants {
         /// Only this one
         name: Option<String>,
-        /// Write the table into docs/reliability.md
-        #[arg(long, conflicts_with = "name")]
-        write: bool,
+        /// Only check that the patches apply
+        #[arg(long)]
+        check: bool,
     },
-    /// The long forms of all tests, one part after the other whatever becomes of each; writes their figures
-    /// into docs/reliability.md
+    /// Run the long forms of all tests, continuing past failures
     Nightly(night::Night),
 }
 
@@ -86,13 +75,13 @@ fn main() -> Result<()> {
         Task::Check => check(),
         Task::Fix => fix(),
         Task::Sim { seed } => sim(seed),
-        Task::Seeds { count, write } => seeds(count, write),
+        Task::Seeds { count } => seeds(count),
         Task::Shuffle { seed } => shuffle(seed),
-        Task::Model { steps, seed, write } => model(steps, seed, write),
-        Task::Judge { files, write } => judge(&files, write),
+        Task::Model { steps, seed } => model(steps, seed),
+        Task::Judge { files } => judge(&files),
         Task::Golden => golden(),
         Task::Vectors => vectors(),
-        Task::Bait { name, write } => bait::run(name.as_deref(), write),
+        Task::Mutants { name, check } => mutants::run(name.as_deref(), check),
         Task::Nightly(night) => night::run(&night),
     }
 }
@@ -175,22 +164,13 @@ fn simulation() -> Cargo {
     Cargo::new(test).args(["--", "--nocapture"])
 }
 
-fn seeds(count: u64, writes: bool) -> Result<()> {
+fn seeds(count: u64) -> Result<()> {
     step(&format!("{count} simulated clusters"), || {
         let output = simulation()
             .env("ANNULUS_SIM_SEEDS", &count.to_string())
             .output()?;
         println!("{}", output.stdout);
         ensure!(output.success, "a seed is red:\n{}", output.stderr);
-        let sum = output
-            .stdout
-            .find("-- all\n")
-            .context("no sum was printed")?;
-        let sum = output.stdout[sum..].lines().skip(1);
-        let sum: Vec<&str> = sum.take_while(|line| !line.starts_with("test ")).collect();
-        if writes {
-            page::write("simulation", &page::block(&sum.join("\n")))?;
-        }
         Ok(())
     })
 }
@@ -216,7 +196,7 @@ fn shuffle(seed: u64) -> Result<()> {
 /// A depth that takes two cores less than two minutes.
 const MODEL_STEPS: u64 = 5_000_000;
 
-fn model(steps: u64, seed: u64, writes: bool) -> Result<()> {
+fn model(steps: u64, seed: u64) -> Result<()> {
     step(&format!("model, seed {seed}, {steps} steps"), || {
         let output = Cargo::new([
             "test",
@@ -234,26 +214,11 @@ fn model(steps: u64, seed: u64, writes: bool) -> Result<()> {
         .output()?;
         println!("{}", output.stdout);
         ensure!(output.success, "the model is red:\n{}", output.stderr);
-        if writes {
-            page::write("model", &figures_of_the_model(&output.stdout)?)?;
-            page::write("found", &page::found()?)?;
-        }
         Ok(())
     })
 }
 
-/// Its sum, and the table of failures by step.
-fn figures_of_the_model(printed: &str) -> Result<String> {
-    let sum = printed.lines().find(|line| line.contains("violations"));
-    let (_, failures) = printed
-        .split_once("-- failures by step\n")
-        .context("no failures in what the model printed")?;
-    let (failures, _) = failures.split_once("\n\n").unwrap_or((failures, ""));
-    let sum = sum.context("no sum in what the model printed")?;
-    Ok(page::block(&format!("{sum}\n\n{failures}")))
-}
-
-fn judge(files: &[String], writes: bool) -> Result<()> {
+fn judge(files: &[String]) -> Result<()> {
     let judge = files.iter().fold(
         Cargo::program(&run::built("judge-history")?),
         |judge, file| judge.arg(file),
@@ -261,13 +226,6 @@ fn judge(files: &[String], writes: bool) -> Result<()> {
     let output = judge.output()?;
     print!("{}", output.stdout);
     ensure!(output.success, "a history is not good:\n{}", output.stderr);
-    if writes {
-        let (_, sum) = output
-            .stdout
-            .split_once("-- all\n")
-            .context("no sum was printed")?;
-        page::write("observations", &page::block(sum))?;
-    }
     Ok(())
 }
 
@@ -288,7 +246,12 @@ fn golden() -> Result<()> {
         .env("INSTA_UPDATE", "always")
         .run()
     })?;
-    eprintln!("-- look at `git diff` before you commit: each changed line is a changed promise");
+    step("CLI reference", || {
+        Cargo::new(["test", "--workspace", "--test", "it", "the_cli_reference"])
+            .env("UPDATE_GOLDEN", "1")
+            .run()
+    })?;
+    eprintln!("-- review `git diff` before you commit");
     Ok(())
 }
 

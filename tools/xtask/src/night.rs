@@ -1,5 +1,4 @@
-//! The night: the long forms of everything. A part that is red stops none of the others, each that is
-//! green writes its figures, and what observers saw is kept for whoever looks into a red one.
+//! The nightly tier. A failed part does not stop the others, and recorded histories are kept.
 
 use std::{
     fs,
@@ -11,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::{
-    bait, page,
+    mutants,
     run::{Cargo, built, step},
 };
 
@@ -30,7 +29,7 @@ pub struct Night {
     /// Only these parts
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
-    /// Only tests whose names contain this, and baits of this name: to try the night itself
+    /// Only tests whose names contain this, and mutants of this name: to try the night itself
     #[arg(long, hide = true)]
     filter: Option<String>,
 }
@@ -59,7 +58,7 @@ enum Part {
     /// What observers saw in them
     Observers,
     /// Known bugs, built in
-    Baits,
+    Mutants,
 }
 
 /// Variables of suites that do not know the harness, with their values by day and by night. One that
@@ -101,13 +100,6 @@ pub fn run(night: &Night) -> Result<()> {
             is_green: result.is_ok(),
             seconds: start.elapsed().as_secs_f64(),
         });
-        if !night.only.is_empty() {
-            continue;
-        }
-        // Each time: who ends the night early has what there is.
-        let table = table(&rows, began.elapsed());
-        let about = format!("{}, at {} percent", now()?, night.percent);
-        page::write("night", &page::block(&format!("{about}\n\n{table}")))?;
     }
     println!("\n{}", table(&rows, began.elapsed()));
     let red: Vec<&str> = rows
@@ -128,11 +120,6 @@ pub fn run(night: &Night) -> Result<()> {
 fn histories() -> Result<PathBuf> {
     let this = std::env::current_exe().context("where is this program?")?;
     Ok(this.with_file_name("histories-of-the-night"))
-}
-
-fn now() -> Result<String> {
-    let date = Cargo::program(Path::new("date")).args(["-u", "+%Y-%m-%d %H:%M UTC"]);
-    Ok(date.output()?.stdout.trim().to_owned())
 }
 
 fn table(rows: &[Row], took: Duration) -> String {
@@ -188,7 +175,7 @@ impl Part {
             Self::Seeds => "simulated clusters",
             Self::Tests => "all tests, long forms",
             Self::Observers => "what observers saw",
-            Self::Baits => "baits",
+            Self::Mutants => "mutants",
         }
     }
 
@@ -204,11 +191,11 @@ impl Part {
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;
-                crate::model(crate::MODEL_STEPS, seed, true)
+                crate::model(crate::MODEL_STEPS, seed)
             }
             Self::Seeds => {
                 let (day, whole) = SIMULATED;
-                crate::seeds(night.seeds.unwrap_or(night.between(day, whole)), true)
+                crate::seeds(night.seeds.unwrap_or(night.between(day, whole)))
             }
             Self::Tests => night.tests(histories),
             Self::Observers => {
@@ -218,9 +205,9 @@ impl Part {
                     .collect();
                 let files = files?;
                 ensure!(!files.is_empty(), "no test has left a history");
-                crate::judge(&files, true)
+                crate::judge(&files)
             }
-            Self::Baits => bait::run(night.filter.as_deref(), night.filter.is_none()),
+            Self::Mutants => mutants::run(night.filter.as_deref(), false),
         }
     }
 }

@@ -56,6 +56,12 @@ impl Cargo {
         args.into_iter().fold(self, Self::arg)
     }
 
+    /// The working directory.
+    pub fn dir(mut self, dir: &Path) -> Self {
+        self.command.current_dir(dir);
+        self
+    }
+
     /// One environment variable.
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.command.env(name, value);

@@ -1,0 +1,172 @@
+//! Mutation testing: each patch in `tests/mutants` adds a known bug that one named test must catch.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use crate::run::{Cargo, step};
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Mutant {
+    test: Test,
+    name: String,
+    patch: PathBuf,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Test {
+    package: String,
+    /// An integration test target, or `lib`.
+    target: String,
+    name: String,
+}
+
+pub fn run(only: Option<&str>, check_only: bool) -> Result<()> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .canonicalize()?;
+    let mut mutants = BTreeSet::new();
+    for entry in fs::read_dir(root.join("tests/mutants"))? {
+        let patch = entry?.path();
+        if patch
+            .extension()
+            .is_some_and(|extension| extension == "patch")
+        {
+            mutants.insert(Mutant::read(patch)?);
+        }
+    }
+    mutants.retain(|mutant| only.is_none_or(|name| name == mutant.name));
+    ensure!(!mutants.is_empty(), "no such patch in tests/mutants");
+    for mutant in &mutants {
+        mutant.apply(&root).arg("--check").run()?;
+    }
+    if check_only {
+        println!("{} patches apply", mutants.len());
+        return Ok(());
+    }
+
+    let copy = copy_workspace(&root)?;
+    for test in mutants
+        .iter()
+        .map(|mutant| &mutant.test)
+        .collect::<BTreeSet<_>>()
+    {
+        ensure!(test.passes(&copy)?, "{} fails without a mutant", test.name);
+    }
+    let mut missed = Vec::new();
+    for mutant in &mutants {
+        mutant.apply(&copy).run()?;
+        let caught = step(&mutant.name, || {
+            ensure!(
+                !mutant.test.passes(&copy)?,
+                "{} still passes",
+                mutant.test.name
+            );
+            Ok(())
+        });
+        mutant.apply(&copy).arg("--reverse").run()?;
+        if let Err(error) = caught {
+            eprintln!("{error:#}");
+            missed.push(mutant.name.as_str());
+        }
+    }
+    ensure!(missed.is_empty(), "not caught: {}", missed.join(", "));
+    println!("all {} mutants were caught", mutants.len());
+    Ok(())
+}
+
+fn git(dir: &Path) -> Cargo {
+    Cargo::program(Path::new("git")).dir(dir)
+}
+
+/// Copies the tracked files, so that an interrupted run leaves no bug in the working tree.
+fn copy_workspace(root: &Path) -> Result<PathBuf> {
+    let copy = root.join("target/mutants/source");
+    if copy.exists() {
+        fs::remove_dir_all(&copy)?;
+    }
+    let files = git(root).arg("ls-files").output()?;
+    ensure!(files.success, "git ls-files: {}", files.stderr);
+    for file in files.stdout.lines().map(Path::new) {
+        fs::create_dir_all(copy.join(file.parent().unwrap_or(file)))?;
+        fs::copy(root.join(file), copy.join(file))
+            .with_context(|| format!("copy {}", file.display()))?;
+    }
+    // Every mutant is compiled once and runs one test, so optimizing costs more than it saves.
+    let manifest = fs::read_to_string(copy.join("Cargo.toml"))?;
+    let (unoptimized, _) = manifest
+        .split_once("[profile.dev.package]")
+        .context("Cargo.toml has no [profile.dev.package]")?;
+    fs::write(copy.join("Cargo.toml"), unoptimized)?;
+    // Inside the outer repository, `git apply` would skip the paths of the copy.
+    git(&copy).args(["init", "--quiet"]).run()?;
+    Ok(copy)
+}
+
+impl Mutant {
+    fn read(patch: PathBuf) -> Result<Self> {
+        let text = fs::read_to_string(&patch)?;
+        let name = patch
+            .file_stem()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        let field = |key: &str| {
+            let value = text.lines().find_map(|line| line.strip_prefix(key));
+            value
+                .map(|value| value.trim().to_owned())
+                .with_context(|| format!("{name}.patch has no `{key}` line"))
+        };
+        let test = Test {
+            package: field("Package:")?,
+            target: field("Target:")?,
+            name: field("Test:")?,
+        };
+        Ok(Self { test, name, patch })
+    }
+
+    fn apply(&self, dir: &Path) -> Cargo {
+        git(dir).arg("apply").arg(&self.patch.to_string_lossy())
+    }
+}
+
+impl Test {
+    /// A compile error or a missing test is an error, not a failed test.
+    fn passes(&self, workspace: &Path) -> Result<bool> {
+        let cargo = Cargo::new([
+            "test",
+            "--target-dir",
+            "../target",
+            "--package",
+            &self.package,
+        ]);
+        let cargo = match self.target.as_str() {
+            "lib" => cargo.arg("--lib"),
+            target => cargo.args(["--test", target]),
+        };
+        let output = cargo
+            .args(["--", "--include-ignored", "--exact", &self.name])
+            .env("RUSTC_WORKSPACE_WRAPPER", "")
+            .env("CARGO_INCREMENTAL", "1")
+            .dir(workspace)
+            .output()?;
+        for (summary, passed) in [
+            (" 1 passed; 0 failed", true),
+            (" 0 passed; 1 failed", false),
+        ] {
+            if output.stdout.contains(summary) {
+                return Ok(passed);
+            }
+        }
+        bail!(
+            "{} did not run:\n{}{}",
+            self.name,
+            output.stdout,
+            output.stderr
+        )
+    }
+}
