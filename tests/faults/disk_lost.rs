@@ -184,7 +184,7 @@ async fn smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named() {
             .cluster
             .annulus_at(&endpoint, &["status", "--local"])
             .await;
-        if ran.stdout.contains("started without its own data") {
+        if ran.stdout.contains("with its original data directory") {
             Ok(())
         } else {
             Err(format!("{ran:?}"))
@@ -199,7 +199,7 @@ async fn smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named() {
     scene.node("n4").start();
     until(CHANGE, "the emptied node to be refused", || async {
         let process = &scene.cluster.nodes["n4"].process;
-        if process.log().contains("emptied disk") {
+        if process.log().contains("this directory is new") {
             Ok(())
         } else {
             Err(process.tail())

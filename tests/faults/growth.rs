@@ -22,10 +22,10 @@ use crate::scene::{GUEST, NODES, RING};
 /// Entries between two looks, and how many looks.
 const A_LOOK: usize = 8_000;
 const LOOKS: (usize, usize) = (4, 28);
-/// Epochs between two looks: more in all than a ring keeps, which ARCHITECTURE.md says too.
+/// Epochs between two looks: more in all than a ring keeps, which docs/reference/limits.md says too.
 const EPOCHS: usize = 350;
 const KEPT: usize = 1_000;
-/// Kept for whoever asks again, says ARCHITECTURE.md.
+/// Kept for whoever asks again, says docs/reference/limits.md.
 const ANSWERS: usize = 100_000;
 const CONFIG: &str = "[log]\nsnapshot_every = 2000\n";
 

@@ -186,7 +186,12 @@ async fn an_emptied_directory_under_a_present_id_is_refused_and_the_old_one_is_w
     let kept = node.data_dir.with_extension("kept");
     std::fs::rename(&node.data_dir, &kept).expect("a directory of the test");
     node.process.start();
-    says(&cluster, "n4", &["n4", "is a member", "emptied disk"]).await;
+    says(
+        &cluster,
+        "n4",
+        &["n4", "is already a member", "this directory is new"],
+    )
+    .await;
     assert_eq!(cluster.epoch("emptied").await, before, "nothing changed");
 
     let node = cluster.nodes.get_mut("n4").expect("it was added");

@@ -173,7 +173,7 @@ async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_u
 
     die(&mut cluster, "n3").await;
     let status = cluster.annulus(&["status"]).await.done().stdout;
-    assert!(status.contains("annulus node remove --dead"), "{status}");
+    assert!(status.contains("n3 --dead`"), "{status}");
     let remove = [
         "node", "remove", RING, "n3", "--dead", "--detach", "-o", "json",
     ];
@@ -186,7 +186,7 @@ async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_u
 
     assert!(is_member(&cluster, "n1").await);
     let kept = cluster.annulus(&["why-kept", RING, "n1"]).await.done();
-    let told = ["n1 keeps", "grace has"].map(|words| kept.stdout.contains(words));
+    let told = ["n1 retains", "grace period has"].map(|words| kept.stdout.contains(words));
     assert_eq!(told, [true; 2], "{}", kept.stdout);
     let discard = ["ring", "discard-retained", RING, "--node", "n1"];
     let _ = cluster.annulus(&discard).await.done();
@@ -201,7 +201,7 @@ async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_u
     })
     .await;
     let again = cluster.annulus(&discard).await;
-    again.refused(&["n1 keeps no copies"]);
+    again.refused(&["n1 has no retained copies"]);
     cluster.nobody_panicked();
 }
 

@@ -115,7 +115,7 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
         .await;
     load.acknowledges(CHANGE, 100, "with the copy as n4", |_| true)
         .await;
-    says(&cluster, AGAIN, &["linked to the leader"], 2).await;
+    says(&cluster, AGAIN, &["connected to the leader"], 2).await;
     let process = &mut cluster.nodes.get_mut(AGAIN).expect("added").process;
     process.kill().await;
 
@@ -124,7 +124,7 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
     let again = cluster.nodes.remove(AGAIN).expect("it was added");
     drop(again);
     start_again(&mut cluster, empty);
-    says(&cluster, AGAIN, &["n4", "emptied disk"], 1).await;
+    says(&cluster, AGAIN, &["n4", "this directory is new"], 1).await;
     let now = member(&timeline.snapshot()).map(|one| (one.incarnation, one.endpoint.to_string()));
     assert_eq!(now, Some((Incarnation(1), there)), "it was believed");
 

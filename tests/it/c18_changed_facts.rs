@@ -51,7 +51,7 @@ async fn facts_change(cluster: &mut Cluster, timeline: &Timeline, load: &Load, n
         restart_with(cluster, node, flag, wrong).await;
         let words = [
             format!("registered with {} {right}", &flag[2..]),
-            format!("now it says {wrong}"),
+            format!("now reports {wrong}"),
         ];
         let process = &cluster.nodes[node].process;
         until(CHANGE, format!("{words:?} to be said"), || async {

@@ -214,10 +214,14 @@ async fn c20_illegal_moves_are_refused_and_change_nothing() {
         &["nobody", "not a member"],
     )
     .await;
-    refused(&["node", "join", "moves", "n1"], &["n1", "is a member"]).await;
+    refused(
+        &["node", "join", "moves", "n1"],
+        &["n1", "is already a member"],
+    )
+    .await;
     refused(&["node", "settle", "moves"], &["settle"]).await;
     refused(&["node", "abort", "moves", "77"], &["change 77 is unknown"]).await;
-    refused(&["ring", "found", "moves", "n4"], &["founded already"]).await;
+    refused(&["ring", "found", "moves", "n4"], &["already bootstrapped"]).await;
     refused(&["ring", "create", "moves"], &["exists"]).await;
 
     cluster.change_to_its_end("join", "moves", "n4").await;
@@ -229,5 +233,5 @@ async fn c20_illegal_moves_are_refused_and_change_nothing() {
     cluster
         .annulus(&["node", "abort", "moves", "1"])
         .await
-        .refused(&["change 1 has ended"]);
+        .refused(&["change 1 has already ended"]);
 }

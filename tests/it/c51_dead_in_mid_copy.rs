@@ -193,7 +193,9 @@ async fn c51_a_target_that_restarts_goes_on_also_under_another_leader() {
     let before = session(&scene.timeline.snapshot());
     let process = &mut scene.cluster.nodes.get_mut(GUEST).expect("added").process;
     process.kill().await;
-    scene.waits_for(&[GUEST, "no link, last heard"]).await;
+    scene
+        .waits_for(&[GUEST, "not connected, last heartbeat"])
+        .await;
     assert!(
         !scene.guest_serves().await,
         "active without a complete copy"
@@ -223,10 +225,12 @@ async fn c51_a_target_that_lost_its_disk_is_not_believed_and_its_join_is_withdra
     node.process.kill().await;
     std::fs::remove_dir_all(&node.data_dir).expect("its directory");
     node.process.start();
-    scene.waits_for(&[GUEST, "no link, last heard"]).await;
+    scene
+        .waits_for(&[GUEST, "not connected, last heartbeat"])
+        .await;
     let process = &scene.cluster.nodes[GUEST].process;
     until(CHANGE, "the empty disk to be refused", || async {
-        match process.log().contains("emptied disk") {
+        match process.log().contains("this directory is new") {
             true => Ok(()),
             false => Err(process.tail()),
         }

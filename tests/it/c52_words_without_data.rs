@@ -125,7 +125,7 @@ async fn still_waits(cluster: &Cluster, ranges: usize) {
         let show = cluster.show(RING).await;
         assert_eq!(show["transition"]["step"], 4, "{show}");
         let waits = show["transition"]["waiting_for"].to_string();
-        let expected = format!("liar to verify {ranges} range(s)");
+        let expected = format!("liar to verify {ranges} slot(s)");
         if waits.contains(&expected) {
             Ok(())
         } else {

@@ -24,7 +24,7 @@ async fn c53_a_copy_that_is_outrun_waits_by_name_and_ends_by_itself_when_it_is_e
             .load
             .acknowledges(CHANGE, 100, "while it copies", |_| true)
             .await;
-        scene.waits_for(&[GUEST, "to copy", "range(s)"]).await;
+        scene.waits_for(&[GUEST, "to copy", "slot(s)"]).await;
         let now = scene.timeline.snapshot();
         let step = now.transition.as_ref().map(|running| running.step);
         assert_eq!(step, Some(Step::Copying), "neither forth nor back");

@@ -18,6 +18,7 @@ mod c52_words_without_data;
 mod c53_write_load;
 mod c55_sick_cluster;
 mod convert;
+mod examples;
 mod failover;
 mod frozen_clients;
 mod killed_at_each_step;

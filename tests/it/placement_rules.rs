@@ -100,7 +100,7 @@ async fn c03_weight_zero_owns_nothing_and_other_bad_weights_are_refused_by_name(
     cluster
         .annulus(&other)
         .await
-        .refused(&["zero-2 said weight 0", "7"]);
+        .refused(&["zero-2 registered with weight 0", "7"]);
     // Past the command line, which checks too.
     let at = format!("http://{}", cluster.endpoints[0]);
     let mut admin = AdminClient::connect(at).await.expect("a server listens");
@@ -163,7 +163,10 @@ async fn c06_uneven_zones_hold_one_replica_each_and_status_says_who_carries_all(
         assert_eq!((list.len(), zones.len()), (3, 3), "{list:?}");
     }
     let status = cluster.annulus(&["status"]).await.done().stdout;
-    assert!(status.contains("a, b carry 100 %"), "{status}");
+    assert!(
+        status.contains("every slot has a replica on a, b"),
+        "{status}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,7 +203,7 @@ async fn c06_one_zone_only_works_when_accepted_and_status_says_that_the_spread_i
     cluster
         .annulus(&wrong)
         .await
-        .refused(&["said zone Z1", "says z1"]);
+        .refused(&["registered with zone Z1", "specifies z1"]);
     let empty = [
         "kv",
         "serve",

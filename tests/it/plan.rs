@@ -69,7 +69,7 @@ async fn what_a_plan_foretold_is_what_came() {
     let copies = shown["outlook"]["copies"].as_u64().expect("a number");
     assert!(copies > 0 && wide(&shown["outlook"]["copy_ms"]) > 0);
     let told = cluster.annulus(&["plan", "show", RING, "1"]).await.done();
-    for words in ["join n4", "FROM", "UNDONE AT", "flip back"] {
+    for words in ["join n4", "FROM", "UNDO AT", "roll back"] {
         assert!(told.stdout.contains(words), "{}", told.stdout);
     }
 
@@ -107,7 +107,7 @@ async fn what_a_plan_foretold_is_what_came() {
     let key = cluster.annulus(&["explain", "key", RING, "greeting"]).await;
     let key = key.done();
     assert!(
-        key.stdout.contains("the ring was founded"),
+        key.stdout.contains("the ring was bootstrapped"),
         "{}",
         key.stdout
     );

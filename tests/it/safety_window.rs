@@ -86,7 +86,7 @@ async fn founded() -> Cluster {
     let _ = cluster
         .annulus(&short)
         .await
-        .refused(&["a safety window of 1000 ms", "5 s"]);
+        .refused(&["safety window of 1000 ms", "5 s"]);
     let create = [&create[..], &["--safety-window", "5s"]].concat();
     let _ = cluster.annulus(&create).await.done();
     cluster.add_nodes(RING, &NODES).await;
@@ -121,7 +121,7 @@ async fn an_owner_that_was_asleep_for_its_window_acknowledges_nothing() {
     let accepted = cluster.annulus(&accepted).await.json();
     until(CHANGE, "the window to be what is waited for", async || {
         let show = cluster.show(RING).await.to_string();
-        let said = "n1 is taken for dead and may serve until its safety window";
+        let said = "n1 was declared dead, but may serve until its safety window";
         show.contains(said).then_some(()).ok_or(show)
     })
     .await;

@@ -1,115 +1,209 @@
-//! What is shipped: no bait in the binary, and a README whose commands exist.
+//! What users read matches the binary: hints, documented commands, links and the CLI reference.
 
-use std::{path::Path, process::Command};
+use std::{
+    fmt::Write,
+    fs,
+    path::{Path, PathBuf},
+};
 
-/// The name of the variable that would choose a bait, in two parts: this file must not be what
-/// puts it into a binary.
-const CHOOSER: [&str; 2] = ["ANNULUS", "_BAIT"];
+use clap::{Command, error::ErrorKind};
+use regex::Regex;
 
-#[test]
-fn the_shipped_binary_cannot_be_told_to_misbehave() {
-    let binary = std::fs::read(crate::BINARY).expect("cargo built it");
-    let chooser = CHOOSER.concat();
-    let knows = String::from_utf8_lossy(&binary).contains(&chooser);
-    // Under the feature it must know it, or this test would be looking for the wrong thing.
-    assert_eq!(knows, cfg!(feature = "bait"), "{chooser} in the binary");
-}
-
-#[test]
-fn no_package_has_the_baits_on_by_default() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the workspace");
-    for entry in std::fs::read_dir(root)
-        .expect("the workspace is readable")
-        .flatten()
-    {
-        let Ok(manifest) = std::fs::read_to_string(entry.path().join("Cargo.toml")) else {
-            continue;
-        };
-        let default = manifest
-            .lines()
-            .find(|line| line.trim_start().starts_with("default = ["));
-        assert!(
-            default.is_none_or(|line| !line.contains("bait")),
-            "{}: {default:?}",
-            entry.path().display()
-        );
-    }
+        .expect("the workspace")
 }
 
-/// Commands of the README's blocks that begin with `annulus`, without their comments.
-fn readme_commands() -> Vec<String> {
-    let readme = include_str!("../../README.md");
-    let mut commands = Vec::new();
-    let mut inside = false;
-    for line in readme.lines() {
-        if line.starts_with("```") {
-            inside = !inside && line.trim_end() == "```sh";
-        } else if inside && line.starts_with("annulus ") {
-            let command = line.split(" #").next().unwrap_or(line).trim();
-            commands.push(command.to_owned());
+/// The project's files with this suffix at any depth, by relative path, with their text.
+fn files(suffix: &str) -> Vec<(PathBuf, String)> {
+    let (mut found, mut dirs) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(root().join(&dir))
+            .expect("a directory")
+            .flatten()
+        {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.ends_with(suffix) {
+                found.push((
+                    dir.join(name),
+                    fs::read_to_string(entry.path()).expect("a text file"),
+                ));
+            } else if entry.path().is_dir()
+                && ![".", "target", "node_modules"]
+                    .iter()
+                    .any(|skip| name.starts_with(skip))
+            {
+                dirs.push(dir.join(name));
+            }
         }
     }
-    commands
+    found
 }
 
-fn help(words: &[&str]) -> String {
-    let ran = Command::new(crate::BINARY)
-        .args(words)
-        .arg("--help")
-        .output()
-        .expect("it starts");
-    assert!(
-        ran.status.success(),
-        "annulus {} --help: {ran:?}",
-        words.join(" ")
-    );
-    String::from_utf8_lossy(&ran.stdout).into_owned()
+fn regex(pattern: &str) -> Regex {
+    Regex::new(pattern).expect("a valid pattern")
+}
+
+/// The contents of a page's `sh` blocks.
+pub fn shell_blocks(page: &str) -> String {
+    regex(r"(?s)```sh\n(.*?)```")
+        .captures_iter(page)
+        .map(|block| block[1].to_owned())
+        .collect()
+}
+
+/// The command with every value accepted, for lines that have placeholders.
+fn lenient(command: Command) -> Command {
+    command
+        .mut_args(|arg| {
+            if arg.get_action().takes_values() {
+                arg.value_parser(clap::value_parser!(String))
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(lenient)
+}
+
+fn assert_all_parse(lines: &[(PathBuf, String)]) {
+    assert!(lines.len() > 30, "only {} commands were found", lines.len());
+    let placeholder = regex(r#"\{[^}]*\}|\b[A-Z][A-Z_]*\b|\$\w+|"[^"]*"|'[^']*'"#);
+    let mut errors = Vec::new();
+    for (file, line) in lines {
+        let mut command = annulus_cli::command();
+        if placeholder.is_match(line) {
+            command = lenient(command);
+        }
+        if let Err(error) =
+            command.try_get_matches_from(placeholder.replace_all(line, "x").split_whitespace())
+            && ![ErrorKind::DisplayHelp, ErrorKind::DisplayVersion].contains(&error.kind())
+        {
+            errors.push(format!("{}: `{line}`: {:?}", file.display(), error.kind()));
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 #[test]
-fn every_command_and_option_of_the_readme_exists() {
-    let commands = readme_commands();
-    assert!(commands.len() > 10, "{commands:?}");
-    for command in commands {
-        let words: Vec<&str> = command.split_whitespace().skip(1).collect();
-        // One or two words name the command; what follows are values and options.
-        let two = ["cluster", "ring", "node", "kv", "plan", "explain", "zone"].contains(&words[0]);
-        let help = help(&words[..if two { 2 } else { 1 }]);
-        for option in words.iter().filter(|word| word.starts_with("--")) {
-            assert!(
-                help.contains(option),
-                "{command}: no {option} in its help:\n{help}"
+fn every_hinted_command_parses() {
+    // Comments, unit tests, and line continuations inside strings, and the optional `--endpoints` suffix.
+    let ignored = regex(r"(?m)^\s*//.*|(?s:#\[cfg\(test\)\]\nmod tests \{.*)|\\\n\s*|\{with\}");
+    let hint = regex("`(annulus [^`]*)`");
+    let mut hints = Vec::new();
+    for (file, text) in files(".rs") {
+        if !file
+            .iter()
+            .any(|part| part == "tests" || part == "tests.rs")
+        {
+            // One hint names `node zone` or `node weight`, which take the same arguments.
+            let code = ignored
+                .replace_all(&text, "")
+                .replace("node {what}", "node zone");
+            hints.extend(
+                hint.captures_iter(&code)
+                    .map(|found| (file.clone(), found[1].to_owned())),
             );
         }
     }
+    assert_all_parse(&hints);
 }
 
 #[test]
-fn the_table_of_commands_is_whole() {
-    let readme = include_str!("../../README.md");
-    let commands = Command::new(crate::BINARY)
-        .arg("--help")
-        .output()
-        .expect("it starts")
-        .stdout;
-    let commands = String::from_utf8_lossy(&commands).into_owned();
-    let listed = commands
+fn every_command_in_the_docs_and_the_help_parses() {
+    let line = regex(r"(?m)^ *(annulus [^#|&;<>\n]*)");
+    let mut pages: Vec<_> = files(".md")
+        .into_iter()
+        .map(|(file, text)| (file, shell_blocks(&text)))
+        .collect();
+    pages.push(("--help".into(), cli_reference()));
+    let mut commands = Vec::new();
+    for (file, text) in pages {
+        let text = text.replace("\\\n", " ").replace("2>", ">");
+        commands.extend(
+            line.captures_iter(&text)
+                .map(|found| (file.clone(), found[1].to_owned())),
+        );
+    }
+    assert_all_parse(&commands);
+}
+
+#[test]
+fn links_and_references_to_the_docs_resolve() {
+    let (link, reference) = (regex(r"\]\(([^):#]+)[#)]"), regex(r"\bdocs/[\w/-]+\.md"));
+    let mut targets = Vec::new();
+    for (file, text) in files(".md") {
+        targets.extend(
+            link.captures_iter(&text)
+                .map(|found| (file.with_file_name(&found[1]), file.clone())),
+        );
+    }
+    for (file, text) in files(".rs") {
+        targets.extend(
+            reference
+                .find_iter(&text)
+                .map(|found| (found.as_str().into(), file.clone())),
+        );
+    }
+    assert!(!targets.is_empty());
+    targets.retain(|(target, _)| !root().join(target).exists());
+    assert!(
+        targets.is_empty(),
+        "missing, and where it is cited: {targets:#?}"
+    );
+}
+
+fn cli_reference() -> String {
+    fn add(page: &mut String, name: &str, command: &Command) {
+        // The command is not built yet, so global flags appear only at the top.
+        let help = command
+            .clone()
+            .bin_name(name)
+            .term_width(110)
+            .mut_args(|arg| arg.hide_env_values(true))
+            .render_help()
+            .to_string();
+        let lines: Vec<&str> = help.trim().lines().map(str::trim_end).collect();
+        write!(page, "\n## {name}\n\n```text\n{}\n```\n", lines.join("\n")).expect("a string");
+        for sub in command
+            .get_subcommands()
+            .filter(|sub| !sub.is_hide_set() && sub.get_name() != "help")
+        {
+            add(page, &format!("{name} {}", sub.get_name()), sub);
+        }
+    }
+    let mut page =
+        "# CLI reference\n\nGenerated from the binary's help by `cargo x golden`.\n".to_owned();
+    add(&mut page, "annulus", &annulus_cli::command());
+    page
+}
+
+#[test]
+fn the_cli_reference_is_current() {
+    let path = root().join("docs/reference/cli.md");
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        fs::write(&path, cli_reference()).expect("a writable page");
+    }
+    assert!(
+        fs::read_to_string(path).expect("the page") == cli_reference(),
+        "run `cargo x golden`"
+    );
+}
+
+#[test]
+fn no_crate_has_a_feature_that_injects_bugs() {
+    let manifests = files("Cargo.toml");
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("the lock file");
+    for name in lock
         .lines()
-        .skip_while(|line| !line.starts_with("Commands:"))
-        .skip(1);
-    for command in listed.take_while(|line| !line.trim().is_empty()) {
-        let Some(name) = command
-            .split_whitespace()
-            .next()
-            .filter(|_| !command.starts_with("   "))
-        else {
-            continue;
-        };
+        .filter(|line| line.starts_with("name = \"annulus-"))
+    {
+        let manifest = manifests.iter().find(|(_, text)| text.contains(name));
+        let (file, text) = manifest.unwrap_or_else(|| panic!("no manifest has {name}"));
         assert!(
-            name == "help" || readme.contains(&format!("`annulus {name}")),
-            "{name} is not in the README"
+            !text.contains("bait"),
+            "{}: add a patch to tests/mutants instead",
+            file.display()
         );
     }
 }

@@ -68,12 +68,12 @@ async fn a_server_that_is_down_or_stands_still_is_named_by_both_screens() {
 
     cluster.servers[down].pause();
     let trouble = is_in_trouble(&cluster, down + 1, true).await;
-    assert!(trouble.contains("does not answer"), "{trouble}");
+    assert!(trouble.contains("is unreachable"), "{trouble}");
     cluster.servers[down].resume();
     is_in_trouble(&cluster, down + 1, false).await;
 
     cluster.servers[down].kill().await;
-    let warning = format!("WARNING: {name} does not answer");
+    let warning = format!("WARNING: {name} is unreachable");
     for (args, words) in [
         (&["status"][..], vec![&*warning]),
         (&["cluster", "status"], vec![&*warning, "DOWN"]),
@@ -106,7 +106,7 @@ async fn founding_with_a_server_that_is_not_up_names_it_and_changes_nothing() {
         .into_iter()
         .chain(servers.iter().map(String::as_str))
         .collect();
-    let told = format!("server 3 at {nobody} does not answer; nothing was changed");
+    let told = format!("server 3 at {nobody} is unreachable; nothing was changed");
     until(SOON, told.clone(), || async {
         let ran = cluster.annulus(&args).await;
         // The two others may still be starting.
@@ -160,7 +160,7 @@ async fn a_load_that_misses_one_node_says_what_was_written_and_who_was_not_reach
     node.process.kill().await;
     let ran = cluster.annulus(&args).await.within(Duration::from_secs(20));
     let said = format!("of 60 keys written; n2 at {missing} is not reachable");
-    let ran = ran.ended_with(1, &[&said, "stays written"]);
+    let ran = ran.ended_with(1, &[&said, "written keys remain"]);
     assert!(!ran.stderr.contains("nothing was"), "{ran:#?}");
     assert!(!ran.stderr.contains("epoch 0"), "{ran:#?}");
     let part: Value = serde_json::from_str(&ran.stdout).expect("a partial result");
@@ -226,7 +226,11 @@ async fn a_node_that_is_not_heard_is_named_by_founding_joining_and_a_waiting_cha
     let ran = cluster
         .annulus(&["ring", "found", "deaf", "n1", "n2", "n3"])
         .await;
-    let _ = ran.refused(&["node n3 is not linked", "last heard", "start its agent"]);
+    let _ = ran.refused(&[
+        "node n3 is not connected",
+        "last heartbeat",
+        "start its agent",
+    ]);
     let node = cluster.nodes.get_mut("n3").expect("it was added");
     node.process.start();
     cluster.registered("deaf", &["n3"]).await;
@@ -282,7 +286,7 @@ async fn a_drained_node_is_told_once_that_it_can_be_stopped() {
         node.process.start();
     }
     let log = node.process.log();
-    assert!(!log.contains("refused this node"), "{log}");
+    assert!(!log.contains("rejected this node"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -269,6 +269,6 @@ async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_hold
         "n5 has weight 0 and holds ranges"
     );
     let refused = cluster.annulus(&["node", "weight", RING, "n1", "0"]).await;
-    refused.refused(&["n1", "lists would get shorter"]);
+    refused.refused(&["n1", "fewer than rf"]);
     scene.end().await;
 }

@@ -75,7 +75,7 @@ pub struct KvServeArgs {
     pub until_stdin_closes: bool,
 }
 
-/// Keys of the configuration file; README.md has them with their defaults.
+/// Keys of the configuration file; see docs/reference/configuration.md.
 pub const KEYS: &[&str] = &[
     "ring",
     "node",
@@ -136,7 +136,11 @@ pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
         None => File::default(),
     };
     let config = settings(global, args, file)?;
-    let server = Server::start(config).await.map_err(super::cannot_start)?;
+    // The store does not know these names, so its hint has placeholders.
+    let names = format!("{} {}", config.ring, config.node_id);
+    let started = Server::start(config).await;
+    let server = started
+        .map_err(|error| super::cannot_start(error.to_string().replace("RING NODE", &names)))?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", server.local_addr());
     let why = tokio::select! {

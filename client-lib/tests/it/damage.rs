@@ -90,7 +90,7 @@ async fn c46_an_empty_ring_replaces_a_full_one_only_if_valid_and_newer() {
     at_epoch(&client, 3).await;
     let error = client.lookup(b"key").unwrap_err();
     assert!(
-        error.to_string().starts_with("epoch 3: no node owns slot"),
+        error.to_string().starts_with("no node owns slot"),
         "{error}"
     );
     let next: Snapshot = Snapshot {

@@ -200,7 +200,7 @@ pub fn damaged(epoch: u64) -> Vec<(&'static str, v1::SnapshotBytes, &'static str
         (
             "a slot of an unknown node",
             changed(|ring| ring.layout.slots.set(Slot(1), &[Handle(0), Handle(9)])),
-            "no member has",
+            "unknown handle",
         ),
         (
             "a node twice in a list",
@@ -212,7 +212,7 @@ pub fn damaged(epoch: u64) -> Vec<(&'static str, v1::SnapshotBytes, &'static str
         (
             "no nodes at all",
             changed(|ring| ring.members.clear()),
-            "no member has",
+            "unknown handle",
         ),
         (
             "unknown hash",

@@ -379,7 +379,7 @@ export class Client {
       if (this.#told !== this.#current.table) this.#report(channel, endpoint);
     }
     if (bye === null) return null;
-    this.#note(new Error(`said bye: ${BYE.get(bye.reason) ?? 'no reason given'}`), endpoint);
+    this.#note(new Error(`closed the watch: ${BYE.get(bye.reason) ?? 'no reason given'}`), endpoint);
     const hints = bye.tryEndpoints.slice(0, FOLLOWED_HINTS).filter(endpointIsGood);
     return { hints, retryAfterMs: bye.retryAfterMs, behind: bye.reason === BEHIND };
   }
@@ -423,7 +423,7 @@ export class Client {
       if (endpoint === this.#endpoint) this.#told = table;
       try {
         if (decoded(messages.REPORT_APPLIED_RESPONSE, answer).fork) {
-          throw new Refused('fork', 'the server knows this epoch otherwise');
+          throw new Refused('fork', 'the server has a different checksum for this epoch');
         }
       } catch (refused) {
         this.#note(refused, endpoint);
@@ -526,7 +526,7 @@ function checked(endpoints, ring, options) {
   for (const endpoint of endpoints) {
     if (!endpointIsGood(endpoint)) throw new TypeError(`endpoint ${JSON.stringify(endpoint)} is not host:port`);
   }
-  if (!nameIsGood(ring)) throw new TypeError(`${JSON.stringify(ring)} is no name of a ring`);
+  if (!nameIsGood(ring)) throw new TypeError(`${JSON.stringify(ring)} is not a valid ring name`);
   for (const name of Object.keys(options)) {
     if (!Object.hasOwn(DEFAULTS, name)) {
       throw new TypeError(`no option is called ${name}; there are ${Object.keys(DEFAULTS).join(', ')}`);

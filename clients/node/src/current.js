@@ -36,7 +36,7 @@ export class Current {
 
   /** As `offer`, of what a decoded `Delta` leads to. */
   offerDelta(message) {
-    if (this.#table === null) throw new Refused('base', 'a delta, and nothing is held');
+    if (this.#table === null) throw new Refused('base', 'a delta arrived without a base snapshot');
     this.offer(delta.apply(this.#table, message));
   }
 }

@@ -60,7 +60,7 @@ function members(base, snapshot, delta) {
   const fresh = delta.members.map((bytes) => decode(messages.MEMBER_SECTION, bytes, 'a member').nodeId);
   need(rises(fresh) && rises(delta.removed), 'members out of order or twice');
   const merged = new Map(snapshot.members.map(({ nodeId }, at) => [nodeId, base.sections[1 + at]]));
-  for (const nodeId of delta.removed) need(merged.delete(nodeId), 'a member is gone that the base has not');
+  for (const nodeId of delta.removed) need(merged.delete(nodeId), 'removes a member that is not in the base snapshot');
   fresh.forEach((nodeId, at) => merged.set(nodeId, delta.members[at]));
   return [...merged.keys()].sort().map((nodeId) => merged.get(nodeId));
 }
@@ -91,7 +91,7 @@ function slots(base, snapshot, delta) {
   const sections = base.sections.slice(first, first + Math.ceil(slotCount / SLOTS_PER_SECTION));
   const changes = [];
   if (delta.settled) {
-    need(snapshot.transition !== null, 'a target has settled that the base has not');
+    need(snapshot.transition !== null, 'completes a transition that is not in the base snapshot');
     need(targetRf(snapshot) === rf, 'a target of another rf has settled');
     changes.push(snapshot.transition);
   }
@@ -116,7 +116,7 @@ function slots(base, snapshot, delta) {
 /** Sections of the running transition's target: the delta's, or the base's where it has none. */
 function target(snapshot, delta, header) {
   const rf = header.replication?.rf ?? snapshot.replication.rf;
-  need(rf >= 1 && rf <= MAX_RF, 'an rf that no ring has');
+  need(rf >= 1 && rf <= MAX_RF, 'an invalid replication factor');
   let found = snapshot.transition;
   if (delta.target !== null) {
     found = pairs(delta.target, rf, 2 ** snapshot.slotBits);

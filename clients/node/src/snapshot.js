@@ -172,11 +172,11 @@ function replicationOf({ rf, w, r }) {
   return Object.freeze({ rf, w, r });
 }
 
-/** The value, and the members whose state is not known here. @returns {{ snapshot: Snapshot, strangers: Member[] }} */
+/** The value, and the members whose state is unknown to this version. @returns {{ snapshot: Snapshot, strangers: Member[] }} */
 function decode(sections, header) {
   const { epoch, hash, slotBits, memberCount } = header;
   if (header.layout !== messages.LAYOUT_SLOTS) {
-    const told = `epoch ${epoch}: layout ${header.layout} is not known here`;
+    const told = `epoch ${epoch}: layout ${header.layout} is unknown to this version`;
     throw new Refused('unknown_layout', `${told}; upgrade this package`);
   }
   if (!NAMES.includes(hash)) {
@@ -207,7 +207,7 @@ function decode(sections, header) {
     [transition, at] = transitionIn(sections, at, header.transition, replication, slotCount);
   }
   need(at === sections.length, at, 'nothing belongs here');
-  need(nameIsGood(header.ring), 0, 'ring is no name');
+  need(nameIsGood(header.ring), 0, 'ring is not a valid name');
   const snapshot = Object.freeze({
     clusterId: hex(header.clusterId),
     ring: header.ring,
@@ -239,8 +239,8 @@ function handlesIn(at, found, rf, lists) {
 /** A member, and whether its state is known here. @returns {{ member: Member, known: boolean }} */
 function memberIn(sections, at) {
   const found = section(messages.MEMBER_SECTION, sections, at);
-  need(nameIsGood(found.nodeId), at, 'nodeId is no name');
-  need(nameIsGood(found.zone), at, 'zone is no name');
+  need(nameIsGood(found.nodeId), at, 'nodeId is not a valid name');
+  need(nameIsGood(found.zone), at, 'zone is not a valid name');
   need(endpointIsGood(found.endpoint), at, 'endpoint is not host:port');
   need(found.weight <= MAX_WEIGHT, at, `weight is ${found.weight}`);
   need(found.handle <= NONE, at, `handle is ${found.handle}`);
@@ -254,7 +254,7 @@ function memberIn(sections, at) {
     zone: found.zone,
     weight: found.weight,
     endpoint: found.endpoint,
-    // A member that joins serves nothing, and so does one whose state is not known here.
+    // A member that joins serves nothing, and so does one whose state is unknown to this version.
     state: state ?? 'joining',
     // What is not known is tried last, which is never wrong.
     up: found.availability === messages.UP,
@@ -331,7 +331,7 @@ export function readLists(snapshot) {
 }
 
 /**
- * A member in a state that is not known here counts as not serving, so no read set may name it: a client
+ * A member in a state that is unknown to this version counts as not serving, so no read set may name it: a client
  * must not route around a member by its own opinion.
  *
  * @param {Snapshot} snapshot @param {Member[]} strangers
@@ -345,7 +345,7 @@ function strangersServeNothing(snapshot, strangers) {
     const slot = lists.findIndex((list) => list.includes(handle));
     if (slot !== -1) {
       const told = `epoch ${snapshot.epoch}: slot ${slot} is read at ${nodeId}`;
-      throw new Refused('unknown_state', `${told}, whose state is not known here; upgrade this package`);
+      throw new Refused('unknown_state', `${told}, whose state is unknown to this version; upgrade this package`);
     }
   }
 }

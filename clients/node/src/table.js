@@ -113,7 +113,7 @@ export class Table {
     const slot = hi >>> this.#shift;
     const set = this.#sets[slot];
     if (set.nodes.length === 0) {
-      throw new NoOwner(`epoch ${this.place.epoch}: nobody owns slot ${slot}; the ring has no nodes yet`);
+      throw new NoOwner(`epoch ${this.place.epoch}: no node owns slot ${slot}; the ring has no nodes yet`);
     }
     return new Lookup(set, this, hi, lo, slot);
   }

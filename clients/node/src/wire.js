@@ -132,7 +132,7 @@ function element(field, reader, wire) {
   try {
     return UTF8.decode(bytes);
   } catch {
-    throw new Malformed(`field ${name} is no UTF-8`);
+    throw new Malformed(`field ${name} is not valid UTF-8`);
   }
 }
 

@@ -113,7 +113,7 @@ test('what a caller says wrongly is named', () => {
   assert.throws(make(['host'], 'orders'), /endpoint "host" is not host:port/);
   assert.throws(make('host:1', 'orders'), /endpoints: a list/);
   assert.throws(make([], 'orders'), /neither an endpoint nor a file/);
-  assert.throws(make(NOBODY, 'no ring'), /"no ring" is no name of a ring/);
+  assert.throws(make(NOBODY, 'no ring'), /"no ring" is not a valid ring name/);
   assert.throws(make(NOBODY, 'orders', { silence: 5 }), /no option is called silence; there are .*silenceMs/);
   assert.throws(make(NOBODY, 'orders', { silenceMs: 0 }), /silenceMs: above 0/);
   assert.throws(make(NOBODY, 'orders', { backoffMs: [200, 100] }), /the cap not below the base/);

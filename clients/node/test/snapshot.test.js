@@ -101,7 +101,7 @@ test('messages are read strictly', () => {
     '08010802': 'field small twice',
     '0a00': 'field small of wire type 2',
     '2801': 'field text of wire type 0',
-    '2a02c328': 'field text is no UTF-8',
+    '2a02c328': 'field text is not valid UTF-8',
     '2a05': 'ends inside field text',
     '2affffffffff7f': 'ends inside field text',
     '3203010203': 'more than 2 elements',

@@ -144,7 +144,7 @@ test('a farewell may name another server', async (t) => {
   const client = clientOf(t, server.endpoint);
   assert.ok(await client.waitFor(7, 10_000));
   assert.equal(client.status().source, other.endpoint);
-  assert.match(client.status().lastError, /said bye: it has lost its leader/);
+  assert.match(client.status().lastError, /closed the watch: it has lost its leader/);
 });
 
 test('a fork is an alarm and changes nothing', async (t) => {

@@ -121,7 +121,7 @@ class Client:
         backoff: Tuple[float, float] = (0.1, 5.0),
     ):
         if not name_is_good(ring):
-            raise ValueError("%r is no name of a ring" % ring)
+            raise ValueError("%r is not a valid ring name" % ring)
         for endpoint in endpoints:
             if not endpoint_is_good(endpoint):
                 raise ValueError("endpoint %r is not host:port" % endpoint)
@@ -381,7 +381,7 @@ class Client:
             self._without_base = True
             table = self._table
             if table is None:
-                raise Refused("base", "a delta, and nothing is held")
+                raise Refused("base", "a delta arrived without a base snapshot")
             message = delta.apply(table.place, table.message, table.snapshot, event["delta"])
         if message is not None:
             try:
@@ -417,7 +417,7 @@ class Client:
         bye = event["bye"]
         if bye is not None:
             reason = _BYE.get(bye["reason"], "no reason given")
-            self._note(ConnectionError("said bye: " + reason), endpoint)
+            self._note(ConnectionError("closed the watch: " + reason), endpoint)
             tries = bye["try_endpoints"][:_FOLLOWED_HINTS]
             hints = [hint for hint in tries if endpoint_is_good(hint)]
             return _Farewell(hints, bye["retry_after_ms"] / 1000, bye["reason"] == _BEHIND)
@@ -449,7 +449,7 @@ class Client:
         except Malformed:
             return
         if fork:
-            self._note(Refused("fork", "the server knows this epoch otherwise"), endpoint)
+            self._note(Refused("fork", "the server has a different checksum for this epoch"), endpoint)
 
 
 class _Patience:

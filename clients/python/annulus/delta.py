@@ -34,7 +34,7 @@ def apply(
     try:
         header = messages.SNAPSHOT_HEADER.decode(delta["header"])
     except Malformed:
-        raise Refused("malformed", "delta: a header that is none") from None
+        raise Refused("malformed", "delta: an invalid header") from None
     rf = snapshot.replication.rf
     same = (header["slot_bits"], header["rf"]) == (snapshot.slot_bits, rf)
     _need(same, "another k or rf than its base has")
@@ -58,12 +58,12 @@ def _members(base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any]) -
     try:
         new = [messages.MEMBER_SECTION.decode(raw)["node_id"] for raw in delta["members"]]
     except Malformed:
-        raise Refused("malformed", "delta: a member that is none") from None
+        raise Refused("malformed", "delta: an invalid member") from None
     gone = delta["removed"]
     _need(_rises(new) and _rises(gone), "members out of order or twice")
     merged = {member.node_id: base[at] for at, member in enumerate(snapshot.members, 1)}
     for node_id in gone:
-        _need(merged.pop(node_id, None) is not None, "a member is gone that the base has not")
+        _need(merged.pop(node_id, None) is not None, "removes a member that is not in the base snapshot")
     merged.update(zip(new, delta["members"]))
     return [merged[node_id] for node_id in sorted(merged)]
 
@@ -90,7 +90,7 @@ def _slots(base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any]) -> 
     changes: List[_Pairs] = []
     if delta["settled"]:
         transition = snapshot.transition
-        _need(transition is not None, "a target has settled that the base has not")
+        _need(transition is not None, "completes a transition that is not in the base snapshot")
         _need((transition.replication or snapshot.replication).rf == rf, "another rf has settled")
         changes.append((list(transition.slots), transition.flat))
     if delta["slots"] is not None:
@@ -111,7 +111,7 @@ def _slots(base: Sequence[bytes], snapshot: Snapshot, delta: Dict[str, Any]) -> 
 def _target(snapshot: Snapshot, delta: Dict[str, Any], header: Dict[str, Any]) -> List[bytes]:
     new = header["replication"]
     rf = snapshot.replication.rf if new is None else new["rf"]
-    _need(1 <= rf <= MAX_RF, "an rf that no ring has")
+    _need(1 <= rf <= MAX_RF, "an invalid replication factor")
     if delta["target"] is not None:
         slots, flat = _pairs(delta["target"], rf, 1 << snapshot.slot_bits)
     else:

@@ -14,18 +14,18 @@ class Refused(ValueError):
 
 # One word for each reason, as `vectors/README.md` lists them for every client.
 REASONS = {
-    "length": "no byte, or more than any snapshot has",
+    "length": "the snapshot is empty or too large",
     "checksum": "the bytes are not those that were sent",
-    "format": "a format from the future: upgrade this package",
+    "format": "a newer snapshot format: upgrade this package",
     "malformed": "not a message of its kind, a field that is no value, or sections that do not fit",
     "cluster": "another control plane answered",
     "ring": "another ring was sent",
-    "fork": "the alarm: this epoch is held under another checksum",
+    "fork": "fork: the client has this epoch with a different checksum",
     "not_newer": "this epoch or a newer one is held",
     "predecessor": "the next epoch does not name the held one as its predecessor",
-    "unknown_layout": "the circle cannot be cut here: upgrade this package",
-    "unknown_hash": "keys cannot be hashed here: upgrade this package",
-    "unknown_state": "a member is read whose state is not known here: upgrade this package",
-    "sense": "it decodes, and makes no sense",
+    "unknown_layout": "unknown layout: upgrade this package",
+    "unknown_hash": "unknown hash function: upgrade this package",
+    "unknown_state": "a member is read whose state is unknown to this version: upgrade this package",
+    "sense": "the snapshot decodes but is inconsistent",
     "base": "a delta from a snapshot that is not the one held",
 }

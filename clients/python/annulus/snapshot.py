@@ -223,7 +223,7 @@ def _replication(message: Dict[str, Any]) -> Replication:
 def _decode(sections: Sequence[bytes], header: Dict[str, Any]) -> Snapshot:
     epoch = header["epoch"]
     if header["layout"] != messages.LAYOUT_SLOTS:
-        told = "epoch %d: layout %d is not known here; upgrade this package"
+        told = "epoch %d: layout %d is unknown to this version; upgrade this package"
         raise Refused("unknown_layout", told % (epoch, header["layout"]))
     try:
         hashes.of(header["hash"])
@@ -251,7 +251,7 @@ def _decode(sections: Sequence[bytes], header: Dict[str, Any]) -> Snapshot:
     if header["transition"] is not None:
         transition, at = _transition(sections, at, header["transition"], replication, slot_count)
     _need(at == len(sections), at, "nothing belongs here")
-    _need(name_is_good(header["ring"]), 0, "ring is no name")
+    _need(name_is_good(header["ring"]), 0, "ring is not a valid name")
     snapshot = Snapshot(
         cluster_id=header["cluster_id"].hex(),
         ring=header["ring"],
@@ -282,8 +282,8 @@ def _unpack(at: int, found: Dict[str, Any], rf: int, lists: int) -> "array[int]"
 def _member(sections: Sequence[bytes], at: int) -> Tuple[Member, bool]:
     """A member, and whether its state is known here."""
     found = _section(messages.MEMBER_SECTION, sections, at)
-    _need(name_is_good(found["node_id"]), at, "node_id is no name")
-    _need(name_is_good(found["zone"]), at, "zone is no name")
+    _need(name_is_good(found["node_id"]), at, "node_id is not a valid name")
+    _need(name_is_good(found["zone"]), at, "zone is not a valid name")
     _need(endpoint_is_good(found["endpoint"]), at, "endpoint is not host:port")
     _need(found["weight"] <= MAX_WEIGHT, at, "weight is %d" % found["weight"])
     _need(found["handle"] <= NONE, at, "handle is %d" % found["handle"])
@@ -297,7 +297,7 @@ def _member(sections: Sequence[bytes], at: int) -> Tuple[Member, bool]:
         zone=found["zone"],
         weight=found["weight"],
         endpoint=found["endpoint"],
-        # A member that joins serves nothing, and so does one whose state is not known here.
+        # A member that joins serves nothing, and so does one whose state is unknown to this version.
         state=state or messages.STATES[messages.JOINING],
         # What is not known is tried last, which is never wrong.
         up=found["availability"] == messages.UP,
@@ -355,7 +355,7 @@ def _lists(flat: "array[int]", rf: int) -> List[Tuple[int, ...]]:
 
 
 def _strangers_serve_nothing(snapshot: Snapshot, strangers: Dict[int, Member]) -> None:
-    """A member in a state that is not known here counts as not serving, so no read set may name
+    """A member in a state that is unknown to this version counts as not serving, so no read set may name
     it: a client must not route around a member by its own opinion."""
     # A target may name slots out of bounds until `_check` has seen it.
     bound = snapshot.transition is None or all(
@@ -366,7 +366,7 @@ def _strangers_serve_nothing(snapshot: Snapshot, strangers: Dict[int, Member]) -
     for slot, handles in enumerate(read_lists(snapshot)):
         for handle in handles:
             if handle in strangers:
-                told = "epoch %d: slot %d is read at %s, whose state is not known here; upgrade"
+                told = "epoch %d: slot %d is read at %s, whose state is unknown to this version; upgrade"
                 raise Refused(
                     "unknown_state", told % (snapshot.epoch, slot, strangers[handle].node_id)
                 )

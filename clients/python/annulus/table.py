@@ -75,5 +75,5 @@ class Table:
         slot = hashed >> self._shift
         nodes, (generation, epoch, _) = self.lists[slot], self.place
         if not nodes:
-            raise NoOwner("epoch %d: nobody owns slot %d" % (epoch, slot))
+            raise NoOwner("epoch %d: no node owns slot %d" % (epoch, slot))
         return Lookup(nodes, epoch, generation, hashed, slot, self.snapshot.slot_bits)

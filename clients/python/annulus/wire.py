@@ -171,7 +171,7 @@ def _value(field: Field, wire: int, value: Any) -> Any:
         try:
             return value.decode()
         except UnicodeDecodeError:
-            raise Malformed("field %s is no UTF-8" % field.name) from None
+            raise Malformed("field %s is not valid UTF-8" % field.name) from None
     return value
 
 

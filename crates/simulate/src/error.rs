@@ -163,7 +163,8 @@ impl InputError {
             Self::NoKeys { .. } => "use a file with one key per line".into(),
             Self::Setting { what, .. } => format!("correct {what}"),
             Self::Scenario { .. } => {
-                "correct the file; docs/placement.md lists every key with its default".into()
+                "correct the file; docs/reference/configuration.md lists every key with its default"
+                    .into()
             }
             Self::Event { .. } => {
                 "write \"join NODE zone=Z weight=W\", \"join +N\", \"drain NODE\", \"fail NODE\", \

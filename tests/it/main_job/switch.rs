@@ -1,6 +1,6 @@
 //! A switch whose gainer and whose other member are slow: what only the old list had acknowledged
 //! must be with the gainer before the new list is read (rules "wait for J" and "joint before the
-//! switch"). The baits `switch-not-waiting-for-joint` and `joint-after-switch` show here.
+//! switch").
 //!
 //! ```text
 //!   O = [n3, n2 slow, n1]     a write is acknowledged by n3 and n1
@@ -21,7 +21,7 @@ const RING: &str = "switch";
 /// How much later a slow node takes in what is replicated to it. Longer than the steps around the
 /// switch take, so that nothing is there only because time passed.
 const SLOW_MS: u64 = 3_000;
-/// How long a step lasts at least. Well below the slowness: what the bait leaves behind is still
+/// How long a step lasts at least. Well below the slowness: what an early switch leaves behind is still
 /// missing when it is looked for.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
 

@@ -14,7 +14,7 @@
 //!
 //! Each check has a name and a promise; a store that breaks it is told what was promised and what
 //! came. Checks are narrow: one bug is named by one check wherever that is possible, and the kit's
-//! own tests hold a table of broken stores, each caught by exactly one. `docs/store-authors.md`
+//! own tests hold a table of broken stores, each caught by exactly one. `docs/guides/store.md`
 //! says in which order to implement what.
 //!
 //! A check is added by a function and a line in [`CHECKS`].

@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::raft::types::{LogId, log_id};
 
-/// Payload bytes of one part. Far below the 48 KiB that design.md allows: a sled leaf gathers
+/// Payload bytes of one part. Small, because a sled leaf gathers
 /// up to 20 values before it splits, and a page over 128 KiB (a quarter of a segment) would go
 /// to a blob file, which sled never syncs.
 pub(super) const PART_BYTES: usize = 6 * 1024;

@@ -18,7 +18,7 @@ use super::support::{
 };
 
 const HEAD: &str = "\
-# What becomes of a change when something fails at a step (numbers as in docs/protocol.md; 9: flipping back, where
+# What becomes of a change when something fails at a step (numbers as in docs/internals/protocol.md; 9: flipping back, where
 # `done` is the way back). Whoever is silent comes back, after a quarter of an hour if it is waited for; whoever is dead
 # never does, and an operator takes it for dead as soon as it is down, saying what refusals ask for (--lost, --stopped).
 ";

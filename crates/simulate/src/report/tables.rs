@@ -137,7 +137,7 @@ impl Simulation {
                  unresponsive node down",
             );
             table.note(
-                "and moves nothing until replace_after has passed, so a short flap moves no data.",
+                "and moves nothing until the node is removed, so a short flap moves no data.",
             );
         }
         table
