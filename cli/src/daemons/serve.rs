@@ -91,7 +91,8 @@ fn make_parent(dir: &Path) -> std::io::Result<()> {
         .take_while(|above| !above.exists())
         .collect();
     for missing in above.into_iter().rev() {
-        std::fs::create_dir(missing)?;
+        // Another server may be creating the same parent.
+        std::fs::create_dir_all(missing)?;
         if let Some(parent) = missing.parent() {
             annulus_util::sync_directory(parent)?;
         }
@@ -212,6 +213,21 @@ mod tests {
     }
 
     #[test]
+    fn servers_that_start_together_can_create_the_same_parent() {
+        let root = tempfile::tempdir().expect("a directory");
+        let dir = root.path().join("a/b/c/d/e/f/g/h/s1");
+        let start = std::sync::Barrier::new(8);
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| {
+                    start.wait();
+                    make_parent(&dir).expect("an existing parent is no error");
+                });
+            }
+        });
+    }
+
+    #[test]
     fn a_misspelt_key_is_told_before_the_one_that_it_should_be_is_missed() {
         let file = file("server_idd = 1\nlisten = '127.0.0.1:1'\ndata_dir = 'b'\n");
         let failure = settings(&with(&file)).expect_err("misspelt").to_string();
@@ -226,7 +242,7 @@ mod tests {
         let failure = settings(&with(&file)).expect_err("0").to_string();
         assert!(failure.contains("line 7"), "{failure}");
         assert!(failure.contains("a number from 1"), "{failure}");
-        assert_eq!(failure.matches("configuration").count(), 1, "{failure}");
+        assert_eq!(failure.matches(": configuration").count(), 1, "{failure}");
     }
 
     #[test]

@@ -90,7 +90,12 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
 
 fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartError> {
     if !dir.exists() {
-        fs::create_dir(dir).map_err(|error| failed(dir, &error))?;
+        // If another process creates it first, the lock below reports that.
+        if let Err(error) = fs::create_dir(dir)
+            && !dir.is_dir()
+        {
+            return Err(failed(dir, &error));
+        }
         let parent = dir.parent().unwrap_or(Path::new("."));
         sync_directory(parent).map_err(|error| failed(parent, &error))?;
     }
