@@ -265,7 +265,7 @@ mod tests {
         let good = || Builder::new("cache").endpoints(["127.0.0.1:7000", "http://[::1]:7001/"]);
         assert!(good().build().is_ok());
         let message = |builder: Builder| builder.build().unwrap_err().to_string();
-        assert!(message(Builder::new("cache")).contains("no endpoint"));
+        assert!(message(Builder::new("cache")).contains("no control-plane endpoint"));
         assert!(message(Builder::new("").endpoints(["a:1"])).contains("ring name is empty"));
         assert!(message(good().endpoints(["a"])).contains("not host:port"));
         assert!(message(good().endpoints(["a%:1"])).contains("a%:1"));

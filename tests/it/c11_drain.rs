@@ -12,7 +12,7 @@ async fn c11_a_drain_that_shortens_lists_is_refused_until_another_node_has_joine
     let mut cluster = Cluster::start(crate::BINARY).await;
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     cluster.founded_ring(RingPlan::small("three"), &nodes).await;
-    refused_without_a_trace(&cluster, "three", "n3", &["n3", "rf is 3"]).await;
+    refused_without_a_trace(&cluster, "three", "n3", &["n3", "fewer than rf 3"]).await;
 
     cluster.add_nodes("three", &[("n4", "z3")]).await;
     cluster.change_to_its_end("join", "three", "n4").await;

@@ -201,7 +201,7 @@ async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_u
     })
     .await;
     let again = cluster.annulus(&discard).await;
-    again.refused(&["n1 has no retained copies"]);
+    again.refused(&["n1 has no retained replicas"]);
     cluster.nobody_panicked();
 }
 

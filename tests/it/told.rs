@@ -246,7 +246,7 @@ async fn a_node_that_is_not_heard_is_named_by_founding_joining_and_a_waiting_cha
         .await;
     let answer = ran.json();
     assert!(
-        answer["notes"].to_string().contains("n4 is not linked"),
+        answer["notes"].to_string().contains("n4 is not connected"),
         "{answer}"
     );
     // The number that was asked for, not "none".

@@ -75,7 +75,10 @@ fn next_step(reason: &str, message: &str) -> String {
             "`annulus kv serve --help` shows how to start a node; `annulus node list RING` lists \
              the registered nodes"
         }
-        "ShortensLists" | "EmptiesZone" => "add a node with `annulus node join RING NODE`",
+        "ShortensLists" | "EmptiesZone" => {
+            "start a node in the same zone, then run `annulus node replace RING OLD NEW`, with \
+             --dead if the old node is lost"
+        }
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",
         "FlipsBack" => "wait for the rollback; `annulus status RING` shows its progress",

@@ -38,6 +38,7 @@ pub enum ExplainCommand {
         local: bool,
     },
     /// Show a slot's placement and its history
+    #[command(alias = "slot")]
     Range {
         /// Ring name
         ring: RingName,

@@ -266,10 +266,14 @@ pub fn run(global: &Global, args: &SimulateArgs) -> Result {
 }
 
 fn simulate(global: &Global, args: &SimulateRun) -> Result {
-    let file = match &args.config {
+    let mut file = match &args.config {
         Some(path) => Options::read(path)?,
         None => Options::default(),
     };
+    // An invalid size stays as written, for `plan` to report.
+    file.value_bytes = file
+        .value_bytes
+        .map(|text| parse_size_range(&text).unwrap_or(text));
     let plan = args.options().or(file).plan()?;
     let extras = Extras {
         sweep: !args.no_sweep,

@@ -185,7 +185,7 @@ mod tests {
             permitted: 1,
             waits: vec![v1::KeptFor {
                 name: "Grace".to_owned(),
-                words: "their grace has 3 s of ring time left".to_owned(),
+                words: "their grace has 3 s left".to_owned(),
                 ranges: 12,
             }],
             ..v1::KeptCopies::default()
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(
             told,
             "n2 retains 13 replicas since transition 4 ended at epoch 9, 5.0 s of ring time ago\n      \
-             12  their grace has 3 s of ring time left\n"
+             12  their grace has 3 s left\n"
         );
     }
 }

@@ -50,6 +50,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.parse::<u64>().is_ok() {
         return Err(format!("{text:?} has no unit; write {text}s or {text}ms"));
     }
+    // humantime reads `M` as months.
+    if text.contains('M') {
+        return Err(format!(
+            "{text:?} is ambiguous; write m for minutes or d for days"
+        ));
+    }
     let duration = humantime::parse_duration(text)
         .map_err(|_| format!("{text:?} is not a duration such as 250ms, 10s, 1h30m or 7d"))?;
     if u64::try_from(duration.as_millis()).is_err() {
@@ -69,6 +75,12 @@ pub fn millis(duration: Duration) -> u64 {
 
 /// Parses a number of bytes such as `4096`, `50MB` or `1.5GiB`.
 pub fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    // bytesize ignores case, so it would read megabits as megabytes.
+    if text.ends_with('b') && text.contains(char::is_uppercase) {
+        return Err(format!(
+            "{text:?} looks like bits; give bytes, such as 50MB"
+        ));
+    }
     let ByteSize(bytes) = text
         .parse()
         .map_err(|_| format!("{text:?} is not a size such as 4096, 50MB or 1GiB"))?;
@@ -132,6 +144,7 @@ mod tests {
             "s",
             "-1s",
             "500us",
+            "1M",
             "9999999999999999h",
             "99999999999999999s",
         ] {
@@ -151,7 +164,7 @@ mod tests {
         ] {
             assert_eq!(parse_rate(text), Ok(bytes), "{text}");
         }
-        for bad in ["", "MB", "-1", "5 apples", "0.5B", "99999999999TB"] {
+        for bad in ["", "MB", "-1", "5 apples", "1Mb/s", "0.5B", "99999999999TB"] {
             assert!(parse_rate(bad).is_err(), "{bad}");
         }
         assert!(parse_nonzero_rate("0MB").is_err());

@@ -114,7 +114,7 @@ async fn a_half_open_stream_is_noticed_within_the_silence_deadline() {
             .status()
             .last_error
             .unwrap()
-            .contains("silent for 300ms")
+            .contains("sent nothing for 300ms")
     );
 }
 

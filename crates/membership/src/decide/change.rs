@@ -66,7 +66,7 @@ fn removed(ring: &RingState, change: &Change, node: &NodeId) -> Decision {
             Event::ChangeDone { id },
         ],
         notes: vec![format!(
-            "{node} was already drained: removed it without waiting for it to delete its retained copies"
+            "{node} was already drained: removed it without waiting for it to delete its retained replicas"
         )],
     }
 }

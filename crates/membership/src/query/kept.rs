@@ -108,10 +108,7 @@ impl Lack {
                 "deletion is authorized, but the node has not confirmed it yet".into()
             }
             Self::Grace { left_ms } => {
-                format!(
-                    "the grace period has {} s of ring time left",
-                    left_ms.div_ceil(1000)
-                )
+                format!("the grace period has {} s left", left_ms.div_ceil(1000))
             }
             Self::Held { reason } => {
                 format!(

@@ -230,17 +230,14 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let left_ms = soak_left_ms(ring, transition, state.ring_time_ms);
         if left_ms > 0 {
             sentences.push(format!(
-                "soak: {} s of ring time left; end it now with `annulus node settle RING`",
+                "soak: {} s left; end it now with `annulus node settle RING`",
                 left_ms.div_ceil(1000)
             ));
         }
     }
     let left_ms = warm_up_left_ms(ring, transition, state.ring_time_ms);
     if left_ms > 0 {
-        sentences.push(format!(
-            "warm-up: {} s of ring time left",
-            left_ms.div_ceil(1000)
-        ));
+        sentences.push(format!("warm-up: {} s left", left_ms.div_ceil(1000)));
     }
     let evidence = gather(ring, transition, reports, state.ring_time_ms);
     for gap in evidence.err().into_iter().flatten() {

@@ -131,7 +131,7 @@ pub enum WaveFault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PermitFault {
     /// Grace runs.
-    #[error("the grace period has {0} ms of ring time left")]
+    #[error("the grace period has {0} ms left")]
     Grace(u64),
     /// A transition touches the range.
     #[error("a transition is moving the slot")]

@@ -558,7 +558,7 @@ pub enum Rejection {
     #[error("the ring already has this hash and layout")]
     SameCoordinates,
     /// Slots are not renamed under what names them.
-    #[error("cannot convert the ring while {what}; wait for it to finish or abort it, then retry")]
+    #[error("cannot convert the ring while {what}; wait for it to finish, then retry")]
     NotAtRest {
         /// What is not.
         what: String,
@@ -837,15 +837,13 @@ pub enum Rejection {
         ranges: u32,
     },
     /// The soak runs.
-    #[error(
-        "the soak has {left_ms} ms of ring time left; end it now with `annulus node settle RING`"
-    )]
+    #[error("the soak has {left_ms} ms left; end it now with `annulus node settle RING`")]
     Soaking {
         /// How long.
         left_ms: u64,
     },
     /// No such retained copy.
-    #[error("node {node} has no retained copy of slot {slot} from that session")]
+    #[error("node {node} has no retained replica of slot {slot} from that session")]
     NoSuchCopy {
         /// Who.
         node: NodeId,
@@ -854,7 +852,7 @@ pub enum Rejection {
     },
     /// Nothing to discard.
     #[error(
-        "{} no retained copies to discard; see `annulus why-kept RING`",
+        "{} no retained replicas to discard; see `annulus why-kept RING`",
         match node {
             Some(node) => format!("node {node} has"),
             None => "the ring has".to_owned(),
@@ -865,7 +863,7 @@ pub enum Rejection {
         node: Option<NodeId>,
     },
     /// Grace runs, a transition touches it, or too few copies elsewhere.
-    #[error("cannot delete the retained copy of slot {slot}: {reason}")]
+    #[error("cannot delete the retained replica of slot {slot}: {reason}")]
     NotPermitted {
         /// Which.
         slot: Slot,
