@@ -162,7 +162,7 @@ test('a server that knows the epoch otherwise raises the alarm too', async (t) =
   server.knowOtherwise();
   const client = clientOf(t, server.endpoint);
   await until(() => client.status().fork);
-  assert.match(client.status().lastError, /knows this epoch otherwise/);
+  assert.match(client.status().lastError, /different checksum for this epoch/);
 });
 
 test('progress confirms what is held, minus what the server is behind', async (t) => {
