@@ -19,7 +19,9 @@
 //! What follows from an epoch for whoever holds it: [`copies`] and [`admission`] for a data node,
 //! [`forward`] for a client that was refused.
 //!
-//! The other layouts: [`tokens`] (ranges that follow from names), and for caches [`rendezvous`],
+//! A running ring assigns its slots by a [`strategy`].
+//!
+//! Layouts without slots: [`tokens`] (ranges that follow from names), and for caches [`rendezvous`],
 //! [`jump`] and [`ketama`]; [`bounded`] chooses among the members of any list. Whatever has ranges
 //! becomes a [`RangeTable`], and [`mod@diff`] says what lies between two of them.
 
@@ -47,6 +49,7 @@ mod rounding;
 pub mod sets;
 pub mod slots;
 pub mod snapshot;
+pub mod strategy;
 pub mod token;
 pub mod tokens;
 mod zones;
@@ -70,6 +73,7 @@ pub use rendezvous::Rendezvous;
 pub use sets::{Group, Groups, Quorums, RangeSets, Step};
 pub use slots::{List, Replication, ReplicationError, Slot, SlotTable};
 pub use snapshot::{Checksum, ClusterId, Layout, Snapshot, SnapshotError, Transition};
+pub use strategy::{Placement, Strategy};
 pub use token::{Token, TokenRange};
 pub use tokens::{TokenNode, TokenTable, TokensError};
 pub use zones::Shortage;

@@ -15,7 +15,7 @@
 //! (Thaler, Ravishankar: Using name-based mappings to increase hit rates, 1998; the weighting by
 //! the logarithm: Schindelhauer, Schomaker: Weighted distributed hash tables, 2005.)
 //!
-//! No ranges follow from it, so there is nothing to copy: for caches only.
+//! A running ring applies it to slots instead of keys: see [`crate::strategy`].
 
 use std::cmp::Ordering;
 
@@ -121,6 +121,14 @@ impl Rendezvous {
             zones,
             nodes: sorted.iter().zip(numbers).map(bidder).collect(),
         })
+    }
+
+    /// See [`Zones::one_per_round`].
+    pub(crate) fn one_per_round(self) -> Self {
+        Self {
+            zones: self.zones.one_per_round(),
+            ..self
+        }
     }
 
     /// Who holds `key`. O(nodes x rf), once more for each round that zones make necessary.

@@ -196,8 +196,18 @@ impl TokenTable {
     /// # Panics
     /// If `rf` is outside 1 to 7: the caller checks input.
     pub fn place(rf: u8, nodes: &[TokenNode]) -> Result<Self, TokensError> {
+        Self::walk(rf, nodes, |zones| zones)
+    }
+
+    /// As [`TokenTable::place`], with an adjusted zone rule.
+    pub(crate) fn walk(
+        rf: u8,
+        nodes: &[TokenNode],
+        rule: fn(Zones) -> Zones,
+    ) -> Result<Self, TokensError> {
         let nodes = sorted(nodes)?;
         let (zones, numbers) = Zones::number(rf, nodes.iter().map(|node| &node.zone));
+        let zones = rule(zones);
         let mut points: Vec<(Token, u16)> = Vec::new();
         for (at, node) in (0..).zip(&nodes) {
             points.extend(node.tokens.iter().map(|token| (*token, at)));

@@ -12,6 +12,7 @@ pub(crate) struct Zones {
     pub rf: usize,
     /// Eligible nodes per zone, none 0; zones are numbered in the order of their names.
     pub sizes: Vec<usize>,
+    first_cap: usize,
 }
 
 /// How far one list is from the best that the members allow.
@@ -48,12 +49,28 @@ impl Zones {
         };
         let numbers = zones.iter().map(number).collect();
         let rf = usize::from(rf);
-        (Self { rf, sizes }, numbers)
+        let first_cap = rf.div_ceil(sizes.len().max(1));
+        (
+            Self {
+                rf,
+                sizes,
+                first_cap,
+            },
+            numbers,
+        )
+    }
+
+    /// Starts at one replica per zone, so that every replica set spans as many zones as it can.
+    pub fn one_per_round(self) -> Self {
+        Self {
+            first_cap: 1,
+            ..self
+        }
     }
 
     /// Most replicas of one zone in the first round.
     pub fn first_cap(&self) -> usize {
-        self.rf.div_ceil(self.sizes.len().max(1))
+        self.first_cap
     }
 
     /// Length of every list: min(rf, nodes).
