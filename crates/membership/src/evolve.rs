@@ -129,6 +129,8 @@ impl RingState {
             begun_empty: BTreeMap::new(),
             conversion: None,
             converted: Epoch(0),
+            buckets: Vec::new(),
+            chain: None,
         }
     }
 
@@ -153,8 +155,10 @@ impl RingState {
             Event::Founded {
                 members,
                 target,
+                buckets,
                 changes,
             } => {
+                self.buckets.clone_from(buckets);
                 self.members.extend(members.iter().cloned());
                 annulus_ring::placement::apply(&mut self.slots, target);
                 self.reigns.fill(self.epoch);
@@ -172,6 +176,7 @@ impl RingState {
                     after: *after,
                     transition: None,
                     ran_out: false,
+                    undo: None,
                 };
                 self.changes.insert(*id, record);
                 self.next_change = ChangeId(id.0 + 1);
@@ -191,7 +196,7 @@ impl RingState {
                 requorum,
                 target,
             } => {
-                for id_of_change in changes {
+                for id_of_change in changes.iter().chain(&Vec::from_iter(self.chained())) {
                     self.set_phase(*id_of_change, ChangePhase::Running(*id));
                     if let Some(record) = self.changes.get_mut(id_of_change) {
                         record.transition = Some(*id);
@@ -216,6 +221,7 @@ impl RingState {
                     transition.settle_now = true;
                 }
             }
+            Event::ChainEnded => self.end_chain(),
             Event::Settled => self.settle(now_ms),
             Event::TransitionAborted { change } => self.abort(*change),
             Event::WaveBegun { wave } => {
@@ -270,6 +276,7 @@ impl RingState {
                 }
             }
             Event::BegunEmpty { lists } => {
+                self.realign_later();
                 annulus_ring::placement::apply(&mut self.slots, lists);
                 for SlotChange { slot, .. } in lists {
                     self.reigns[slot.index()] = self.epoch;
@@ -372,7 +379,7 @@ impl RingState {
         }
     }
 
-    fn set_phase(&mut self, id: ChangeId, phase: ChangePhase) {
+    pub(crate) fn set_phase(&mut self, id: ChangeId, phase: ChangePhase) {
         if let Some(record) = self.changes.get_mut(&id) {
             record.phase = phase;
         }
@@ -459,6 +466,7 @@ impl RingState {
         let Some(transition) = self.transition.take() else {
             return;
         };
+        self.finish_link(&transition);
         let mut kept: BTreeMap<NodeId, BTreeSet<annulus_ring::Slot>> = BTreeMap::new();
         let ids: BTreeMap<_, _> = self
             .members
@@ -505,10 +513,6 @@ impl RingState {
         }
         self.hold_from_now(transition.afterwards);
         self.layout_epoch = self.epoch;
-        transition
-            .changes
-            .iter()
-            .for_each(|id| self.set_phase(*id, ChangePhase::Done));
     }
 
     fn hold_from_now(&mut self, afterwards: Afterwards) {
@@ -516,7 +520,14 @@ impl RingState {
             zones,
             replication,
             pins,
+            strategy,
+            buckets,
+            transitions_left: _,
         } = afterwards;
+        self.config.strategy = strategy.unwrap_or(self.config.strategy);
+        if let Some(buckets) = buckets {
+            self.buckets = buckets;
+        }
         if let Some(replication) = replication {
             self.config.replication = replication;
             // Every list is new, so none is longer.

@@ -38,9 +38,10 @@ pub use rules::{burial, conversion, evidence, expected, fold, restart};
 
 use model::{members, packed};
 use reconcile::chores;
-use rules::{cache, preflight, window};
+use rules::{cache, chain, preflight, strategy, window};
 
 pub use cache::WarmUp;
+pub use chain::Chain;
 pub use command::*;
 pub use conversion::{CONVERSION_BUDGET_MS, Conversion, Coordinates};
 pub use due::{Next, due, found_command, founders, next, starting, tick_due};
@@ -51,7 +52,7 @@ pub use members::Members;
 pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
-pub use rejection::{EvidenceFault, PermitFault, Rejection, TargetFault, WaveFault};
+pub use rejection::{EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault, WaveFault};
 pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
 pub use restart::{Blocked, Restart};
 pub use spans::Spans;

@@ -4,13 +4,16 @@
 use annulus_ring::Step;
 
 use super::Decision;
-use crate::{ChangeId, ChangePhase, Event, Rejection, RingState};
+use crate::{Change, ChangeId, ChangePhase, Event, Rejection, RingState};
 
 pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
     let record = ring
         .changes
         .get(&id)
         .ok_or(Rejection::UnknownChange { change: id })?;
+    if let Some(undo) = record.undo.as_ref().filter(|_| record.is_chained()) {
+        return walk_back(ring, id, undo);
+    }
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
         (ChangePhase::Running(_), Some(transition)) if transition.step < Step::Switched => {
@@ -50,4 +53,28 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
             Err(Rejection::ChangeEnded { change: id })
         }
     }
+}
+
+/// Aborts a change that took effect in an earlier link: stops the running link and queues `undo`.
+fn walk_back(ring: &RingState, id: ChangeId, undo: &Change) -> Result<Decision, Rejection> {
+    let Decision { mut events, .. } = super::change(ring, undo, None)?;
+    events.push(Event::ChangeWithdrawn { id });
+    match ring.transition.as_ref().map(|transition| transition.step) {
+        None | Some(Step::FlippingBack) => {}
+        Some(Step::Switched) => events.push(Event::FlipBackBegun { change: id }),
+        Some(_) => {
+            events.extend(
+                ring.wave
+                    .iter()
+                    .map(|wave| Event::WaveAborted { wave: wave.id }),
+            );
+            events.push(Event::TransitionAborted { change: None });
+        }
+    }
+    let notes = vec![format!(
+        "some replicas have already moved; change {} ({}) moves them back",
+        ring.next_change,
+        undo.kind()
+    )];
+    Ok(Decision { events, notes })
 }

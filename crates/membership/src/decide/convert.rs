@@ -1,14 +1,14 @@
 //! Another hash, or twice as many slots: at rest, with everybody there.
 
-use annulus_ring::{Epoch, HashName, RingName};
+use annulus_ring::{Epoch, HashName, RingName, Strategy};
 
 use super::{Decision, brake};
 use crate::{
-    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingState, SLOT_BITS,
-    conversion,
+    Coordinates, Event, EvidenceFault, MAX_PINS, NodeEvidence, Rejection, RingConfig, RingState,
+    SLOT_BITS, conversion, strategy,
 };
 
-/// The kind of layout that every ring of the log has.
+/// The only layout that a `Convert` command may name.
 const LAYOUT: &str = "slots";
 
 pub(super) fn begin(
@@ -52,6 +52,17 @@ pub(super) fn begin(
     if !ring.founded {
         return Err(Rejection::NotFounded { ring: name.clone() });
     }
+    let reassigns = double && !ring.config.strategy.is_slots();
+    if reassigns {
+        if ring.config.replication.rf == 1 && !ring.config.is_cache() {
+            return Err(Rejection::SingleReplica);
+        }
+        let doubled = RingConfig {
+            slot_bits: to.slot_bits,
+            ..ring.config.clone()
+        };
+        strategy::check(&doubled, ring.candidates().iter().map(|one| one.weight))?;
+    }
     brake::moves(ring)?;
     if to.hash != now.hash {
         brake::deletes(ring)?;
@@ -68,6 +79,15 @@ pub(super) fn begin(
     if ring.config.is_cache() {
         notes.push("the cache starts cold".to_owned());
     }
+    if reassigns {
+        notes.push(
+            match ring.config.strategy {
+                Strategy::Tokens { .. } => "slots that now start at another token move afterward",
+                _ => "this layout reassigns half of the slots afterward, which moves their data",
+            }
+            .to_owned(),
+        );
+    }
     let events = vec![Event::ConversionBegun { to }];
     Ok(Decision { events, notes })
 }
@@ -78,6 +98,8 @@ fn at_rest(ring: &RingState) -> Result<(), Rejection> {
         format!("transition {} is running", transition.id)
     } else if let Some(wave) = &ring.wave {
         format!("handover batch {} is running", wave.id)
+    } else if ring.chain.is_some() {
+        "a chain of transitions is unfinished".to_owned()
     } else if let Some((id, _)) = ring.changes.iter().find(|(_, one)| !one.phase.ended()) {
         format!("change {id} is queued")
     } else {

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Candidate, MemberState, NodeId, RingName, SlotChange, Zone, place::Rules};
+use annulus_ring::{
+    Candidate, MemberState, NodeId, RingName, SlotChange, Strategy, Zone, place::Rules,
+};
 
 use super::{Decision, target};
-use crate::{Change, ChangePhase, Event, Founder, Rejection, RingState, fold};
+use crate::{Change, ChangePhase, Event, Founder, Rejection, RingState, fold, strategy};
 
 pub(super) fn decide(
     name: &RingName,
@@ -17,7 +19,7 @@ pub(super) fn decide(
     if ring.founded {
         return Err(Rejection::AlreadyFounded { ring: name.clone() });
     }
-    let mut nodes = BTreeSet::new();
+    let (mut nodes, mut buckets) = (BTreeSet::new(), Vec::new());
     for founder in founders {
         let current = ring
             .registered(&founder.node)
@@ -30,7 +32,9 @@ pub(super) fn decide(
                 incarnation: founder.incarnation,
             });
         }
-        nodes.insert(founder.node.clone());
+        if nodes.insert(founder.node.clone()) && ring.config.strategy == Strategy::Jump {
+            buckets.push(founder.node.clone());
+        }
     }
     if nodes.is_empty() {
         return Err(Rejection::NoFounders);
@@ -55,7 +59,16 @@ pub(super) fn decide(
     }
     let rf = ring.config.replication.rf;
     let zones: BTreeSet<&Zone> = weighty.iter().map(|member| &member.zone).collect();
+    let config = &ring.config;
+    strategy::check(config, members.iter().map(|member| member.weight))?;
     let mut notes = Vec::new();
+    if !config.strategy.is_slots() {
+        notes.extend(strategy::too_few_slots(
+            config.strategy,
+            config.slot_bits,
+            weighty.len(),
+        ));
+    }
     if weighty.len() < usize::from(rf) {
         if !accept {
             return Err(Rejection::TooFewNodes {
@@ -95,18 +108,19 @@ pub(super) fn decide(
     let events = vec![Event::Founded {
         members,
         target: lists.to_vec(),
+        buckets,
         changes,
     }];
     Ok(Decision { events, notes })
 }
 
-/// Nodes whose join was collected before founding, in order of id.
+/// Nodes whose join was collected before founding, in the order of their joins.
 pub(crate) fn collected(ring: &RingState) -> Vec<NodeId> {
     let waiting = ring
         .changes
         .values()
         .filter(|record| record.phase == ChangePhase::Queued);
-    let nodes: BTreeSet<NodeId> = waiting
+    waiting
         .filter_map(|record| match &record.change {
             Change::Join { node, .. } => Some(node.clone()),
             Change::Drain { .. }
@@ -117,8 +131,8 @@ pub(crate) fn collected(ring: &RingState) -> Vec<NodeId> {
             | Change::Unpin { .. }
             | Change::Zone { .. }
             | Change::DrainZone { .. }
+            | Change::Layout { .. }
             | Change::Replication { .. } => None,
         })
-        .collect();
-    nodes.into_iter().collect()
+        .collect()
 }

@@ -27,6 +27,7 @@ pub(crate) use found::collected;
 pub(crate) use hand_over::passes as hand_over_passes;
 pub(crate) use permit::Room;
 pub(crate) use start::may_be as may_be_target;
+pub(crate) use target::Whole;
 
 use annulus_ring::{Checksum, Epoch, RingName};
 
@@ -168,6 +169,7 @@ impl State {
             });
         }
         crate::cache::check(config)?;
+        crate::strategy::check(config, std::iter::empty())?;
         window::check(config)?;
         // A cache that splits or loses an entry has a miss, or an old entry for its lifetime.
         let accept = accept || config.is_cache();
@@ -225,6 +227,10 @@ fn decide_ring(
             target,
             ..
         } => start::decide(name, ring, changes, *base_layout_epoch, target),
+        RingCommand::Realign {
+            base_layout_epoch,
+            target,
+        } => start::realign(name, ring, *base_layout_epoch, target),
         RingCommand::Advance {
             transition,
             from_step,
@@ -285,6 +291,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::ChangeBySteps { .. }
         | RingCommand::Convert { .. }
         | RingCommand::Start { .. }
+        | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
         | RingCommand::HandOver(_)
         | RingCommand::Permit { .. }

@@ -4,7 +4,7 @@ use annulus_ring::{Epoch, RingName, SlotChange};
 
 use super::{Decision, target};
 use crate::{
-    ChangeId, Event, Rejection, RingState,
+    ChangeId, Event, Rejection, RingState, chain,
     fold::{self, Fold},
 };
 
@@ -52,6 +52,26 @@ pub(super) fn decide(
     Ok(events.into())
 }
 
+/// Starts the next link of a chain, or ends a chain that has nothing left to move.
+pub(super) fn realign(
+    name: &RingName,
+    ring: &RingState,
+    base_layout_epoch: Epoch,
+    lists: &[SlotChange],
+) -> Result<Decision, Rejection> {
+    may_start(name, ring)?;
+    if ring.chain.is_none() || base_layout_epoch != ring.layout_epoch {
+        return Err(Rejection::StaleTarget);
+    }
+    let start = started(ring, fold::fold_only(ring, &[]), &[], lists)?;
+    Ok(vec![if lists.is_empty() {
+        Event::ChainEnded
+    } else {
+        start
+    }]
+    .into())
+}
+
 /// Whether any transition may start now.
 pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejection> {
     if !ring.founded {
@@ -72,11 +92,12 @@ pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejecti
 /// The start of the transition that carries out `fold`, if its lists are such as may be.
 pub(super) fn started(
     ring: &RingState,
-    fold: Fold,
+    mut fold: Fold,
     changes: &[ChangeId],
     lists: &[SlotChange],
 ) -> Result<Event, Rejection> {
-    may_be(ring, &fold, lists)?;
+    let (target, transitions_left) = checked_link(ring, &fold, lists)?;
+    fold.afterwards.transitions_left = transitions_left;
     let requorum = fold.requorum(ring);
     Ok(Event::TransitionStarted {
         id: ring.last_transition.next(),
@@ -86,12 +107,21 @@ pub(super) fn started(
         weights: fold.weights,
         afterwards: fold.afterwards,
         requorum,
-        target: lists.to_vec(),
+        target,
     })
 }
 
 /// Whether these lists may carry out `fold`.
 pub(crate) fn may_be(ring: &RingState, fold: &Fold, lists: &[SlotChange]) -> Result<(), Rejection> {
+    checked_link(ring, fold, lists).map(|_| ())
+}
+
+fn checked_link(
+    ring: &RingState,
+    fold: &Fold,
+    goal: &[SlotChange],
+) -> Result<(Vec<SlotChange>, u8), Rejection> {
+    let (lists, transitions_left) = chain::next_link(ring, fold, goal)?;
     let all_change = fold.requorum(ring).is_some();
     let rules = fold.rules(ring);
     target::check(
@@ -99,6 +129,7 @@ pub(crate) fn may_be(ring: &RingState, fold: &Fold, lists: &[SlotChange]) -> Res
         &fold.candidates,
         &rules,
         (all_change, fold.pins_yield()),
-        lists,
-    )
+        &lists,
+    )?;
+    Ok((lists, transitions_left))
 }

@@ -11,14 +11,14 @@ use annulus_ring::{
 use crate::{Rejection, RingState, TargetFault};
 
 /// What a new list must be like, whatever was before: as long and as spread as candidates allow.
-pub(super) struct Whole {
-    zones: ZonesOf,
+pub(crate) struct Whole {
+    pub(crate) zones: ZonesOf,
     length: usize,
-    spread: usize,
+    pub(crate) spread: usize,
 }
 
 impl Whole {
-    pub(super) fn over(candidates: &[Candidate], rf: u8) -> Self {
+    pub(crate) fn over(candidates: &[Candidate], rf: u8) -> Self {
         let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
         let zones = ZonesOf::members(weighty().map(|one| (one.handle, one.zone.clone())));
         let rf = usize::from(rf);
@@ -44,7 +44,7 @@ impl Whole {
         is_held && !stays.any(fits)
     }
 
-    pub(super) fn check(&self, list: &[Handle]) -> Result<(), TargetFault> {
+    pub(crate) fn check(&self, list: &[Handle]) -> Result<(), TargetFault> {
         for (at, handle) in list.iter().enumerate() {
             if list[..at].contains(handle) {
                 return Err(TargetFault::Twice(handle.0));

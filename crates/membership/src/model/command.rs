@@ -7,8 +7,8 @@ use std::fmt;
 
 use annulus_ring::{
     Availability, ClusterId, Endpoint, Epoch, FeatureLevel, HashName, Incarnation, NodeId,
-    Position, Replication, RingKind, RingName, SessionId, Slot, SlotChange, Step, TransitionId,
-    Weight, Zone,
+    Position, Replication, RingKind, RingName, SessionId, Slot, SlotChange, Step, Strategy,
+    TransitionId, Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -218,6 +218,14 @@ pub enum RingCommand {
         #[serde(with = "crate::packed")]
         target: Vec<SlotChange>,
     },
+    /// Starts the next link of a chain, or ends the chain if `target` is empty.
+    Realign {
+        /// The `layout_epoch` that `target` was computed on.
+        base_layout_epoch: Epoch,
+        /// The slots that differ from the strategy's table, with their final replica sets.
+        #[serde(with = "crate::packed")]
+        target: Vec<SlotChange>,
+    },
     /// Takes the running transition from one step to the next.
     Advance {
         /// Which transition.
@@ -344,7 +352,7 @@ pub enum RingCommand {
     },
 }
 
-/// Settings of a ring. Fixed at its creation, but for the replication and what a conversion changes.
+/// Settings of a ring. Fixed at its creation, but for the replication, the strategy and what a conversion changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingConfig {
     /// k: 2^k slots.
@@ -375,6 +383,9 @@ pub struct RingConfig {
     /// none: for ever. In [`crate::SAFETY_WINDOW_MS`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub safety_window_ms: Option<u64>,
+    /// How slots are assigned to nodes.
+    #[serde(default, skip_serializing_if = "Strategy::is_slots")]
+    pub strategy: Strategy,
 }
 
 fn yes() -> bool {
@@ -399,6 +410,7 @@ impl Default for RingConfig {
             warm_up: WarmUp::None,
             serve_when_isolated: true,
             safety_window_ms: None,
+            strategy: Strategy::Slots,
         }
     }
 }
@@ -505,6 +517,11 @@ pub enum Change {
         /// Accept quorums that break `w + r > rf` or `w > rf/2`.
         accept: bool,
     },
+    /// Assign the slots by another strategy or token count.
+    Layout {
+        /// The new strategy.
+        to: Strategy,
+    },
     /// Every member of a zone leaves, in one transition.
     DrainZone {
         /// Which.
@@ -552,7 +569,7 @@ impl Change {
             | Self::Pin { node, .. }
             | Self::Unpin { node, .. }
             | Self::Zone { node, .. } => Some(node),
-            Self::DrainZone { .. } | Self::Replication { .. } => None,
+            Self::DrainZone { .. } | Self::Layout { .. } | Self::Replication { .. } => None,
         }
     }
 
@@ -567,6 +584,7 @@ impl Change {
             Self::Weight { weight, .. } => format!("to {weight}"),
             Self::Replace { by, .. } => format!("by {by}"),
             Self::Zone { zone, .. } => format!("to {zone}"),
+            Self::Layout { to } => format!("to {to}"),
             Self::DrainZone { zone, .. } => zone.to_string(),
             Self::Replication { to, .. } => format!("rf {} w {} r {}", to.rf, to.w, to.r),
             Self::Pin {
@@ -597,6 +615,7 @@ impl Change {
             | Self::Unpin { .. }
             | Self::Zone { .. }
             | Self::DrainZone { .. }
+            | Self::Layout { .. }
             | Self::Replication { .. } => None,
         }
     }
@@ -615,6 +634,7 @@ impl Change {
             | Self::Unpin { .. }
             | Self::Zone { .. }
             | Self::DrainZone { .. }
+            | Self::Layout { .. }
             | Self::Replication { .. } => None,
         }
     }
@@ -632,6 +652,7 @@ impl Change {
             | Self::Unpin { .. }
             | Self::Zone { .. }
             | Self::DrainZone { .. }
+            | Self::Layout { .. }
             | Self::Replication { .. } => None,
         }
     }
@@ -650,6 +671,7 @@ impl Change {
             Self::Zone { .. } => "zone",
             Self::DrainZone { .. } => "drain zone",
             Self::Replication { .. } => "replication",
+            Self::Layout { .. } => "layout",
         }
     }
 }

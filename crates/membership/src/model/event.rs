@@ -55,6 +55,8 @@ pub enum Event {
         members: Vec<Member>,
         /// A list for every slot.
         target: Vec<SlotChange>,
+        /// Jump rings: the members in bucket order.
+        buckets: Vec<NodeId>,
         /// The collected joins that this carries out.
         changes: Vec<ChangeId>,
     },
@@ -117,6 +119,8 @@ pub enum Event {
     SettleAsked,
     /// The transition ended well; its new lists are the lists.
     Settled,
+    /// The table already equals the strategy's.
+    ChainEnded,
     /// The transition was undone.
     TransitionAborted {
         /// The change that was withdrawn, if one was; the others wait again.
@@ -261,6 +265,7 @@ impl Event {
             | Self::ChangeDone { .. }
             | Self::ChangeWithdrawn { .. }
             | Self::SettleAsked
+            | Self::ChainEnded
             | Self::WaveBegun { .. }
             | Self::WaveAborted { .. }
             | Self::RetainedDiscarded { .. }

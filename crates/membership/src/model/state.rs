@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use annulus_ring::{
     Candidate, Checksum, ClusterId, Endpoint, Epoch, FeatureLevel, Generation, Handle, Incarnation,
     List, Member, MemberState, NodeId, Quorums, RangeSets, Replication, RingName, SessionId, Slot,
-    SlotTable, Step, TransitionId, Weight, Zone, copies::Retained, place::Rules,
+    SlotTable, Step, Strategy, TransitionId, Weight, Zone, copies::Retained, place::Rules,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    Birth, Burial, Change, ChangeId, Conversion, Members, Outcome, Pins, Plan, PlanId, Rejection,
-    RequestId, RingConfig, WaveId,
+    Birth, Burial, Chain, Change, ChangeId, Conversion, Members, Outcome, Pins, Plan, PlanId,
+    Rejection, RequestId, RingConfig, WaveId,
 };
 
 /// Everything the control plane has decided.
@@ -142,6 +142,12 @@ pub struct RingState {
     /// The epoch of the last conversion: slots that somebody named under an older one are others.
     #[serde(default, skip_serializing_if = "Epoch::is_zero")]
     pub converted: Epoch,
+    /// Jump rings: the members in bucket order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buckets: Vec<NodeId>,
+    /// Set while more transitions are needed to reach the strategy's table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chain: Option<Chain>,
 }
 
 /// An operator's word that a member will be stopped for a while.
@@ -222,9 +228,18 @@ pub struct ChangeRecord {
     /// It takes a member for dead whose safety window has run out since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ran_out: bool,
+    /// The inverse change, set if this one took effect in a link of a chain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo: Option<Change>,
 }
 
 impl ChangeRecord {
+    /// Whether it has taken effect and waits for the end of a chain.
+    #[must_use]
+    pub fn is_chained(&self) -> bool {
+        self.undo.is_some() && !self.phase.ended()
+    }
+
     /// Whom it takes for dead while it waits or runs, and what is said of it.
     #[must_use]
     pub fn burial(&self) -> Option<(&NodeId, &Burial)> {
@@ -237,7 +252,7 @@ impl ChangeRecord {
 pub enum ChangePhase {
     /// Waits to be folded into a transition.
     Queued,
-    /// Part of the running transition.
+    /// Part of the running transition or chain.
     Running(TransitionId),
     /// Carried out.
     Done,
@@ -315,6 +330,19 @@ pub struct Afterwards {
     /// All pins, where they change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pins: Option<Pins>,
+    /// The strategy, if it changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub strategy: Option<Strategy>,
+    /// The jump buckets, if they change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub buckets: Option<Vec<NodeId>>,
+    /// How many links of a chain follow this transition.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub transitions_left: u8,
+}
+
+fn is_zero(count: &u8) -> bool {
+    *count == 0
 }
 
 impl Afterwards {

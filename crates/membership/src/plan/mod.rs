@@ -19,7 +19,8 @@ mod warn;
 use std::fmt;
 
 use annulus_ring::{
-    Candidate, Epoch, Handle, Incarnation, Member, NodeId, RingName, SlotChange, Weight, Zone,
+    Candidate, Epoch, Handle, Incarnation, Member, NodeId, RingName, SlotChange, Strategy, Weight,
+    Zone, strategy::Node,
 };
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +100,29 @@ pub struct Holder {
     pub weight: Weight,
 }
 
+impl From<&Holder> for Node {
+    fn from(holder: &Holder) -> Self {
+        Self {
+            node_id: holder.node.clone(),
+            handle: holder.handle,
+            zone: holder.zone.clone(),
+            weight: holder.weight,
+        }
+    }
+}
+
 impl Plan {
+    /// The strategy afterward, given the one `before`.
+    #[must_use]
+    pub fn strategy(&self, before: Strategy) -> Strategy {
+        self.changes
+            .iter()
+            .fold(before, |strategy, change| match change {
+                Change::Layout { to } => *to,
+                _ => strategy,
+            })
+    }
+
     /// About how much memory it takes.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Candidate, Handle, Incarnation, NodeId, SlotTable, Zone, place};
+use annulus_ring::{Candidate, Handle, Incarnation, NodeId, SlotTable, Strategy, Zone, place};
 
 use super::{
     Base, Plan, Undo,
@@ -305,7 +305,7 @@ pub fn outlook(
         copied: sum(pairs.iter().map(|pair| pair.estimate)),
         zones: zones(&parties, &nodes, &pairs),
         spread: spread(base, plan, &table),
-        hand_overs: hand_overs(plan, &moves, &table),
+        hand_overs: hand_overs(ring, plan, &moves, &table),
         copy_ms,
         undo: Vec::new(),
         unknown,
@@ -476,15 +476,30 @@ fn spread(base: &Base<'_>, plan: &Plan, table: &SlotTable) -> SpreadOutlook {
     }
 }
 
-fn hand_overs(plan: &Plan, moves: &Moves, table: &SlotTable) -> HandOvers {
+fn hand_overs(ring: &RingState, plan: &Plan, moves: &Moves, table: &SlotTable) -> HandOvers {
     let count = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
     let waves = moves
         .leaving
         .values()
         .map(|ranges| ranges.div_ceil(MAX_WAVE));
+    let evening = match plan.strategy(ring.config.strategy) {
+        Strategy::Slots => place::even_owners(table, &plan.candidates()).len(),
+        Strategy::Jump => 0,
+        strategy => {
+            let nodes: Vec<_> = plan.holders.iter().map(Into::into).collect();
+            strategy
+                .table(ring.config.seed, table.bits(), 1, &nodes)
+                .map_or(0, |owners| {
+                    table
+                        .slots()
+                        .filter(|slot| owners.list(*slot).first() != table.list(*slot).first())
+                        .count()
+                })
+        }
+    };
     HandOvers {
         leaving: count(moves.leaving.values().sum()),
         leaving_waves: count(waves.sum()),
-        evening: count(place::even_owners(table, &plan.candidates()).len()),
+        evening: count(evening),
     }
 }

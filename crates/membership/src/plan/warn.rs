@@ -1,9 +1,9 @@
 //! What an operator should know before a plan is committed.
 
-use annulus_ring::{NodeId, place};
+use annulus_ring::NodeId;
 
 use super::{Base, Facts, Outlook, Plan};
-use crate::RingState;
+use crate::{RingState, chain, due, strategy};
 
 /// Sentences, each with what would help where something would.
 pub(super) fn warnings(
@@ -31,8 +31,21 @@ pub(super) fn warnings(
         ));
     }
     let is_current = plan.base_layout_epoch == ring.layout_epoch && plan.committed.is_empty();
+    let nodes = crate::view::weighty(&plan.candidates());
+    warnings.extend(strategy::too_few_slots(
+        plan.strategy(ring.config.strategy),
+        base.slots.bits(),
+        nodes,
+    ));
+    if is_current
+        && let Ok(fold) = super::whole(ring, &plan.changes)
+        && let Ok((_, left @ 1..)) = chain::next_link(ring, &fold, &plan.target)
+    {
+        warnings.push(format!("some slots keep none of their replicas, so the plan runs as a chain of {} transitions, \
+             each with its own soak; an abort after the first copies data back", left + 1));
+    }
     let uneven = match is_current {
-        true => place::even_owners(&ring.slots, &ring.candidates()).len(),
+        true => due::even_owners(ring, &mut Default::default()).len(),
         false => 0,
     };
     if uneven > 0 {

@@ -8,7 +8,7 @@ use annulus_ring::{
     place::{self, Shortfall},
 };
 
-use crate::{Requorum, RingState, State};
+use crate::{Requorum, RingState, State, strategy};
 
 impl State {
     /// The newest snapshot of a ring; none before the cluster and the ring exist. O(slots x rf).
@@ -135,6 +135,18 @@ impl RingState {
             return Vec::new();
         }
         let mut warnings = Vec::new();
+        let (config, nodes) = (&self.config, weighty(&self.candidates()));
+        warnings.extend(strategy::too_few_slots(
+            config.strategy,
+            config.slot_bits,
+            nodes,
+        ));
+        if self.chain.is_some() {
+            warnings.push(format!(
+                "replicas are still moving to their places in the {} layout",
+                config.strategy.name()
+            ));
+        }
         let Shortfall { short, unspread } = self.shortfall();
         if short > 0 {
             warnings.push(format!("{short} slot(s) are under-replicated"));

@@ -54,6 +54,7 @@ pub struct Reports {
     /// What every member had adopted when it was last looked.
     everyone_adopted: Epoch,
     chores: Chores,
+    pub(crate) preferred_owners: crate::strategy::PreferredOwners,
 }
 
 /// The leader's opinion of a member, from its own monotonic clock. Nothing depends on it but who is

@@ -133,6 +133,15 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
             ),
         });
     }
+    if ring.chain.is_some()
+        && ring.transition.is_none()
+        && let Some(node) = crate::chain::blocker(ring)
+    {
+        sentences.push(format!(
+            "the next transition waits for {node}, which is down; restart it, or run \
+             `annulus node remove RING {node} --dead`"
+        ));
+    }
     if let Some(brake) = &ring.held {
         sentences.push(format!(
             "deletion is on hold ({}); release the hold with `annulus ring unhold RING`",

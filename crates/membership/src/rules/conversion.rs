@@ -84,6 +84,7 @@ impl RingState {
         };
         self.slots = slots;
         self.config.slot_bits += 1;
+        self.realign_later();
         self.pins = std::mem::take(&mut self.pins).split();
         for copies in &mut self.retained {
             for slots in [&mut copies.kept, &mut copies.permitted] {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{NodeId, Replication, Weight, Zone};
+use annulus_ring::{NodeId, Replication, Strategy, Weight, Zone};
 
 use crate::Pins;
 
@@ -15,6 +15,10 @@ pub struct Expected {
     pub replication: Replication,
     /// Who must be in which list.
     pub pins: Pins,
+    /// How slots are assigned.
+    pub strategy: Strategy,
+    /// Jump rings: the members in bucket order.
+    pub buckets: Vec<NodeId>,
 }
 
 impl Expected {

@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{
-    AssignError, Availability, Candidate, Handle, List, Member, MemberState, NodeId, Slot,
-    SlotChange, SlotTable, Step, Weight, Zone,
+    Availability, Candidate, Handle, List, Member, MemberState, NodeId, Slot, SlotChange,
+    SlotTable, Step, Weight, Zone,
     place::{self, Rules},
     placement::diff,
 };
 
 use crate::{
-    Afterwards, Change, ChangeId, ChangePhase, ChangeRecord, MAX_MEMBERS, Registered, Rejection,
-    Requorum, RingState, TransitionState, burial, expected::Expected, preflight as rules, view,
+    Afterwards, Change, ChangeId, ChangePhase, ChangeRecord, LayoutFault, MAX_MEMBERS, Registered,
+    Rejection, Requorum, RingState, TransitionState, burial, expected::Expected,
+    preflight as rules, strategy, view,
 };
 
 /// The waiting changes, sorted into those that go on and those that no longer can.
@@ -120,6 +121,7 @@ pub(crate) fn fold_of<'a>(
                     Change::Join { .. }
                     | Change::Pin { .. }
                     | Change::Unpin { .. }
+                    | Change::Layout { .. }
                     | Change::Replication { .. } => {}
                     Change::Drain { .. } | Change::DrainZone { .. } | Change::Remove { .. } => {
                         for node in vacated {
@@ -150,6 +152,8 @@ pub(crate) fn fold_of<'a>(
     let to = expected.replication;
     fold.afterwards.replication = (to != ring.config.replication).then_some(to);
     fold.afterwards.pins = (expected.pins != ring.pins).then_some(expected.pins);
+    fold.afterwards.strategy = Some(expected.strategy).filter(|to| *to != ring.config.strategy);
+    fold.afterwards.buckets = Some(expected.buckets).filter(|to| *to != ring.buckets);
     let stays = |member: &&Member| {
         member.state != MemberState::Draining && !fold.leavers.contains(&member.node_id)
     };
@@ -177,7 +181,10 @@ impl Fold {
     ///
     /// # Errors
     /// The assigner's; preflight leaves no reason for one.
-    pub fn target(&self, ring: &RingState) -> Result<Vec<SlotChange>, AssignError> {
+    pub fn target(&self, ring: &RingState) -> Result<Vec<SlotChange>, Rejection> {
+        if self.is_prescribed(ring) {
+            return self.prescribed_target(ring);
+        }
         let rules = self.rules(ring);
         let assign = |base: &SlotTable| place::assign_with(base, &self.candidates, &rules);
         let mut table = assign(&self.base(ring))?.table;
@@ -408,6 +415,7 @@ pub fn current(ring: &RingState) -> Expected {
         .collect();
     let mut replication = ring.config.replication;
     let mut pins = &ring.pins;
+    let (mut strategy, mut buckets) = (ring.config.strategy, &ring.buckets);
     if let Some(transition) = ring.transition.as_ref().filter(|_| undone.is_none()) {
         for (node, weight) in &transition.weights {
             if let Some(known) = members.get_mut(node) {
@@ -418,6 +426,9 @@ pub fn current(ring: &RingState) -> Expected {
             zones,
             replication: to,
             pins: set,
+            strategy: converted,
+            buckets: renumbered,
+            transitions_left: _,
         } = &transition.afterwards;
         replication = to.unwrap_or(replication);
         for (node, zone) in zones {
@@ -426,11 +437,15 @@ pub fn current(ring: &RingState) -> Expected {
             }
         }
         pins = set.as_ref().unwrap_or(pins);
+        strategy = converted.unwrap_or(strategy);
+        buckets = renumbered.as_ref().unwrap_or(buckets);
     }
     Expected {
         members,
         replication,
         pins: pins.clone(),
+        strategy,
+        buckets: buckets.clone(),
     }
 }
 
@@ -439,6 +454,7 @@ pub(crate) fn queued(ring: &RingState) -> impl Iterator<Item = &ChangeRecord> {
     let undone = undone(ring);
     let queued = move |(id, record): &(&ChangeId, &ChangeRecord)| match record.phase {
         ChangePhase::Queued => true,
+        ChangePhase::Running(_) if record.is_chained() => false,
         ChangePhase::Running(_) => undone.is_some_and(|back| back.withdrawn != Some(**id)),
         ChangePhase::Done | ChangePhase::Aborted | ChangePhase::Refused(_) => false,
     };
@@ -496,7 +512,9 @@ fn apply(ring: &RingState, expected: &mut Expected, change: &Change) {
         Change::Unpin { node, slots } => {
             expected.pins.remove(node, slots.as_ref());
         }
+        Change::Layout { to } => expected.strategy = *to,
     }
+    strategy::renumber(ring, expected, change);
 }
 
 /// What an operator accepts by a change that passed preflight on `expected`: one sentence each.
@@ -532,6 +550,13 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
     {
         notes.push(format!("{node} will hold a replica of every slot"));
     }
+    if !after.strategy.is_slots() && matches!(change, Change::Join { .. } | Change::Layout { .. }) {
+        notes.extend(strategy::too_few_slots(
+            after.strategy,
+            ring.config.slot_bits,
+            after.weighty(),
+        ));
+    }
     notes
 }
 
@@ -543,6 +568,7 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
     allowed(ring, expected, change)?;
     let mut after = expected.clone();
     apply(ring, &mut after, change);
+    strategy::preflight(ring, expected, change, &after)?;
     let pinned = |then: &Expected| {
         let (bits, rf) = (ring.config.slot_bits, then.replication.rf);
         then.pins.check(bits, rf, &then.members)
@@ -643,6 +669,9 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             stands(ring, expected, node)?;
             rules::rezone(expected, node, zone, *accept)
         }
+        Change::Layout { to } if *to == expected.strategy => Err(Rejection::SameCoordinates),
+        Change::Layout { .. } if !ring.founded => Err(LayoutFault::NotBootstrapped.into()),
+        Change::Layout { .. } => Ok(()),
         Change::Replication { to, accept } => rules::replication(ring, expected, *to, *accept),
         Change::DrainZone { zone, accept } => {
             let inside: Vec<&NodeId> = expected.standing_in(zone).collect();

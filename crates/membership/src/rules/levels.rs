@@ -77,6 +77,8 @@ impl RingCommand {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
+            Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
+            Self::Realign { .. } => FeatureLevel(2),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }
@@ -118,6 +120,7 @@ impl RingCommand {
 impl Change {
     fn level(&self) -> FeatureLevel {
         match self {
+            Self::Layout { .. } => FeatureLevel(2),
             Self::Join { .. }
             | Self::Drain { .. }
             | Self::Weight { .. }

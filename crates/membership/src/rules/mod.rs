@@ -2,6 +2,7 @@
 
 pub mod burial;
 pub(crate) mod cache;
+pub(crate) mod chain;
 pub mod conversion;
 pub mod evidence;
 pub mod expected;
@@ -9,4 +10,5 @@ pub mod fold;
 mod levels;
 pub(crate) mod preflight;
 pub mod restart;
+pub(crate) mod strategy;
 pub(crate) mod window;

@@ -4,6 +4,7 @@
 //! trailing `(slots LIST)`.
 
 mod fault;
+mod layout;
 
 use annulus_ring::{
     AssignError, Endpoint, Epoch, FeatureLevel, Incarnation, NodeId, Replication, ReplicationError,
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ChangeId, PlanId, SAFETY_WINDOW_MS, Spans, WaveId};
 
 pub use fault::{EvidenceFault, PermitFault, TargetFault, WaveFault};
+pub use layout::LayoutFault;
 
 /// Why a command was refused. The variant's name is shown to people and is stable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -545,14 +547,27 @@ pub enum Rejection {
         /// From what to what.
         what: String,
     },
-    /// No other layout is carried in snapshots.
-    #[error(
-        "clusters support only the slots layout; `{layout}` is available only in the library and \
-         the simulator"
-    )]
+    /// A `Convert` command named a layout. Layouts change through `Change::Layout`.
+    #[error("a conversion of the hash or slot count cannot change the layout to `{layout}`")]
     OnlySlots {
         /// As asked.
         layout: String,
+    },
+    /// The layout strategy cannot do this.
+    #[error("{reason}")]
+    UnsupportedByLayout {
+        /// Why not.
+        reason: LayoutFault,
+    },
+    /// The ring would exceed the token limit.
+    #[error(
+        "the ring would have {found} tokens, at most {limit} are allowed; lower the token count or the weights"
+    )]
+    TooManyTokens {
+        /// Over all members.
+        found: u64,
+        /// The limit.
+        limit: u64,
     },
     /// Nothing to change.
     #[error("the ring already has this hash and layout")]

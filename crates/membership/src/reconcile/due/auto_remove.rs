@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Zone};
 
-use crate::{Burial, Change, ChangePhase, Reports, RingCommand, RingState, decide};
+use crate::{Burial, Change, ChangeRecord, Reports, RingCommand, RingState, decide};
 
 /// Of one zone at most so many may be down while any is removed by itself.
 const DOWN_PER_ZONE: usize = 1;
@@ -16,8 +16,9 @@ const DOWN_ONE_IN: usize = 4;
 /// speaks against it.
 pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let after_ms = ring.auto_remove_ms?;
-    let waits = |phase: &ChangePhase| !phase.ended();
-    if ring.changes.values().any(|change| waits(&change.phase)) || frozen(ring) {
+    // A chain waits for the dead node, so it must not prevent the removal.
+    let waits = |record: &ChangeRecord| !record.phase.ended() && !record.is_chained();
+    if ring.changes.values().any(waits) || frozen(ring) {
         return None;
     }
     let members = ring.members.values();

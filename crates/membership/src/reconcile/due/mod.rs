@@ -11,18 +11,19 @@ mod wave;
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
-use annulus_ring::{Availability, Candidate, NodeId, RingName, Step, place};
+use annulus_ring::{Availability, NodeId, RingName, Step, Strategy, strategy::Node};
 
 pub use self::start::starting;
 pub(crate) use self::{
     delete::{differs, grace_over},
     proven::{Gap, Missing, gather},
+    tidy::even_owners,
 };
 use crate::{
     Command, Founder, MAX_TICK_MS, NodeReport, Rejection, Reports, RingCommand, RingState, State,
-    TransitionState, burial, cache, conversion,
+    TransitionState, burial, cache, chain, conversion,
     decide::{collected, leaving_owners, soak_left_ms},
-    fold, window,
+    fold, strategy, window,
 };
 
 /// How long a failover may wait for refusals and tails before another successor is tried, in ms.
@@ -73,6 +74,9 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         }
         if !burial::given_up(ring).is_empty() {
             return start::begin_empty(ring, reports).map(Next::Propose);
+        }
+        if ring.chain.is_some() && chain::blocker(ring).is_none() {
+            return Some(Next::Plan);
         }
     }
     delete::released(ring, reports)
@@ -198,13 +202,17 @@ pub fn founders(
     if ring.founded {
         return Err(Rejection::AlreadyFounded { ring: name.clone() });
     }
-    let nodes: BTreeSet<NodeId> = if nodes.is_empty() {
+    let mut nodes = if nodes.is_empty() {
         collected(ring)
     } else {
         nodes.to_vec()
+    };
+    let mut seen = BTreeSet::new();
+    nodes.retain(|node| seen.insert(node.clone()));
+    // A jump ring numbers its buckets in this order.
+    if ring.config.strategy != Strategy::Jump {
+        nodes.sort();
     }
-    .into_iter()
-    .collect();
     let mut founders = Vec::new();
     for node in &nodes {
         let not_registered = || Rejection::NotRegistered { node: node.clone() };
@@ -242,14 +250,22 @@ pub fn found_command(
 ) -> Result<RingCommand, Rejection> {
     let nodes: BTreeSet<NodeId> = founders.iter().map(|one| one.node.clone()).collect();
     let members = fold::new_members(ring, &nodes, annulus_ring::MemberState::Active);
-    let candidates: Vec<Candidate> = members.iter().map(Candidate::from).collect();
+    let mut candidates: Vec<Node> = members.iter().map(Node::from).collect();
     if candidates
         .iter()
         .all(|candidate| candidate.weight.get() == 0)
     {
         return Err(Rejection::NoWeight);
     }
-    let table = place::assign(&ring.slots, &candidates)?;
+    let order: Vec<NodeId> = founders.iter().map(|one| one.node.clone()).collect();
+    strategy::by_bucket(&mut candidates, &order);
+    let config = &ring.config;
+    let table = config.strategy.table(
+        config.seed,
+        config.slot_bits,
+        config.replication.rf,
+        &candidates,
+    )?;
     let target = annulus_ring::placement::diff(&ring.slots, &table);
     Ok(RingCommand::Found {
         founders,

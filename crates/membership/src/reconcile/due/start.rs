@@ -6,8 +6,8 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 
 use super::current;
 use crate::{
-    Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, burial, decide::may_be_target,
-    fold,
+    Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, burial, chain,
+    decide::may_be_target, fold,
 };
 
 /// Waiting changes that do not go together are tried in up to so many pieces of a size.
@@ -28,7 +28,23 @@ pub(super) fn waiting(ring: &RingState) -> fold::Fold {
 /// for the largest rings.
 #[must_use]
 pub fn starting(ring: &RingState) -> Option<RingCommand> {
-    start(ring, &waiting(ring))
+    let fold = waiting(ring);
+    if ring.chain.is_some() && fold.accepted.is_empty() && fold.refused.is_empty() {
+        return realign(ring);
+    }
+    // A change that cannot start in the middle of a chain can at its end.
+    start(ring, &fold).or_else(|| realign(ring))
+}
+
+/// The next link of the ring's chain, if its nodes are up.
+fn realign(ring: &RingState) -> Option<RingCommand> {
+    if ring.chain.is_none() || chain::blocker(ring).is_some() {
+        return None;
+    }
+    Some(RingCommand::Realign {
+        base_layout_epoch: ring.layout_epoch,
+        target: fold::fold_only(ring, &[]).target(ring).ok()?,
+    })
 }
 
 /// As many of the waiting changes as one transition can carry out. Together they may leave a range
@@ -52,10 +68,13 @@ fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
     for fold in std::iter::once(fold.clone()).chain(parts) {
         // No table at all cannot be: preflight keeps at least rf nodes with weight.
         let target = fold.target(ring).ok()?;
-        if keeps_the_dead(ring, &target) {
+        let (link, _) = chain::next_link(ring, &fold, &target).ok()?;
+        if keeps_the_dead(ring, &link) {
             continue;
         }
-        if fold.accepted.len() == 1 || may_be_target(ring, &fold, &target).is_ok() {
+        if (fold.accepted.len() == 1 && ring.chain.is_none())
+            || may_be_target(ring, &fold, &target).is_ok()
+        {
             return Some(start(&fold.accepted, target));
         }
     }

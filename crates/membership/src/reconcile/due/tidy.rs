@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Handle, Slot, place};
 
 use super::wave::next_wave;
-use crate::{Reports, RingCommand, RingState, decide::may_be_target, fold};
+use crate::{
+    Reports, RingCommand, RingState, decide::may_be_target, fold, strategy::PreferredOwners,
+};
 
 /// What lists still lack when nothing else is due: members, then owners that are as even as they can be. Both
 /// follow from the lists and from who is there, so that is looked at once.
@@ -21,7 +23,7 @@ pub(super) fn tidy(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Opti
 /// would have it: a range may have begun anew when fewer nodes were there than rf, or a pin have given way.
 /// O(slots x rf) where they are as they should be.
 fn fill_up(ring: &RingState) -> Option<RingCommand> {
-    if ring.config.is_cache() {
+    if ring.config.is_cache() || ring.chain.is_some() {
         return None;
     }
     let fold = fold::fold_only(ring, &[]);
@@ -43,9 +45,13 @@ fn fill_up(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// Hand-overs that even the owners out: (slot, successor). Who is in maintenance owns nothing where
+/// Handovers that balance the owners, or restore the strategy's: (slot, successor).
+/// Who is in maintenance owns nothing where
 /// its lists name anybody else.
-fn even_owners(ring: &RingState) -> Vec<(Slot, Handle)> {
+pub(crate) fn even_owners(
+    ring: &RingState,
+    preferred: &mut PreferredOwners,
+) -> Vec<(Slot, Handle)> {
     let away = |handle: Handle| {
         let member = ring.by_handle(handle);
         member.is_some_and(|member| ring.maintenance.contains_key(&member.node_id))
@@ -55,6 +61,16 @@ fn even_owners(ring: &RingState) -> Vec<(Slot, Handle)> {
         let member = ring.by_handle(handle);
         member.is_some_and(|member| member.availability == Availability::Up)
     };
+    if let Some(preferred) = preferred.of(ring) {
+        let available = |handle: &&Handle| up(**handle) && !away(**handle);
+        let successor = |slot| {
+            let list = ring.slots.list(slot);
+            let first = preferred.list(slot).iter().filter(|one| list.contains(one));
+            let owner = first.chain(list).find(available)?;
+            (*owner != list[0]).then_some((slot, *owner))
+        };
+        return ring.slots.slots().filter_map(successor).collect();
+    }
     let mut candidates = ring.candidates();
     candidates.retain(|candidate| !away(candidate.handle) && up(candidate.handle));
     let mut pinned = ring.rules().owners;
@@ -66,7 +82,7 @@ fn even_owners(ring: &RingState) -> Vec<(Slot, Handle)> {
 /// but leaves alone what that moves.
 pub(super) fn maintenance_wave(
     ring: &RingState,
-    reports: &Reports,
+    reports: &mut Reports,
     now_ms: u64,
 ) -> Option<RingCommand> {
     if ring.maintenance.is_empty() || !ring.founded {
@@ -86,7 +102,7 @@ pub(super) fn maintenance_wave(
     if !ring.slots.slots().any(leaves) {
         return None;
     }
-    let hand_overs = even_owners(ring)
+    let hand_overs = even_owners(ring, &mut reports.preferred_owners)
         .into_iter()
         .filter(|(slot, _)| leaves(*slot))
         .filter_map(|(slot, successor)| Some((slot, leads(slot)?, successor)));
@@ -95,7 +111,7 @@ pub(super) fn maintenance_wave(
 
 /// Evens the owners out when nothing else runs: hand-overs inside unchanged lists.
 fn evening(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<RingCommand> {
-    let wanted = even_owners(ring);
+    let wanted = even_owners(ring, &mut reports.preferred_owners);
     if wanted.is_empty() {
         reports.note_tidy(ring);
         return None;

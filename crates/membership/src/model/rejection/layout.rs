@@ -1,0 +1,46 @@
+//! What a layout strategy cannot do. Stored inside rejections.
+
+use annulus_ring::{NodeId, strategy::StrategyError};
+use serde::{Deserialize, Serialize};
+
+/// Why a ring's layout strategy does not allow a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum LayoutFault {
+    /// A pin on a ring whose table is computed.
+    #[error(
+        "pins need the slots layout, because other layouts compute every replica set; run \
+         `annulus ring convert RING --layout slots` and wait for it to finish"
+    )]
+    Pins,
+    /// A layout change on a ring with pins.
+    #[error("the ring has pins, which only the slots layout supports; unpin its slots first")]
+    Pinned,
+    /// A layout change before the bootstrap.
+    #[error(
+        "the layout cannot change before the ring is bootstrapped; run `annulus ring bootstrap RING`"
+    )]
+    NotBootstrapped,
+    /// The token count is out of range.
+    #[error("{}", StrategyError::TokenCount(*.0))]
+    TokenCount(u32),
+    /// Slots times nodes is too large.
+    #[error("{}; use the tokens or slots layout", StrategyError::TooManyPairs(*.0))]
+    RendezvousSize(u64),
+    /// Jump on a durable or replicated ring.
+    #[error("the jump layout picks one node per slot, so it needs a cache ring with one replica")]
+    JumpReplicas,
+    /// Jump with weights.
+    #[error(
+        "the jump layout gives every node an equal share, so all nodes must keep the same nonzero weight"
+    )]
+    JumpWeights,
+    /// A jump bucket other than the last would leave.
+    #[error(
+        "the jump layout can remove only its last node, {last}, because removing another would \
+         renumber the rest; replace the node instead"
+    )]
+    JumpMiddle {
+        /// The node with the highest bucket.
+        last: NodeId,
+    },
+}

@@ -1,0 +1,220 @@
+//! Chains of transitions, for targets that would leave a slot with none of its replicas.
+//!
+//! The proposer always names the final table, and [`next_link`] derives one transition toward it.
+//! The changes take effect when the first link ends, but stay open until the last one does. To
+//! abort one in between, its inverse is queued.
+
+use annulus_ring::{Availability, Handle, List, MemberState, NodeId, Slot, SlotChange, SlotTable};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Change, ChangeId, ChangePhase, Rejection, RingState, TargetFault, TransitionState,
+    decide::Whole, fold::Fold,
+};
+
+/// The ring's table differs from the one that its strategy prescribes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chain {
+    /// Links still to run. 0 if they are not planned yet, as after doubling.
+    pub transitions_left: u8,
+    /// The table from before the ring left the slots strategy. An abort returns to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<SlotTable>,
+}
+
+pub(crate) fn origin(ring: &RingState) -> Option<&SlotTable> {
+    ring.chain.as_ref()?.origin.as_ref()
+}
+
+/// A node that is down and would stall the next link.
+pub(crate) fn blocker(ring: &RingState) -> Option<&NodeId> {
+    let mut members = ring.members.values();
+    let down = members.find(|member| {
+        member.availability == Availability::Down
+            && member.state != MemberState::Draining
+            && member.weight.get() > 0
+    });
+    down.map(|member| &member.node_id)
+}
+
+/// The next transition's target, and how many more transitions it takes to reach `goal`.
+pub(crate) fn next_link(
+    ring: &RingState,
+    fold: &Fold,
+    goal: &[SlotChange],
+) -> Result<(Vec<SlotChange>, u8), Rejection> {
+    if ring.config.is_cache() || !fold.is_prescribed(ring) {
+        return Ok((goal.to_vec(), 0));
+    }
+    let replication = fold
+        .afterwards
+        .replication
+        .unwrap_or(ring.config.replication);
+    let whole = Whole::over(&fold.candidates, replication.rf);
+    let mut chained = ring
+        .chain
+        .as_ref()
+        .is_some_and(|chain| chain.transitions_left > 0);
+    for SlotChange { slot, to } in goal {
+        let fault = |reason| Rejection::BadTarget {
+            slot: *slot,
+            reason,
+        };
+        if slot.index() >= ring.slots.slot_count() {
+            return Err(fault(TargetFault::Order));
+        }
+        whole.check(to).map_err(fault)?;
+        chained |= !ring.slots.list(*slot).iter().any(|held| to.contains(held));
+    }
+    if !chained {
+        return Ok((goal.to_vec(), 0));
+    }
+    let mut left = 0;
+    let link = goal.iter().map(|SlotChange { slot, to }| {
+        let list = toward(&whole, ring.slots.list(*slot), to);
+        left = left.max(to.iter().filter(|one| !list.contains(one)).count() as u8);
+        led_by_holder(ring, *slot, list)
+    });
+    Ok((link.collect(), left))
+}
+
+/// `old` with one more replica of `goal`, or several if departures, rf or zone spread require it.
+fn toward(whole: &Whole, old: &[Handle], goal: &[Handle]) -> List {
+    let spread = |list: &[Handle]| whole.zones.over(list).min(whole.spread);
+    let except = |list: &[Handle], other: &[Handle]| -> List {
+        list.iter()
+            .copied()
+            .filter(|one| !other.contains(one))
+            .collect()
+    };
+    let mut list = List::from_slice(old);
+    list.retain(|one| whole.zones.zone(*one).is_some());
+    loop {
+        let (incoming, outgoing) = (except(goal, &list), except(&list, goal));
+        let with = |mut list: List, one: &Handle| {
+            list.push(*one);
+            list
+        };
+        let shorter = outgoing.iter().map(|one| except(&list, &[*one]));
+        // Of equal options the last wins, so the preferred owner arrives first and the current
+        // owner leaves last: it then hands over only once.
+        let options: Vec<List> = if list.len() < goal.len() {
+            incoming
+                .iter()
+                .rev()
+                .map(|one| with(list.clone(), one))
+                .collect()
+        } else if list.len() > goal.len() {
+            shorter.collect()
+        } else if except(&list, old).is_empty() || spread(&list) < whole.spread {
+            let swaps = |rest: List| {
+                incoming
+                    .iter()
+                    .rev()
+                    .map(move |one| with(rest.clone(), one))
+            };
+            shorter.flat_map(swaps).collect()
+        } else {
+            Vec::new()
+        };
+        match options.into_iter().max_by_key(|option| spread(option)) {
+            Some(better) => list = better,
+            None => break,
+        }
+    }
+    list.sort_by_key(|one| {
+        goal.iter()
+            .position(|wanted| wanted == one)
+            .unwrap_or(goal.len())
+    });
+    list
+}
+
+/// Puts the owner first if it stays, and otherwise the first replica that stays, preferably a live one.
+pub(crate) fn led_by_holder(ring: &RingState, slot: Slot, mut to: List) -> SlotChange {
+    let old = ring.slots.list(slot);
+    let holders = (0..to.len()).filter(|at| old.contains(&to[*at]));
+    let availability = |handle| ring.by_handle(handle).map(|member| member.availability);
+    if let Some(at) = holders.min_by_key(|at| (to[*at] != old[0], availability(to[*at]))) {
+        to[..=at].rotate_right(1);
+    }
+    SlotChange { slot, to }
+}
+
+impl RingState {
+    /// The changes that have taken effect and wait for the end of the chain.
+    pub fn chained(&self) -> impl Iterator<Item = ChangeId> {
+        let open = self
+            .changes
+            .iter()
+            .filter(|(_, record)| record.is_chained());
+        open.map(|(id, _)| *id)
+    }
+
+    /// Ends the changes of a finished transition, or keeps them open if more links follow. Runs
+    /// before the transition's table and settings are applied.
+    pub(crate) fn finish_link(&mut self, transition: &TransitionState) {
+        let transitions_left = transition.afterwards.transitions_left;
+        for id in &transition.changes {
+            let record = self.changes.get(id).filter(|_| transitions_left > 0);
+            let undo = record.and_then(|record| self.inverse(&record.change));
+            match self.changes.get_mut(id) {
+                Some(record) if undo.is_some() => record.undo = undo,
+                _ => self.set_phase(*id, ChangePhase::Done),
+            }
+        }
+        if transitions_left == 0 {
+            return self.end_chain();
+        }
+        let origin = self.chain.take().and_then(|chain| chain.origin);
+        let origin = origin.or_else(|| self.config.strategy.is_slots().then(|| self.slots.clone()));
+        self.chain = Some(Chain {
+            transitions_left,
+            origin,
+        });
+    }
+
+    pub(crate) fn end_chain(&mut self) {
+        self.chain = None;
+        for id in Vec::from_iter(self.chained()) {
+            self.set_phase(id, ChangePhase::Done);
+        }
+    }
+
+    /// Notes that the table changed without regard to the strategy.
+    pub(crate) fn realign_later(&mut self) {
+        if !self.config.strategy.is_slots() {
+            self.chain.get_or_insert_default();
+        }
+    }
+
+    /// The change that restores what `change` is about to replace. A node that left cannot return.
+    fn inverse(&self, change: &Change) -> Option<Change> {
+        let accept = true;
+        Some(match change.clone() {
+            Change::Join { node, .. } => Change::Drain { node },
+            Change::Weight { node, .. } => Change::Weight {
+                weight: self.members.get(&node)?.weight,
+                node,
+            },
+            Change::Zone { node, .. } => Change::Zone {
+                zone: self.members.get(&node)?.zone.clone(),
+                node,
+                accept,
+            },
+            Change::Replication { .. } => Change::Replication {
+                to: self.config.replication,
+                accept,
+            },
+            Change::Layout { .. } => Change::Layout {
+                to: self.config.strategy,
+            },
+            Change::Drain { .. }
+            | Change::DrainZone { .. }
+            | Change::Remove { .. }
+            | Change::Replace { .. }
+            | Change::Pin { .. }
+            | Change::Unpin { .. } => return None,
+        })
+    }
+}
