@@ -361,6 +361,7 @@ impl From<&Member> for v1::MemberSection {
             state: v1::MemberState::from(member.state).into(),
             availability: v1::Availability::from(member.availability).into(),
             tokens: Vec::new(),
+            bucket: None,
         }
     }
 }

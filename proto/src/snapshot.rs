@@ -13,8 +13,10 @@ use crate::{MAX_MESSAGE_BYTES, convert::ConvertError, v1};
 
 pub(crate) mod decode;
 pub(crate) mod encode;
+mod placement;
 
-pub use encode::encode;
+pub use encode::{encode, encode_with};
+pub use placement::placement;
 
 /// Slots per slot section and per target section.
 pub const SLOTS_PER_SECTION: usize = 1_024;
@@ -218,6 +220,14 @@ pub enum DecodeError {
         /// Number of the layout's kind.
         found: i32,
     },
+    /// Returned only by [`placement`]: the snapshot still routes.
+    #[error("snapshot epoch {epoch}: unknown layout strategy {found:?}; upgrade this program")]
+    UnknownStrategy {
+        /// Its epoch.
+        epoch: Epoch,
+        /// The strategy's name.
+        found: String,
+    },
     /// A member in a state that is not known here counts as not serving, yet it is listed
     /// for reads: upgrade this program.
     #[error(
@@ -283,6 +293,7 @@ impl DecodeError {
             Self::Predecessor { .. } => "predecessor",
             Self::UnknownHash { .. } => "unknown_hash",
             Self::UnknownLayout { .. } => "unknown_layout",
+            Self::UnknownStrategy { .. } => "unknown_strategy",
             Self::UnknownState { .. } => "unknown_state",
             Self::Section { .. } | Self::Field { .. } | Self::Shape { .. } => "malformed",
             Self::Sense { .. } => "sense",

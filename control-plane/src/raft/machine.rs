@@ -133,7 +133,8 @@ pub(super) fn apply(
         let snapshot = state
             .snapshot(&ring)
             .expect("a ring whose epoch rose has one");
-        let encoded = snapshot::encode(&snapshot);
+        let placement = state.rings[&ring].placement();
+        let encoded = snapshot::encode_with(&snapshot, &placement);
         state.note_checksum(&ring, encoded.checksum);
         let place = (snapshot.generation, snapshot.epoch);
         shelf.push(&ring, place.0, place.1, &encoded);

@@ -198,7 +198,7 @@ impl Reader<'_> {
         }
         let (mut members, mut strangers) = (Vec::with_capacity(count), Vec::new());
         for _ in 0..count {
-            let (at, found) = self.take::<v1::MemberSection>()?;
+            let (at, found) = self.take::<MemberSection>()?;
             let (member, known) = member(at, &found)?;
             if !known {
                 let (handle, node) = (member.handle, member.node_id.clone());
@@ -337,8 +337,29 @@ fn small(
     self::field(0, value.ok_or(wrong))
 }
 
+/// The fields of [`v1::MemberSection`] that routing needs. Decoding skips the tokens in O(1).
+#[derive(Message)]
+struct MemberSection {
+    #[prost(string, tag = "1")]
+    node_id: String,
+    #[prost(uint64, tag = "2")]
+    incarnation: u64,
+    #[prost(uint32, tag = "3")]
+    handle: u32,
+    #[prost(string, tag = "4")]
+    zone: String,
+    #[prost(uint32, tag = "5")]
+    weight: u32,
+    #[prost(string, tag = "6")]
+    endpoint: String,
+    #[prost(int32, tag = "7")]
+    state: i32,
+    #[prost(int32, tag = "8")]
+    availability: i32,
+}
+
 /// A member, and whether its state is known here.
-fn member(at: usize, found: &v1::MemberSection) -> Result<(Member, bool), DecodeError> {
+fn member(at: usize, found: &MemberSection) -> Result<(Member, bool), DecodeError> {
     let state = field(at, convert::member_state("state", found.state))?;
     let handle = u16::try_from(found.handle)
         .map(Handle)

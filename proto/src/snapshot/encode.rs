@@ -1,21 +1,28 @@
 //! A snapshot's value to its sections. Equal values give equal bytes on every server.
 
-use annulus_ring::{List, Slot, SlotChange, SlotTable, Snapshot};
+use annulus_ring::{List, Member, Placement, Slot, SlotChange, SlotTable, Snapshot, Strategy};
 use bytes::Bytes;
 
 use super::{Encoded, SLOTS_PER_SECTION};
 use crate::{convert, packing::pack, v1};
 
-/// Encodes and hashes a snapshot: once, inside apply. O(members + slots x rf).
+/// Encodes and hashes a snapshot of a ring with the slots strategy. O(members + slots x rf).
 #[must_use]
 pub fn encode(snapshot: &Snapshot) -> Encoded {
+    encode_with(snapshot, &Placement::default())
+}
+
+/// Encodes and hashes a snapshot with its strategy, tokens and buckets.
+/// O(members + tokens + slots x rf).
+#[must_use]
+pub fn encode_with(snapshot: &Snapshot, placement: &Placement) -> Encoded {
     let rf = usize::from(snapshot.layout.slots.rf());
-    let mut sections = vec![section(&header(snapshot))];
+    let mut sections = vec![section(&header(snapshot, placement.strategy))];
     sections.extend(
         snapshot
             .members
             .iter()
-            .map(|member| section(&v1::MemberSection::from(member))),
+            .map(|member| member_section(member, placement)),
     );
     sections.extend(slot_sections(&snapshot.layout.slots));
     if let Some(transition) = &snapshot.transition {
@@ -30,7 +37,16 @@ fn section(message: &impl prost::Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-fn header(snapshot: &Snapshot) -> v1::SnapshotHeader {
+fn member_section(member: &Member, placement: &Placement) -> Bytes {
+    let tokens = placement.tokens.get(&member.node_id).into_iter().flatten();
+    section(&v1::MemberSection {
+        tokens: tokens.map(|token| token.0).collect(),
+        bucket: placement.buckets.get(&member.node_id).copied(),
+        ..member.into()
+    })
+}
+
+fn header(snapshot: &Snapshot, strategy: Strategy) -> v1::SnapshotHeader {
     let layout = &snapshot.layout;
     v1::SnapshotHeader {
         format: snapshot.format,
@@ -64,6 +80,15 @@ fn header(snapshot: &Snapshot) -> v1::SnapshotHeader {
                 }),
             }),
         signature: Bytes::new(),
+        // Servers of every version must compute the same checksum for a slots ring.
+        strategy: match strategy {
+            Strategy::Slots => String::new(),
+            other => other.name().to_owned(),
+        },
+        token_count: match strategy {
+            Strategy::Tokens { count } => count,
+            _ => 0,
+        },
     }
 }
 

@@ -13,6 +13,7 @@ mod file;
 mod mistakes;
 mod refusals;
 mod rings;
+mod strategies;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
@@ -37,6 +38,7 @@ fn all() -> BTreeMap<&'static str, String> {
         ("snapshots.json", snapshots(&rings)),
         ("deltas.json", delta_cases(&rings)),
         ("refusals.json", refusal_cases(&rings)),
+        ("strategies.json", strategies::vectors()),
     ])
 }
 

@@ -1,0 +1,52 @@
+//! Reads a snapshot's strategy, tokens and buckets on demand. Routing never decodes them.
+
+use annulus_ring::{Epoch, Placement, Strategy, Token};
+
+use super::{
+    DecodeError,
+    decode::{field, section},
+};
+use crate::{convert, v1};
+
+/// The strategy, tokens and buckets of a snapshot that was already verified. O(members + tokens).
+///
+/// # Errors
+/// [`DecodeError::UnknownStrategy`] if a newer version wrote the snapshot, or a malformed section.
+/// The snapshot still routes in both cases.
+pub fn placement(message: &v1::SnapshotBytes) -> Result<Placement, DecodeError> {
+    let header: v1::SnapshotHeader = section(message, 0)?;
+    let mut placement = Placement::default();
+    if header.strategy.is_empty() {
+        return Ok(placement);
+    }
+    placement.strategy = match header.strategy.parse() {
+        Ok(Strategy::Tokens { .. }) => Strategy::Tokens {
+            count: header.token_count,
+        },
+        Ok(strategy) => strategy,
+        Err(_) => {
+            return Err(DecodeError::UnknownStrategy {
+                epoch: Epoch(header.epoch),
+                found: header.strategy,
+            });
+        }
+    };
+    for at in 1..=header.member_count as usize {
+        let member: v1::MemberSection = section(message, at)?;
+        let node = field(at, convert::node_id("node_id", &member.node_id))?;
+        if !member.tokens.is_sorted() {
+            return Err(DecodeError::Shape {
+                section: at,
+                what: "tokens are out of order",
+            });
+        }
+        if let Some(bucket) = member.bucket {
+            placement.buckets.insert(node.clone(), bucket);
+        }
+        if !member.tokens.is_empty() {
+            let tokens = member.tokens.into_iter().map(Token).collect();
+            placement.tokens.insert(node, tokens);
+        }
+    }
+    Ok(placement)
+}
