@@ -2,7 +2,7 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use annulus_proto::v1;
+use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Epoch, Lookup, RingName};
 use tokio::{runtime::Handle, sync::watch, time::timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -16,6 +16,7 @@ use crate::{
     endpoints::Endpoints,
     error::{ConfigError, Error, LookupError},
     file::Followed,
+    placement::PlacedTable,
     route::{Reader, Route},
     stale,
     status::{Board, Status},
@@ -167,6 +168,15 @@ impl Client {
     #[must_use]
     pub fn current(&self) -> Option<Arc<Lookup>> {
         self.shared.current.swap().load_full()
+    }
+
+    /// The ring's strategy and tokens, with the table of the same epoch. None when
+    /// [`Client::current`] is. Each call decodes all tokens, so keep the result for many keys.
+    ///
+    /// # Errors
+    /// The strategy is unknown to this version, or the tokens are malformed. Lookups still work.
+    pub fn placement(&self) -> Result<Option<PlacedTable>, DecodeError> {
+        self.shared.current.placement()
     }
 
     /// Which snapshot is held.

@@ -10,7 +10,7 @@ use std::{
 
 use annulus_proto::{
     delta::{self, DeltaError, Held},
-    snapshot::{DecodeError, Expect, verify_and_decode},
+    snapshot::{DecodeError, Expect, placement, verify_and_decode},
     v1,
 };
 use annulus_ring::{
@@ -18,6 +18,8 @@ use annulus_ring::{
 };
 use arc_swap::ArcSwapOption;
 use tokio::sync::watch;
+
+use crate::PlacedTable;
 
 /// A place in a ring's history: which snapshot, and what its bytes hash to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,6 +201,16 @@ impl Current {
         let door = self.door();
         let held = door.held.as_ref()?;
         Some((held.reference, held.bytes.clone()))
+    }
+
+    /// Decodes outside the lock, so that updates do not wait.
+    pub(crate) fn placement(&self) -> Result<Option<PlacedTable>, DecodeError> {
+        let (table, bytes) = match &self.door().held {
+            Some(held) if !self.is_withheld() => (Arc::clone(&held.lookup), held.bytes.clone()),
+            _ => return Ok(None),
+        };
+        let placement = placement(&bytes)?;
+        Ok(Some(PlacedTable { table, placement }))
     }
 
     pub(crate) fn epochs(&self) -> watch::Receiver<Option<EpochRef>> {

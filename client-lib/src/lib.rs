@@ -66,6 +66,7 @@ mod endpoints;
 mod error;
 pub mod explain;
 mod file;
+mod placement;
 mod route;
 mod stale;
 mod status;
@@ -81,6 +82,7 @@ pub use deadline::Deadline;
 pub use dial::{Dial, DialError, DialSettings};
 pub use error::{BoxError, ConfigError, Error, LookupError};
 pub use heat::{Heat, HeatConfig};
+pub use placement::PlacedTable;
 pub use route::{Reader, Route};
 pub use router::{
     CallError, CallKind, Choice, Reach, RetryBudget, Router, RouterConfig, RouterStats, Stamp,

@@ -84,11 +84,36 @@ export interface Lookup {
   readonly range: [start: bigint, end: bigint];
 }
 
+/** How a ring assigns its slots, at one epoch. */
+export interface Placement {
+  /** slots, tokens, rendezvous, jump, or a name from a newer version. */
+  readonly strategy: string;
+  /** Tokens of a node of weight 100; 0 for other strategies. */
+  readonly tokenCount: number;
+  /** Sorted tokens by node ID. Members without tokens are absent. */
+  readonly tokens: ReadonlyMap<string, readonly bigint[]>;
+  /** Jump rings: buckets by node ID. */
+  readonly buckets: ReadonlyMap<string, number>;
+}
+
+/** A token and the node it belongs to. */
+export interface Token {
+  readonly token: bigint;
+  readonly nodeId: string;
+}
+
 /** A verified snapshot laid out for lookup; immutable. */
 export interface Table {
   readonly place: EpochRef;
   readonly snapshot: Snapshot;
   readonly slotCount: number;
+  /** Decoded on first use; throws `Refused` if the tokens are malformed. */
+  readonly placement: Placement;
+  /**
+   * The token at which the walk for `key` starts; null if the ring has no tokens.
+   * Throws as `lookup` and `placement` do. O(members x log tokens).
+   */
+  tokenOf(key: Uint8Array): Token | null;
   /** The read set of a slot, owner first; empty where nobody owns it. */
   nodesOf(slot: number): readonly Member[];
   /** Throws `NoOwner`, or `TypeError` for a key that is not bytes. */

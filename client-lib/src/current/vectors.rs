@@ -135,3 +135,47 @@ fn every_refusal_of_the_vectors_changes_nothing_and_is_named() {
         assert!(same, "{name}: another table");
     }
 }
+
+#[test]
+fn strategies_and_tokens_match_the_vectors() {
+    let mut previous = None;
+    for case in &cases("strategies.json") {
+        let (name, header) = (&case["name"], &case["header"]);
+        let base = previous.replace(case).filter(|_| case["delta"].is_string());
+        let current = holding(&header["ring"], &header["cluster"], base.or(Some(case)));
+        if base.is_some() {
+            assert_eq!(current.offer_delta(&delta(case)).unwrap().1, sent(case));
+        }
+        let lookups = case["lookups"].as_array().unwrap();
+        for lookup in lookups {
+            let route = Route::find(current.swap(), &unhex(&lookup["key"])).unwrap();
+            let nodes: Value = route.members().map(|one| one.node_id.as_str()).collect();
+            assert_eq!(nodes, lookup["nodes"], "{name}");
+        }
+        if case["strategy"] == "future" {
+            assert_eq!(current.placement().unwrap_err().kind(), "unknown_strategy");
+            continue;
+        }
+        let placed = current.placement().unwrap().unwrap();
+        let placement = &placed.placement;
+        let hex = |token: &annulus_ring::Token| format!("{:016x}", token.0);
+        let tokens = placement.tokens.iter();
+        let tokens =
+            tokens.map(|(node, own)| (node.as_str(), Value::from_iter(own.iter().map(hex))));
+        assert_eq!(Value::from_iter(tokens), case["tokens"], "{name}");
+        assert_eq!(placement.strategy.name(), case["strategy"], "{name}");
+        assert_eq!(
+            serde_json::json!(placement.buckets),
+            case["buckets"],
+            "{name}"
+        );
+        for lookup in lookups {
+            let found = placed.token_of(&unhex(&lookup["key"]));
+            let found = found.map(|(token, node)| vec![hex(&token), node.to_string()]);
+            let slot = lookup["slot"].as_u64().unwrap() as usize;
+            assert_eq!(Value::from(found), case["slot_tokens"][slot], "{name}");
+        }
+        current.withhold(true);
+        assert!(current.placement().unwrap().is_none());
+    }
+}

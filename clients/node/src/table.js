@@ -4,6 +4,7 @@ import { types } from 'node:util';
 
 import { hashOf } from './hashes/index.js';
 import { U64, toBigInt } from './hashes/u64.js';
+import { decodePlacement, nextToken } from './placement.js';
 import { openSnapshot, readLists } from './snapshot.js';
 
 /**
@@ -59,6 +60,8 @@ export class Table {
   #shift;
   /** @type {ReadSet[]} */
   #sets;
+  /** @type {import('../index.js').Placement | undefined} */
+  #placement;
 
   /** @param {import('./messages.js').SnapshotBytes} message @param {import('./snapshot.js').Snapshot} snapshot */
   constructor(message, snapshot) {
@@ -84,6 +87,18 @@ export class Table {
    */
   static open(message, expect) {
     return new Table(message, openSnapshot(message, expect));
+  }
+
+  /** This epoch's strategy and tokens, decoded on first use; throws `Refused`. */
+  get placement() {
+    const { sections } = this.message;
+    this.#placement ??= decodePlacement(sections[0], sections.slice(1, 1 + this.snapshot.members.length));
+    return this.#placement;
+  }
+
+  /** The token at which the walk for `key` starts; null if the ring has no tokens. @param {Uint8Array} key */
+  tokenOf(key) {
+    return nextToken(this.placement, this.lookup(key).range[1]);
   }
 
   get slotCount() {

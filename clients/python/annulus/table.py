@@ -1,8 +1,9 @@
 """A snapshot laid out for lookup: immutable, so one reference is enough to swap it."""
 
-from typing import Any, Dict, NamedTuple, Tuple
+from typing import Any, Dict, NamedTuple, Optional, Tuple
 
 from . import hashes
+from .placement import Placement, Token, decode_placement, next_token
 from .snapshot import EpochRef, Expect, Member, Snapshot, open_snapshot, read_lists
 
 _M64 = (1 << 64) - 1
@@ -56,11 +57,27 @@ class Table:
                 made[handles] = tuple(by_handle[handle] for handle in handles)
             lists.append(made[handles])
         self.lists = tuple(lists)
+        self._placement: Optional[Placement] = None
 
     @classmethod
     def open(cls, message: Dict[str, Any], expect: Expect) -> "Table":
         """Checks a decoded ``SnapshotBytes`` and compiles it; raises ``Refused``."""
         return cls(message, open_snapshot(message, expect))
+
+    @property
+    def placement(self) -> Placement:
+        """This epoch's strategy and tokens, decoded on first use; raises ``Refused``."""
+        if self._placement is None:
+            header, *rest = self.message["sections"]
+            self._placement = decode_placement(header, rest[: len(self.snapshot.members)])
+        return self._placement
+
+    def token_of(self, key: bytes) -> Optional[Token]:
+        """The token at which the walk for ``key`` starts; None if the ring has no tokens.
+
+        Raises as ``lookup`` and ``placement`` do. O(members x log tokens).
+        """
+        return next_token(self.placement, self.lookup(key).range[1])
 
     def lookup(self, key: bytes) -> Lookup:
         """Where ``key`` lives; raises ``NoOwner``. A key is bytes as they stand."""

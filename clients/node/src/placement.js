@@ -1,0 +1,75 @@
+/** A snapshot's strategy, tokens and buckets. Routing never decodes them. */
+
+import { Refused } from './refused.js';
+import { Malformed, Shape, list, one } from './wire.js';
+
+/**
+ * @typedef {import('../index.js').Placement} Placement
+ * @typedef {import('../index.js').Token} Token
+ */
+
+const MAX_TOKENS = 2 ** 19;
+const HEADER = new Shape('SnapshotHeader', { 19: one('strategy', 'text'), 20: one('tokenCount', 'u32') });
+const MEMBER = new Shape('MemberSection', {
+  1: one('nodeId', 'text'),
+  9: list('tokens', 'u64', MAX_TOKENS),
+  // Read as a list, to distinguish bucket 0 from no bucket.
+  10: list('bucket', 'u32', 1),
+});
+
+/**
+ * Decodes verified sections; throws `Refused`. O(members + tokens).
+ *
+ * @param {Buffer} header @param {Buffer[]} members @returns {Placement}
+ */
+export function decodePlacement(header, members) {
+  try {
+    const { strategy, tokenCount } = HEADER.decode(header);
+    const tokens = new Map();
+    const buckets = new Map();
+    for (const section of members) {
+      /** @type {{ nodeId: string, tokens: bigint[], bucket: number[] }} */
+      const { nodeId, tokens: own, bucket } = MEMBER.decode(section);
+      if (own.some((token, at) => at > 0 && token < own[at - 1])) {
+        throw new Malformed(`tokens of ${nodeId} are out of order`);
+      }
+      if (own.length > 0) tokens.set(nodeId, Object.freeze(own));
+      if (bucket.length > 0) buckets.set(nodeId, bucket[0]);
+    }
+    return Object.freeze({ strategy: strategy || 'slots', tokenCount, tokens, buckets });
+  } catch (error) {
+    if (error instanceof Malformed) throw new Refused('malformed', error.message);
+    throw error;
+  }
+}
+
+/**
+ * The first token at or after `start`, wrapping around. Ties go to the first node ID.
+ *
+ * @param {Placement} placement @param {bigint} start @returns {Token | null}
+ */
+export function nextToken(placement, start) {
+  let nearest = null;
+  let shortest = 1n << 64n;
+  for (const [nodeId, tokens] of placement.tokens) {
+    const token = tokens[lowerBound(tokens, start) % tokens.length];
+    const distance = BigInt.asUintN(64, token - start);
+    if (distance < shortest) {
+      nearest = { token, nodeId };
+      shortest = distance;
+    }
+  }
+  return nearest;
+}
+
+/** @param {readonly bigint[]} sorted @param {bigint} value */
+function lowerBound(sorted, value) {
+  let low = 0;
+  let high = sorted.length;
+  while (low < high) {
+    const middle = (low + high) >>> 1;
+    if (sorted[middle] < value) low = middle + 1;
+    else high = middle;
+  }
+  return low;
+}
