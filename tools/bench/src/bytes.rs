@@ -42,7 +42,7 @@ fn join(nodes: u16, bits: u8) -> [Snapshot; 3] {
     [before, prepared, settled]
 }
 
-fn expect(snapshot: &Snapshot) -> Expect<'_> {
+pub fn expect(snapshot: &Snapshot) -> Expect<'_> {
     Expect {
         cluster_id: None,
         ring: &snapshot.ring,

@@ -12,7 +12,8 @@ use std::{
 
 use annulus_client::Client;
 use annulus_ring::{
-    Candidate, Handle, HashName, Lookup, NodeId, RangeTable, SlotTable, TokenIndex,
+    Candidate, Handle, HashName, Lookup, NodeId, Placement, RangeTable, SlotTable, Snapshot,
+    TokenIndex,
     tokens::{TokenNode, TokenTable, tokens},
 };
 use arc_swap::{ArcSwapOption, Cache};
@@ -28,14 +29,14 @@ use crate::{
     timing::{Contender, Key, contender, median, race, thread_ns},
 };
 
-const SEED: u64 = 42;
+pub const SEED: u64 = 42;
 /// Keys of a batch's pass: enough that large tables do not stay in the nearest cache.
 const KEYS: usize = 1 << 15;
 /// Keys of a single lookup's pass: over before another program is let in.
-const SHORT: usize = 1 << 13;
+pub const SHORT: usize = 1 << 13;
 const TOKENS: u32 = 256;
 
-fn keys() -> Vec<Key> {
+pub fn keys() -> Vec<Key> {
     let mut state = 1;
     let mut key = || {
         let mut key = [0; 16];
@@ -47,7 +48,7 @@ fn keys() -> Vec<Key> {
 }
 
 #[inline]
-fn ends(list: &[Handle]) -> u64 {
+pub fn ends(list: &[Handle]) -> u64 {
     match list {
         [first, .., last] => u64::from(first.0) + u64::from(last.0),
         [only] => u64::from(only.0) * 2,
@@ -142,10 +143,17 @@ fn token_table(specs: &[Spec]) -> TokenTable {
 
 /// A client that started from its file, as after a restart without a control plane.
 fn client(lookup: &Lookup) -> (tokio::runtime::Runtime, Client) {
+    client_with(lookup.snapshot(), &Placement::default())
+}
+
+/// The same for a ring of any strategy.
+pub fn client_with(
+    snapshot: &Snapshot,
+    placement: &Placement,
+) -> (tokio::runtime::Runtime, Client) {
     let folder = std::env::temp_dir().join(format!("annulus-bench-{}", std::process::id()));
     std::fs::create_dir_all(&folder).expect("a folder for temporary files");
-    let snapshot = lookup.snapshot();
-    let message = annulus_proto::snapshot::encode(snapshot).message();
+    let message = annulus_proto::snapshot::encode_with(snapshot, placement).message();
     let file = folder.join(format!("{}.snapshot", snapshot.ring));
     std::fs::write(file, message.encode_to_vec()).expect("room for a snapshot");
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -194,7 +202,7 @@ pub fn lookup(report: &mut Report, quick: bool) {
     let tokens = TokenIndex::of(placed.ranges()).expect("few enough");
     let (_runtime, client) = client(&compiled);
     let mut reader = client.reader();
-    // The layout of tokens has no client yet: its table behind the same kind of handle.
+    // The offline token table, without slots, behind the same kind of handle.
     let swap = Arc::new(ArcSwapOption::from_pointee((SEED, tokens)));
     let mut cached = Cache::new(Arc::clone(&swap));
 

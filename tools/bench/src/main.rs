@@ -22,13 +22,14 @@ mod report;
 mod setup;
 mod stand_ins;
 mod timing;
+mod tokens;
 mod watch;
 
 use report::Report;
 
 const USAGE: &str = "usage: annulus-bench ring|moving|watch [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
-  compile plan bytes; of watch: '2 KB to 1000', '250 KB to 10000' and the like";
+  compile plan bytes tokens; of watch: '2 KB to 1000', '250 KB to 10000' and the like";
 
 /// Measures one group of rows; quickly, if asked.
 type Group = fn(&mut Report, bool);
@@ -78,7 +79,7 @@ fn main() {
         report.finish();
         return;
     }
-    let groups: [(&str, Group); 9] = [
+    let groups: [(&str, Group); 10] = [
         ("lookup", lookup::lookup),
         ("batch", lookup::batch),
         ("swap", lookup::swaps),
@@ -88,6 +89,7 @@ fn main() {
         ("compile", bytes::compile),
         ("plan", place::planning),
         ("bytes", bytes::bytes),
+        ("tokens", tokens::measure),
     ];
     for (name, run) in groups {
         if report.wants(name) {
