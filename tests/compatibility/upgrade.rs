@@ -8,6 +8,7 @@ use annulus_tests::{
     command::{self, Ran},
     files::copy_dir,
     history::servers_agree,
+    layout::TOKENS,
     load::{Load, Plan},
     process::Process,
     timeline::Timeline,
@@ -180,7 +181,8 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     timeline.compare_with(&cluster.endpoints, RING).await;
     timeline.rose();
     let _ = new_cli(&cluster, VERIFY).await.done();
-    old_clients_work(&cluster, &release).await;
+    old_clients_work(&cluster, &release, RING).await;
+    old_clients_route_a_token_ring(&mut cluster, &release).await;
     cluster.nobody_panicked();
     println!(
         "{}; {keys} keys read back; {epochs} epochs equal on all servers",
@@ -290,30 +292,67 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path) {
     }
 }
 
+/// Released clients do not know tokens, and route by the slot table.
+async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
+    let ring = "tokens";
+    let create = [
+        "ring",
+        "create",
+        ring,
+        "--layout=tokens",
+        "--slot-bits=8",
+        "--soak=200ms",
+    ];
+    let _ = new_cli(cluster, &create).await.done();
+    let names = ["t1", "t2", "t3", "t4", "t5"];
+    for (name, (_, zone)) in names.into_iter().zip(NODES) {
+        let mut node = cluster.plan(&NodePlan {
+            ring,
+            name,
+            zone,
+            ..NodePlan::default()
+        });
+        restart(&mut node.process, Path::new(BINARY)).await;
+        cluster.nodes.insert(name.to_owned(), node);
+    }
+    cluster.registered(ring, &names).await;
+    let _ = cluster
+        .annulus(&["ring", "found", ring, "t1", "t2", "t3", "t4"])
+        .await
+        .done();
+    cluster.adopted(ring).await;
+    old_clients_work(cluster, release, ring).await;
+
+    cluster.change_to_its_end("join", ring, "t5").await;
+    let timeline = Timeline::watch(cluster, ring, 1).await;
+    timeline.settled(cluster, TOKENS).await;
+    old_clients_work(cluster, release, ring).await;
+}
+
 const PYTHON_LOOKUP: &str = "
 import sys
 from annulus import Client
-with Client(sys.argv[2:], 'users') as ring:
+with Client(sys.argv[3:], sys.argv[2]) as ring:
     ring.wait_for(int(sys.argv[1]), timeout=30)
     print(*sorted(node.node_id for node in ring.lookup(b'greeting').nodes))
 ";
 const NODE_LOOKUP: &str = "
 import { Client } from './src/index.js';
-const ring = new Client(process.argv.slice(2), 'users');
+const ring = new Client(process.argv.slice(3), process.argv[2]);
 await ring.waitFor(Number(process.argv[1]), 30000);
 console.log(...ring.lookup(Buffer.from('greeting')).nodes.map((node) => node.nodeId).sort());
 await ring.close();
 ";
 
-async fn old_clients_work(cluster: &Cluster, release: &Path) {
+async fn old_clients_work(cluster: &Cluster, release: &Path, ring: &str) {
     // The old `kv` commands watch and route with the old Rust client library.
     let _ = cluster
-        .annulus(&["kv", "put", RING, "greeting", "hello"])
+        .annulus(&["kv", "put", ring, "greeting", "hello"])
         .await
         .done();
     assert_eq!(
         cluster
-            .annulus(&["kv", "get", RING, "greeting"])
+            .annulus(&["kv", "get", ring, "greeting"])
             .await
             .done()
             .stdout
@@ -321,11 +360,11 @@ async fn old_clients_work(cluster: &Cluster, release: &Path) {
         "hello"
     );
     cluster
-        .annulus(&["node", "join", RING, "n9"])
+        .annulus(&["node", "join", ring, "n9"])
         .await
         .refused(&["NotRegistered"]);
 
-    let client = cluster.client(RING).await;
+    let client = cluster.client(ring).await;
     let route = client.lookup(b"greeting").unwrap();
     let mut replicas: Vec<_> = route
         .members()
@@ -339,6 +378,7 @@ async fn old_clients_work(cluster: &Cluster, release: &Path) {
         let output = Command::new(line[0])
             .args(&line[1..])
             .arg(route.epoch().to_string())
+            .arg(ring)
             .args(&cluster.endpoints)
             .current_dir(release.join("clients").join(folder))
             .output()

@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use annulus_client::Dial;
-use annulus_ring::{Handle, Snapshot, Step};
+use annulus_ring::{Handle, Snapshot, Step, Strategy};
 use annulus_tests::{
     admin::{Admin, Wish},
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan},
+    cluster::{CHANGE, Cluster, NodePlan},
     history::servers_agree,
+    layout::TOKENS,
     load::{Load, Plan},
     prober::Prober,
     timeline::Timeline,
@@ -19,6 +20,15 @@ use tokio::task::JoinHandle;
 
 const RING: &str = "killed";
 const GUEST: &str = "n5";
+/// With all six, a conversion takes a chain of transitions.
+const NODES: [(&str, &str); 6] = [
+    ("n1", "z1"),
+    ("n2", "z2"),
+    ("n3", "z3"),
+    ("n4", "z1"),
+    ("n6", "z2"),
+    ("n7", "z3"),
+];
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
 /// Longer than suspect, down and every budget.
 const FROZEN: Duration = Duration::from_secs(30);
@@ -36,6 +46,8 @@ enum Party {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Harm {
     Kill,
+    /// Killed and started again at once.
+    Restart,
     Freeze,
 }
 
@@ -46,18 +58,26 @@ struct Scene {
     admin: Admin,
     prober: JoinHandle<()>,
     is_member: bool,
+    layout: Strategy,
+    is_cache: bool,
 }
 
 impl Scene {
     async fn start() -> Self {
+        Self::with_layout(Strategy::Slots, &NODES[..4]).await
+    }
+
+    /// A jump ring is a cache with one replica. The others are durable.
+    async fn with_layout(layout: Strategy, nodes: &[(&str, &str)]) -> Self {
         let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
-        let plan = RingPlan {
-            soak: "200ms",
-            grace: "1s",
-            ..RingPlan::small(RING)
-        };
-        let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
-        cluster.founded_ring(plan, &nodes).await;
+        let is_cache = layout == Strategy::Jump;
+        let mut create = vec!["ring", "create", RING, "--layout", layout.name()];
+        create.extend(["--slot-bits", "5", "--soak", "200ms", "--grace", "1s"]);
+        if is_cache {
+            create.extend(["--kind", "cache", "--rf", "1", "--warm-up", "1m"]);
+        }
+        let _ = cluster.annulus(&create).await.done();
+        cluster.bootstrap(RING, nodes).await;
         cluster.add_node(&NodePlan {
             ring: RING,
             name: GUEST,
@@ -91,6 +111,8 @@ impl Scene {
             load,
             prober,
             is_member: false,
+            layout,
+            is_cache,
         }
     }
 
@@ -102,6 +124,26 @@ impl Scene {
         } else {
             Wish::Join(guest)
         };
+        self.disrupt(wish, step, party, harm).await;
+        self.is_member = !self.is_member;
+        if !self.is_member {
+            // Gone for good; the next round's guest begins with an empty directory.
+            self.guest_anew().await;
+        }
+    }
+
+    async fn convert(&mut self, to: Strategy, step: Step, party: Party, harm: Harm) {
+        self.layout = to;
+        self.disrupt(Wish::Layout(to), step, party, harm).await;
+        let dump = self
+            .cluster
+            .annulus(&["ring", "dump", RING, "-o", "json"])
+            .await;
+        assert_eq!(dump.json()["strategy"], to.name());
+    }
+
+    /// Runs a change to its end, and harms the party at `step` of its first transition.
+    async fn disrupt(&mut self, wish: Wish, step: Step, party: Party, harm: Harm) {
         println!("{wish}, step {step}: {harm:?} {party:?}");
         self.guest_is_up().await;
         let change = self.admin.change(&wish).await;
@@ -116,11 +158,7 @@ impl Scene {
         }
         self.ends(change).await;
         let _ = self.admin.look().await.expect("nothing is wrong any more");
-        self.is_member = !self.is_member;
-        if !self.is_member {
-            // Gone for good; the next round's guest begins with an empty directory.
-            self.guest_anew().await;
-        }
+        self.timeline.settled(&self.cluster, self.layout).await;
     }
 
     async fn harm_node(&mut self, name: &str, harm: Harm) {
@@ -144,6 +182,10 @@ impl Scene {
                     .process;
                 process.start();
             }
+            Harm::Restart => {
+                process.kill().await;
+                process.start();
+            }
             Harm::Freeze => {
                 process.pause();
                 self.goes_on_or_names(name).await;
@@ -160,6 +202,10 @@ impl Scene {
                 self.load
                     .acknowledges(CHANGE, 20, "without that leader", |_| true)
                     .await;
+                self.cluster.servers[leader].start();
+            }
+            Harm::Restart => {
+                self.cluster.servers[leader].kill().await;
                 self.cluster.servers[leader].start();
             }
             Harm::Freeze => {
@@ -244,9 +290,21 @@ impl Scene {
     }
 
     async fn end(mut self) {
+        if self.is_cache {
+            // A cache may lose entries, but every slot must take writes again.
+            for slot in self.timeline.snapshot().layout.slots.slots() {
+                self.load
+                    .acknowledges(CHANGE, 1, &format!("in slot {slot}"), |ack| {
+                        ack.slot == slot
+                    })
+                    .await;
+            }
+        }
         let outcome = self.load.stop().await;
         println!("load: {}", outcome.figures());
-        outcome.read_everything_back().await;
+        if !self.is_cache {
+            outcome.read_everything_back().await;
+        }
         self.prober.abort();
         let (endpoints, timeline) = (&self.cluster.endpoints, &self.timeline);
         timeline.compare_with(endpoints, RING).await;
@@ -309,6 +367,76 @@ async fn whoever_is_frozen_at_whichever_step_nothing_is_lost() {
         }
     } else {
         scene.round(Step::Joint, Party::Owner, Harm::Freeze).await;
+    }
+    scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn token_and_rendezvous_rings_lose_nothing_to_kills() {
+    let mut scene = Scene::with_layout(TOKENS, &NODES).await;
+    let harm = Harm::Restart;
+    scene.round(Step::Copying, Party::Gainer, harm).await;
+    scene
+        .convert(Strategy::Rendezvous, Step::Switched, Party::Leader, harm)
+        .await;
+    scene.round(Step::Joint, Party::Owner, harm).await;
+    scene
+        .convert(Strategy::Slots, Step::CatchingUp, Party::Loser, harm)
+        .await;
+    scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_jump_ring_recovers_from_kills() {
+    let mut scene = Scene::with_layout(Strategy::Jump, &NODES[..3]).await;
+    let harm = Harm::Restart;
+    scene.round(Step::Writing, Party::Gainer, harm).await;
+    scene
+        .convert(TOKENS, Step::Prepared, Party::Owner, harm)
+        .await;
+    scene
+        .convert(Strategy::Jump, Step::Verified, Party::Leader, harm)
+        .await;
+    scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "nightly: 43 changes"]
+async fn nightly_durable_layouts_lose_nothing_to_a_kill_at_each_step() {
+    let mut scene = Scene::with_layout(TOKENS, &NODES).await;
+    let mut tour = [Strategy::Rendezvous, Strategy::Slots, TOKENS];
+    for (at, step) in steps().enumerate() {
+        for (leg, to) in tour.into_iter().enumerate() {
+            let party = PARTIES[(at + leg) % PARTIES.len()];
+            // Each failover would lengthen the hold-down that the next change waits for.
+            scene.round(step, party, Harm::Restart).await;
+            scene.convert(to, step, party, Harm::Restart).await;
+        }
+        // The two directions together cover every ordered pair of layouts.
+        tour.swap(0, 1);
+    }
+    // An owner that was failed over gets its slots back.
+    scene.round(Step::Joint, Party::Owner, Harm::Freeze).await;
+    scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "nightly: 28 changes"]
+async fn nightly_a_jump_ring_recovers_from_a_kill_at_each_step() {
+    let mut scene = Scene::with_layout(Strategy::Jump, &NODES[..3]).await;
+    let others = [TOKENS, Strategy::Rendezvous, Strategy::Slots];
+    // With one replica there is no failover to wait for.
+    let harm = Harm::Restart;
+    for (at, step) in steps().enumerate() {
+        let party = |round: usize| PARTIES[(at + round) % PARTIES.len()];
+        scene.round(step, party(0), harm).await;
+        scene
+            .convert(others[at % others.len()], step, party(1), harm)
+            .await;
+        scene.convert(Strategy::Jump, step, party(2), harm).await;
+        scene.round(step, party(3), harm).await;
     }
     scene.end().await;
 }

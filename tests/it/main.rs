@@ -22,6 +22,7 @@ mod examples;
 mod failover;
 mod frozen_clients;
 mod killed_at_each_step;
+mod layouts;
 mod main_job;
 mod outage;
 mod placement_rules;

@@ -2,7 +2,7 @@
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, RingName};
+use annulus_ring::{Epoch, RingName, Strategy};
 use bytes::Bytes;
 
 use crate::judge::{Accepted, Listed, Observation, Outcome, Recorder, Request, Span};
@@ -18,6 +18,8 @@ pub enum Wish {
     Replace(String, String),
     /// A member's weight.
     Weigh(String, u32),
+    /// Convert the ring to another layout.
+    Layout(Strategy),
     /// Think better of a change.
     Abort(u64),
     /// End the soak now.
@@ -32,6 +34,7 @@ impl std::fmt::Display for Wish {
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Replace(node, by) => write!(f, "replace {node} by {by}"),
             Self::Weigh(node, weight) => write!(f, "weight {node} {weight}"),
+            Self::Layout(to) => write!(f, "layout {to}"),
             Self::Abort(change) => write!(f, "abort {change}"),
             Self::Settle => write!(f, "settle"),
         }
@@ -158,6 +161,19 @@ impl Admin {
                     ..v1::SetWeightRequest::default()
                 };
                 self.client.set_weight(request).await
+            }
+            Wish::Layout(to) => {
+                let request = v1::ConvertRequest {
+                    request_id,
+                    ring,
+                    layout: Some(to.name().to_owned()),
+                    tokens: match to {
+                        Strategy::Tokens { count } => Some(count),
+                        _ => None,
+                    },
+                    ..v1::ConvertRequest::default()
+                };
+                self.client.convert_ring(request).await
             }
             Wish::Abort(change_id) => {
                 let request = v1::AbortChangeRequest {

@@ -384,11 +384,16 @@ impl Cluster {
     /// A ring founded with these (name, zone), all of whose nodes have adopted it.
     pub async fn founded_ring(&mut self, plan: RingPlan<'_>, nodes: &[(&str, &str)]) {
         self.create_ring(plan).await;
-        self.add_nodes(plan.name, nodes).await;
-        let mut args = vec!["ring", "found", plan.name];
+        self.bootstrap(plan.name, nodes).await;
+    }
+
+    /// [`Self::founded_ring`] for a ring that is already created.
+    pub async fn bootstrap(&mut self, ring: &str, nodes: &[(&str, &str)]) {
+        self.add_nodes(ring, nodes).await;
+        let mut args = vec!["ring", "found", ring];
         args.extend(nodes.iter().map(|(name, _)| *name));
         let _ = self.annulus(&args).await.done();
-        self.adopted(plan.name).await;
+        self.adopted(ring).await;
     }
 
     /// Waits until every member acts by the newest epoch.

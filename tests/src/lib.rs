@@ -21,6 +21,7 @@ pub mod entries;
 pub mod files;
 pub mod history;
 pub mod judge;
+pub mod layout;
 pub mod ledger;
 pub mod liar;
 pub mod load;

@@ -3,13 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_client::{Client, EpochRef};
-use annulus_ring::{Epoch, Slot, Snapshot, Step, TransitionId};
+use annulus_ring::{Epoch, Slot, Snapshot, Step, Strategy, TransitionId};
 use tokio::task::JoinHandle;
 
 use crate::{
     cluster::{CHANGE, Cluster},
     history::{self, Shelf},
     judge::{Observation, Recorder, Shown, Stamp, insist},
+    layout::check_settled,
     wait::until,
 };
 
@@ -88,6 +89,16 @@ impl Timeline {
         let arrived = |snapshot: &Snapshot| snapshot.epoch.0 >= answered;
         self.until(CHANGE, &format!("epoch {answered}"), arrived)
             .await
+    }
+
+    /// Waits until every slot has the owner and replica set that `layout` prescribes.
+    pub async fn settled(&self, cluster: &Cluster, layout: Strategy) -> Arc<Snapshot> {
+        self.newest(cluster).await;
+        until(CHANGE, "the table to settle", || async {
+            let snapshot = self.snapshot();
+            check_settled(&snapshot, layout).map(|()| snapshot)
+        })
+        .await
     }
 
     /// Waits for a snapshot for which `wanted` holds.

@@ -2,7 +2,8 @@
 //!
 //! Seen from outside: all accepted answers to one id name one change, no two ids share a change, and
 //! there are no more changes of a kind than were asked for: each accepted request made one, each of
-//! unknown outcome one at most, a refused one none.
+//! unknown outcome one at most, a refused one none. Aborting a chain of transitions queues one change
+//! that undoes it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -46,15 +47,23 @@ pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
             ids.insert(&request.id);
         }
     }
+    let aborts = asked.iter().filter(|(what, _)| what.starts_with("abort "));
+    let aborts: BTreeSet<&str> = aborts.flat_map(|(_, ids)| ids).copied().collect();
+    let unanswered_aborts = aborts
+        .iter()
+        .filter(|id| !answers.contains_key(*id))
+        .count();
     let mut made: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for (change, what) in seen.listed.iter().flat_map(|listed| &listed.changes) {
-        made.entry(what).or_default().insert(*change);
+        if !owners.get(change).is_some_and(|id| aborts.contains(id)) {
+            made.entry(what).or_default().insert(*change);
+        }
     }
     for (what, changes) in made {
         // Words that nobody said belong to somebody else, or to the control plane itself.
         let Some(ids) = asked.get(what) else { continue };
         report.judged(changes.len());
-        if changes.len() > ids.len() {
+        if changes.len() > ids.len() + unanswered_aborts {
             let ids = ids.len();
             report.broken(format!(
                 "{what:?} was asked for under {ids} ids that were not refused, and made changes {changes:?}"
@@ -92,6 +101,20 @@ mod tests {
             .request("r1", "join x", Outcome::Ok(4), span(3, 4))
             .request("r1", "join x", Outcome::Ok(5), span(5, 6))
             .breaks(PROMISE);
+    }
+
+    #[test]
+    fn an_abort_accounts_for_one_undoing_change() {
+        for outcome in [Outcome::Ok(5), Outcome::Unknown] {
+            let aborted = || {
+                Story::default()
+                    .request("r1", "layout slots", Outcome::Ok(3), span(1, 2))
+                    .request("r2", "abort 4", outcome.clone(), span(3, 4))
+            };
+            let changes = [3, 5, 6].map(|id| (id, "layout slots"));
+            aborted().listed(&changes[..2], span(5, 6)).keeps(PROMISE);
+            aborted().listed(&changes, span(5, 6)).breaks(PROMISE);
+        }
     }
 
     #[test]
