@@ -1,12 +1,12 @@
-//! The last look, when everything works again: every key is read, and every server says which
-//! epochs it keeps.
+//! The last look, when everything works again: every key is read, the table is compared with its
+//! layout, and every server says which epochs it keeps.
 
 use crate::judge::{Act, Kept, Meanings, Observation, Recorder, Stamp};
 use annulus_client::{AdminClient, AdminConfig, admin::Read};
 use annulus_kv::{KvClient, KvClientConfig};
 use annulus_ring::{Epoch, RingName, Snapshot};
 
-use crate::{load::ClientPlan, net};
+use crate::{layout::check_replica_sets, load::ClientPlan, net};
 
 /// What is looked at.
 #[derive(Clone, Debug)]
@@ -42,6 +42,8 @@ impl Audit {
                 return Err(format!("{key} cannot be read though nothing is wrong").into());
             }
         }
+        let placed = kv.ring().placement()?.ok_or("the client has no snapshot")?;
+        check_replica_sets(placed.table.snapshot(), &placed.placement)?;
         let snapshots = self.shelves().await?;
         let mut meanings = Meanings::default();
         for snapshot in &snapshots {

@@ -17,6 +17,9 @@ pub mod disk;
 pub mod faults;
 #[path = "../../src/judge/mod.rs"]
 pub mod judge;
+#[path = "../../src/layout.rs"]
+pub mod layout;
+pub mod layouts;
 pub mod load;
 pub mod net;
 pub mod operator;

@@ -1,7 +1,10 @@
 //! The operator: asks for one change after the other, now and then for some at once, which overlap in
 //! whatever way the control plane allows, and sometimes thinks better of one.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError};
 use annulus_proto::v1;
@@ -10,6 +13,7 @@ use annulus_ring::{Epoch, RingName};
 use crate::{
     admin::{Admin, Wish},
     judge::{Outcome, Recorder},
+    layouts::Layouts,
     record::Record,
 };
 
@@ -24,6 +28,8 @@ pub struct OperatorPlan {
     pub servers: Vec<(u64, annulus_ring::Endpoint)>,
     /// Members from the beginning.
     pub founders: Vec<String>,
+    /// The ring's first layout and its conversions.
+    pub layouts: Layouts,
     /// Its draws follow from this.
     pub seed: u64,
     /// What is judged.
@@ -49,6 +55,8 @@ pub struct Notes {
     pub at_rest: bool,
     /// Joins, drains and the like that were taken while others were not over.
     pub overlaps: usize,
+    /// IDs of the layout conversions that completed.
+    pub conversions: BTreeSet<u64>,
     /// What is waited for, in the control plane's words.
     pub waiting_for: Vec<String>,
     /// A node that is to be started again with an empty disk: it left the ring.
@@ -150,13 +158,21 @@ impl Operator {
             tokio::time::sleep(BETWEEN).await;
         }
         let ring = self.plan.ring.to_string();
+        let layouts = self.plan.layouts;
+        let (kind, rf, quorum) = if layouts.is_cache() {
+            ("cache", 1, 1)
+        } else {
+            ("durable", 3, 2)
+        };
         let create = v1::CreateRingRequest {
             request_id: self.admin.client.request_id(),
             ring: ring.clone(),
             slot_bits: 4,
-            rf: 3,
-            w: 2,
-            r: 2,
+            kind: kind.to_owned(),
+            layout: layouts.initial.name().to_owned(),
+            rf,
+            w: quorum,
+            r: quorum,
             soak_ms: Some(200),
             grace_ms: Some(400),
             ..v1::CreateRingRequest::default()
@@ -191,6 +207,10 @@ impl Operator {
         let running = status.transition.as_ref();
         let at_rest = running.is_none() && status.changes.iter().all(is_over);
         self.plan.desk.with(|notes| {
+            let converted = status.changes.iter().filter(|change| {
+                change.kind == "layout" && change.state() == v1::ChangeState::Done
+            });
+            notes.conversions.extend(converted.map(|change| change.id));
             notes.at_rest = at_rest;
             notes.waiting_for = running.map_or_else(Vec::new, |one| one.waiting_for.clone());
         });
@@ -230,9 +250,12 @@ impl Operator {
         self.another(status).map(Next::Ask)
     }
 
-    /// A change of who is in the ring, or how much of it.
+    /// A change of membership, weight or layout.
     fn another(&mut self, status: &v1::RingStatus) -> Option<Wish> {
         let random = &mut self.random;
+        if let Some(to) = self.plan.layouts.conversion(random) {
+            return Some(Wish::Layout(to));
+        }
         let names = |member: bool| -> Vec<String> {
             let nodes = status.nodes.iter();
             nodes

@@ -10,6 +10,7 @@ use std::{
 };
 
 use crate::{
+    layouts::Layouts,
     load::{ClientPlan, key},
     record::Record,
     world::World,
@@ -57,7 +58,7 @@ pub fn an_hour(seed: u64) -> Arc<Seen> {
         world.add_server();
         world.add_node();
     }
-    world.add_operator(3);
+    world.add_operator(3, Layouts::default());
     let (seen, dir) = (Arc::new(Seen::default()), tempfile::tempdir());
     let dir = dir.expect("a directory");
     let mut programs = Vec::new();

@@ -11,12 +11,13 @@ use std::{
     time::Duration,
 };
 
-use crate::judge::{History, Verdict, judge};
+use crate::judge::{History, Observation, Verdict, judge};
 use annulus_ring::Step;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
     faults::{Fault, Schedule},
+    layouts::Layouts,
     record::Record,
     world::{TICK, World},
 };
@@ -55,6 +56,10 @@ pub struct Run {
     pub transitions: usize,
     /// Changes that were taken while others were not over.
     pub overlaps: usize,
+    /// The layouts that it exercised.
+    pub layouts: Layouts,
+    /// Layout conversions that completed.
+    pub conversions: usize,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, usize>,
     /// Of these, while data moved.
@@ -96,8 +101,10 @@ impl fmt::Display for Run {
         let faults: usize = self.faults.values().sum();
         write!(
             f,
-            "seed {}: {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
+            "seed {} ({}, {} conversions): {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
             self.seed,
+            self.layouts.initial.name(),
+            self.conversions,
             self.changes,
             self.transitions,
             self.faults_inside,
@@ -120,8 +127,16 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut world = World::new(seed, record);
     let servers = if random.u8(..5) == 0 { 5 } else { 3 };
-    let nodes = random.usize(5..=7);
-    let founders = random.usize(3..=4);
+    let layouts = if disks_lie {
+        Layouts::default()
+    } else {
+        Layouts::of(seed)
+    };
+    let (nodes, founders) = if layouts.chains {
+        (7, 6)
+    } else {
+        (random.usize(5..=7), random.usize(3..=4))
+    };
     for _ in 0..servers {
         world.add_server();
     }
@@ -131,7 +146,7 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
     if disks_lie {
         world.nodes.iter().for_each(|node| node.disk.lie());
     }
-    world.add_operator(founders);
+    world.add_operator(founders, layouts);
     for _ in 0..3 {
         world.add_client();
     }
@@ -166,7 +181,13 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
     for (_, fault, _) in &schedule.came {
         *faults.entry(fault.kind()).or_default() += 1;
     }
-    let history = world.seen.so_far();
+    let mut history = world.seen.so_far();
+    if layouts.is_cache() {
+        // A cache may lose entries and copies. All other invariants apply to it.
+        history
+            .observations
+            .retain(|seen| !matches!(seen, Observation::Operation(_) | Observation::Copied(_)));
+    }
     let verdict = judge(&history);
     let judged = verdict.violations.first().map(ToString::to_string);
     Run {
@@ -174,6 +195,8 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
         changes,
         transitions: finished.len(),
         overlaps: world.desk.with(|notes| notes.overlaps),
+        layouts,
+        conversions: world.desk.with(|notes| notes.conversions.len()),
         faults,
         faults_inside: schedule.inside(),
         schedule: schedule

@@ -17,6 +17,7 @@ use crate::{
     copies::Copies,
     disk::Disk,
     faults::Fault,
+    layouts::Layouts,
     load::{ClientPlan, key},
     net,
     operator::{Desk, OperatorPlan},
@@ -197,13 +198,14 @@ impl World<'_> {
     }
 
     /// Starts the operator, who founds the ring on the first so many nodes.
-    pub fn add_operator(&mut self, founders: usize) {
+    pub fn add_operator(&mut self, founders: usize, layouts: Layouts) {
         let names = self.nodes.iter().map(|node| node.name.to_string());
         let plan = OperatorPlan {
             admin: self.admin_config(),
             ring: self.ring.clone(),
             servers: (1..).zip(self.control()).collect(),
             founders: names.take(founders).collect(),
+            layouts,
             seed: self.seed ^ 0x09e4,
             seen: self.seen.clone(),
             record: self.record.clone(),

@@ -131,6 +131,13 @@ fn every_promise_holds() {
     let kinds = tell(&sum, began.elapsed());
     assert!(sum.counted > 0, "nothing was tried");
     if sum.counted >= FULL_COVERAGE {
+        for layout in ["slots", "tokens", "rendezvous", "jump"] {
+            let converted = |run: &Run| run.layouts.initial.name() == layout && run.conversions > 0;
+            assert!(
+                sum.runs.iter().any(converted),
+                "no {layout} ring was converted"
+            );
+        }
         let overlaps: usize = sum.runs.iter().map(|run| run.overlaps).sum();
         assert!(
             kinds == KINDS && overlaps > 0,
