@@ -329,7 +329,7 @@ impl AdminClient {
         Ok((snapshot, bytes))
     }
 
-    /// Creates a ring.
+    /// Creates a ring. A layout other than `slots` costs an extra read, to check the feature level.
     ///
     /// # Errors
     /// [`AdminError`], like every mutation: [`AdminError::Refused`] and [`AdminError::Invalid`]
@@ -339,6 +339,8 @@ impl AdminClient {
         mut request: v1::CreateRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.draw(&mut request.request_id);
+        self.check_layout_support(&request.layout, request.tokens)
+            .await?;
         self.mutate(request, wire::create_ring).await
     }
 
@@ -450,7 +452,7 @@ impl AdminClient {
         self.mutate(request, wire::set_replication).await
     }
 
-    /// Gives a ring another hash or another kind of layout.
+    /// Changes a ring's layout, hash or slot count. Only a layout change returns a `change_id`.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -459,6 +461,8 @@ impl AdminClient {
         mut request: v1::ConvertRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
         self.draw(&mut request.request_id);
+        self.check_layout_support(request.layout(), request.tokens)
+            .await?;
         self.mutate(request, wire::convert_ring).await
     }
 
@@ -514,7 +518,8 @@ impl AdminClient {
         self.read(request, wire::ok_to_restart).await
     }
 
-    /// Aborts a change.
+    /// Aborts a change. If part of its chain of transitions has ended, the response's `change_id`
+    /// is a new change that reverses it.
     ///
     /// # Errors
     /// As [`Self::create_ring`].

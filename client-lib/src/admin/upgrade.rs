@@ -1,10 +1,38 @@
 //! Rolling upgrades and state verification.
 
 use annulus_proto::v1;
+use annulus_ring::FeatureLevel;
 
-use super::{AdminClient, AdminError, wire};
+use super::{AdminClient, AdminError, Read, wire};
+
+/// The level that introduced layouts other than `slots`.
+const LAYOUTS: FeatureLevel = FeatureLevel(2);
 
 impl AdminClient {
+    /// Refuses layout fields that a 0.1.0 server would ignore. No such server runs at level 2.
+    pub(super) async fn check_layout_support(
+        &self,
+        layout: &str,
+        tokens: Option<u32>,
+    ) -> Result<(), AdminError> {
+        if matches!(layout, "" | "slots") && tokens.is_none() {
+            return Ok(());
+        }
+        // The level never falls, so only a refusal needs the leader's confirmation.
+        for read in [Read::Local, Read::Linearizable] {
+            if self.cluster_status(read).await?.feature_level >= LAYOUTS.0 {
+                return Ok(());
+            }
+        }
+        Err(AdminError::Refused {
+            name: "FeatureLevelTooLow".to_owned(),
+            message: format!(
+                "layouts other than slots need feature level {LAYOUTS}; upgrade every server and \
+                 agent, then run `annulus cluster upgrade finalize`"
+            ),
+        })
+    }
+
     /// The feature level, and the version of every server and agent.
     ///
     /// # Errors

@@ -637,3 +637,17 @@ async fn a_snapshot_is_verified_before_it_is_believed() {
     assert!(matches!(error, AdminError::Broken { .. }), "{error:?}");
     assert!(error.to_string().contains(word), "{error}");
 }
+
+#[tokio::test]
+async fn a_layout_is_not_sent_until_the_feature_level_is_confirmed() {
+    let (admin, address, _server) = Admin::start(done).await;
+    let client = client(&[&address], 0);
+    let request = |layout: &str| v1::CreateRingRequest {
+        layout: layout.to_owned(),
+        ..Default::default()
+    };
+    client.create_ring(request("tokens")).await.unwrap_err();
+    assert_eq!(admin.calls(), 0);
+    client.create_ring(request("slots")).await.unwrap();
+    assert_eq!(admin.calls(), 1);
+}

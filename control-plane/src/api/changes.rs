@@ -2,11 +2,11 @@
 
 use annulus_membership::{Burial, Change, PinKind, Spans};
 use annulus_proto::{convert, v1};
-use annulus_ring::{Replication, Slot};
+use annulus_ring::{Replication, Slot, Strategy};
 
 use v1::planned_change::Change as Message;
 
-use super::status::ApiError;
+use super::{layout, status::ApiError};
 
 /// Slots as asked for; whether they are of the ring is the ring's business.
 pub(super) fn burial(message: v1::Burial) -> Burial {
@@ -82,6 +82,9 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
             },
             accept: to.accept,
         },
+        Message::Layout(to) => Change::Layout {
+            to: layout::strategy(Strategy::default(), Some(&to.layout), to.tokens)?,
+        },
         Message::Pin(pin) => Change::Pin {
             node: node(&pin.node)?,
             slots: spans(&pin.slots),
@@ -141,6 +144,10 @@ pub(super) fn message(change: &Change) -> v1::PlannedChange {
             w: to.w.into(),
             r: to.r.into(),
             accept: *accept,
+        }),
+        Change::Layout { to } => Message::Layout(v1::PlannedLayout {
+            layout: to.name().to_owned(),
+            tokens: layout::tokens(*to),
         }),
         Change::Pin { node, slots, kind } => Message::Pin(v1::PlannedPin {
             node: node.to_string(),

@@ -7,6 +7,7 @@ pub(crate) mod admin;
 pub(crate) mod agent;
 mod changes;
 mod hints;
+mod layout;
 pub(crate) mod pass_on;
 mod reports;
 mod show;

@@ -9,7 +9,7 @@ use annulus_membership::{
 use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName, Slot, Step};
 
-use super::{changes::span_messages, hints, pass_on::Trouble};
+use super::{changes::span_messages, hints, layout, pass_on::Trouble};
 use crate::server::{clock::whole_ms, context::Context};
 
 /// One ring. What only the leader knows is absent elsewhere.
@@ -106,6 +106,9 @@ pub(super) fn ring(
             converting_since_epoch: ring.conversion.as_ref().map_or(0, |one| one.begun.0),
             converted_epoch: ring.converted.0,
             adoption: adoption(context, name),
+            layout: ring.config.strategy.name().to_owned(),
+            tokens: layout::tokens(ring.config.strategy),
+            transitions_left: layout::transitions_left(ring),
         }
     })
 }
@@ -433,6 +436,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::FinishConversion { .. } => "finish_conversion",
         RingCommand::AbortConversion { .. } => "abort_conversion",
         RingCommand::Start { .. } => "start",
+        RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",
         RingCommand::HandOver(_) => "hand_over",
         RingCommand::Abort { .. } => "abort",

@@ -349,6 +349,8 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::OtherCoordinates { .. }
         | Rejection::SameCoordinates
         | Rejection::OnlySlots { .. }
+        | Rejection::UnsupportedByLayout { .. }
+        | Rejection::TooManyTokens { .. }
         | Rejection::NotAtRest { .. }
         | Rejection::Converting
         | Rejection::NotConverting { .. }

@@ -386,6 +386,7 @@ fn report(ring: &RingName, kind: &str, answer: &Answer) -> bool {
 fn may_wait(command: &RingCommand) -> bool {
     match command {
         RingCommand::Start { .. }
+        | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
         | RingCommand::Availability { .. }
         | RingCommand::HandOver(HandOver::Begin { .. }) => true,

@@ -145,8 +145,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         hash: Some("md5-64".to_owned()),
-        layout: None,
-        double: false,
+        ..v1::ConvertRequest::default()
     };
     let answer = within("convert", admin.convert_ring(convert)).await;
     refused(answer, "OtherCoordinates", Code::FailedPrecondition);
@@ -278,4 +277,32 @@ async fn everybody_is_told_what_all_have_adopted_while_a_ring_rests() {
             })
             .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_layout_conversion_is_a_change_and_a_retry_gets_the_same_id() {
+    let cluster = Cluster::paced(10).await;
+    let _agents = cluster.founded().await;
+    let mut admin = cluster.admin(cluster.follower().await);
+    let request = v1::ConvertRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        layout: Some("tokens".to_owned()),
+        tokens: Some(8),
+        ..v1::ConvertRequest::default()
+    };
+    let accepted = within("convert", admin.convert_ring(request.clone())).await;
+    let id = accepted.as_ref().expect("accepted").get_ref().change_id;
+    let ring = done(&cluster, accepted).await;
+    assert_eq!((ring.layout.as_str(), ring.tokens), ("tokens", Some(8)));
+    assert_eq!(ring.transitions_left, None);
+
+    let retried = within("retry", admin.convert_ring(request.clone())).await;
+    assert_eq!(retried.expect("accepted").get_ref().change_id, id);
+    let again = v1::ConvertRequest {
+        request_id: fresh_id(),
+        ..request
+    };
+    let answer = within("convert", admin.convert_ring(again)).await;
+    refused(answer, "SameCoordinates", Code::FailedPrecondition);
 }

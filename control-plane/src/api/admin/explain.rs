@@ -50,6 +50,8 @@ pub(super) async fn range(
                 Vec::new()
             }
         };
+        let placement = ring.placement();
+        let token = placement.token_of(slot, ring.config.slot_bits);
         Ok(v1::ExplainRangeResponse {
             freshness: Some(freshness),
             epoch: ring.epoch.0,
@@ -65,6 +67,8 @@ pub(super) async fn range(
             new_list: list(sets.new),
             history: history(ring, &lists),
             oldest_epoch: oldest,
+            token: token.map(|(token, _)| token.0),
+            token_node: token.map_or_else(String::new, |(_, node)| node.to_string()),
         })
     })
 }

@@ -7,13 +7,15 @@ use annulus_proto::{
     convert::{self, EpochRef},
     v1::{self, planned_change::Change as Planned},
 };
-use annulus_ring::{Epoch, HashName, NodeId, Replication, RingKind, RingName, UnknownKind};
+use annulus_ring::{
+    Epoch, HashName, NodeId, Replication, RingKind, RingName, Strategy, UnknownKind,
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Admin, Decoded, answer, change_command, request_id_of, unknown_ring};
 use crate::api::{
     changes::checked,
-    computed,
+    computed, layout,
     pass_on::{Call, Place, forward},
     show,
     status::ApiError,
@@ -36,16 +38,26 @@ pub(super) fn set_replication(request: &v1::SetReplicationRequest) -> Decoded {
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 
-pub(super) fn convert(request: &v1::ConvertRequest) -> Decoded {
-    Ok(RingCommand::Convert {
-        hash: request
-            .hash
-            .as_deref()
-            .map(str::parse::<HashName>)
-            .transpose()?,
-        layout: request.layout.clone(),
-        double: request.double,
-    })
+pub(super) async fn convert(
+    admin: &Admin,
+    call: Call,
+    request: v1::ConvertRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let request_id = request_id_of(&request.request_id)?;
+    let name = convert::ring_name("ring", &request.ring)?;
+    // The request's meaning depends on the ring's strategy, so this server must be up to date.
+    admin
+        .freshness(call, v1::ReadMode::Linearizable.into())
+        .await?;
+    let (outcome, current) = admin.context.node.shared().read(|state, _| {
+        let current = state.rings.get(&name).map(layout::eventual);
+        (state.answer(request_id).cloned(), current)
+    });
+    if let Some(outcome) = outcome {
+        return answer(outcome, &name);
+    }
+    let command = layout::conversion(current.ok_or_else(|| unknown_ring(&name))?, &request)?;
+    admin.propose(call, request_id, name, command).await
 }
 
 pub(super) fn pin(request: &v1::PinRequest) -> Decoded {
@@ -291,7 +303,13 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         },
     };
     let or = |value: u8, default: u8| if value == 0 { default } else { value };
-    let rf = or(small("rf", request.rf)?, defaults.replication.rf);
+    let layout = Some(request.layout.as_str()).filter(|name| !name.is_empty());
+    let strategy = layout::strategy(defaults.strategy, layout, request.tokens)?;
+    let default_rf = match strategy {
+        Strategy::Jump => 1,
+        _ => defaults.replication.rf,
+    };
+    let rf = or(small("rf", request.rf)?, default_rf);
     let majority = rf / 2 + 1;
     Ok(RingConfig {
         slot_bits: or(small("slot_bits", request.slot_bits)?, defaults.slot_bits),
@@ -315,6 +333,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
             .map_or(Ok(WarmUp::None), warm_up_of)?,
         serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
         safety_window_ms: request.safety_window_ms,
+        strategy,
     })
 }
 

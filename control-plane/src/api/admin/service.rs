@@ -60,6 +60,7 @@ service! {
     // The same signature, for requests that name a ring.
     ring_calls {
         found_ring(FoundRingRequest) -> MutationResponse = ring::bootstrap;
+        convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
         get_ring(GetRingRequest) -> RingStatus = ring::get;
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
@@ -75,7 +76,6 @@ service! {
     ring_commands {
         create_ring(CreateRingRequest) = ring::create;
         set_replication(SetReplicationRequest) = ring::set_replication;
-        convert_ring(ConvertRequest) = ring::convert;
         pin_ranges(PinRequest) = ring::pin;
         unpin_ranges(UnpinRequest) = ring::unpin;
         pause_ring(BrakeRequest) = ring::pause;
