@@ -7,7 +7,7 @@ pub use crate::{
         follow::ChangeArgs,
         lookup::LookupArgs,
         node::{BurialArgs, NodeCommand},
-        ring::{CreateArgs, Kind, RangeArgs, ReplicationArgs, RingCommand},
+        ring::{ConvertArgs, CreateArgs, Kind, RangeArgs, ReplicationArgs, RingCommand},
         status::StatusArgs,
         watch::WatchArgs,
         watchers::WatchersArgs,

@@ -65,6 +65,9 @@ fn next_step(reason: &str, message: &str) -> String {
         "Replication" if message.contains("more than rf") => {
             "raise --w or --r; --accept takes the risk of losing writes"
         }
+        "UnsupportedByLayout" if message.contains("cache") => {
+            "the jump layout needs a ring with --kind cache and --rf 1"
+        }
         "SingleReplica" => "add replicas with `annulus ring replication RING --rf 3`",
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",

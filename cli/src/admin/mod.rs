@@ -6,7 +6,8 @@ pub mod survey;
 use std::{sync::Arc, time::Duration};
 
 use annulus_client::{AdminClient, AdminConfig, AdminError, Client, admin::Read};
-use annulus_ring::{RingName, Snapshot};
+use annulus_proto::{snapshot::DecodeError, v1};
+use annulus_ring::{Placement, RingName, Snapshot};
 
 use crate::{
     exit::{Failure, Kind, Result},
@@ -67,25 +68,38 @@ pub async fn first_snapshot(admin: &AdminClient, client: &Client, limit: Duratio
     }
 }
 
-/// The newest snapshot of a ring, from whichever server answers.
-pub async fn newest_snapshot(global: &Global, ring: &RingName) -> Result<Arc<Snapshot>> {
+/// A snapshot's strategy name and placement. The placement is empty for a strategy that is newer
+/// than this CLI.
+pub fn placement(bytes: &v1::SnapshotBytes) -> Result<(String, Placement)> {
+    match annulus_proto::snapshot::placement(bytes) {
+        Ok(placement) => Ok((placement.strategy.name().to_owned(), placement)),
+        Err(DecodeError::UnknownStrategy { found, .. }) => Ok((found, Placement::default())),
+        Err(error) => Err(Failure::failed(error, failure::REPORT_BUG)),
+    }
+}
+
+/// The newest snapshot of a ring and its bytes, from whichever server answers.
+pub async fn newest_snapshot(
+    global: &Global,
+    ring: &RingName,
+) -> Result<(Arc<Snapshot>, v1::SnapshotBytes)> {
     let admin = global.admin()?;
     match admin
-        .snapshot(ring, None, Read::Linearizable)
+        .snapshot_bytes(ring, None, Read::Linearizable)
         .await
         .map_err(Failure::from)
     {
-        Ok(snapshot) => Ok(Arc::new(snapshot)),
+        Ok((snapshot, bytes)) => Ok((Arc::new(snapshot), bytes)),
         Err(failure) if failure.kind() == Kind::Unavailable => {
             // Where a key lives is known without a leader too; it only may be old.
-            let Ok(snapshot) = admin.snapshot(ring, None, Read::Local).await else {
+            let Ok((snapshot, bytes)) = admin.snapshot_bytes(ring, None, Read::Local).await else {
                 return Err(failure);
             };
             eprintln!(
                 "STALE: {}",
                 survey::diagnose(&global.endpoints, failure).await
             );
-            Ok(Arc::new(snapshot))
+            Ok((Arc::new(snapshot), bytes))
         }
         Err(failure) => Err(failure),
     }

@@ -18,6 +18,7 @@ use crate::{
     output::{
         hints,
         render::{self, Hex64, Render, Wide, ago},
+        token::TokenView,
         views::{ChangeView, TransitionView},
     },
 };
@@ -114,6 +115,8 @@ struct RangeStory {
     slot: u32,
     start: Hex64,
     end: Hex64,
+    #[serde(flatten)]
+    token: Option<TokenView>,
     /// Who answers reads now, the owner first.
     replicas: Vec<String>,
     /// The epoch that made the owner owner.
@@ -173,7 +176,14 @@ impl Event {
         let changes: Vec<String> = self
             .changes
             .iter()
-            .map(|change| format!("change {} ({} {})", change.id, change.kind, change.node))
+            .map(|change| {
+                let subject = if change.node.is_empty() {
+                    &change.about
+                } else {
+                    &change.node
+                };
+                format!("change {} ({} {subject})", change.id, change.kind)
+            })
             .collect();
         let changes = match changes.is_empty() {
             true => String::new(),
@@ -203,6 +213,10 @@ impl RangeStory {
             slot: answer.slot,
             start: Hex64(range.start.0),
             end: Hex64(range.end.0),
+            token: answer.token.map(|token| TokenView {
+                token: Hex64(token),
+                token_node: answer.token_node,
+            }),
             replicas: answer.replicas,
             reign: answer.reign.into(),
             last_change: answer.last_change.into(),
@@ -233,6 +247,9 @@ impl Render for RangeStory {
             "range   ({},{}]  slot {}",
             self.start, self.end, self.slot
         )?;
+        if let Some(token) = &self.token {
+            writeln!(out, "token   {token}")?;
+        }
         match self.replicas.split_first() {
             None => writeln!(out, "owner   none: the ring is not bootstrapped")?,
             Some((owner, others)) => {

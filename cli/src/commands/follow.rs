@@ -42,6 +42,16 @@ pub struct Asked {
 }
 
 impl Asked {
+    /// A change of the ring as a whole.
+    pub fn of_ring(ring: RingName, what: String) -> Self {
+        Self {
+            ring,
+            what,
+            nodes: Vec::new(),
+            leaves: Vec::new(),
+        }
+    }
+
     /// A change of one node, which stays or comes.
     pub fn of(ring: RingName, kind: &str, node: NodeId) -> Self {
         Self {

@@ -1,19 +1,34 @@
-//! `annulus lookup`: where a key lives, by the newest snapshot of the ring.
+//! `annulus lookup`: where a key lives, by the newest snapshot of the ring or an exported one.
 
-use std::io::{self, Write};
+use std::{
+    error::Error,
+    fs::File,
+    io::{self, Read as _, Write},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use annulus_ring::{Lookup, RingName, Route};
+use annulus_proto::{
+    MAX_MESSAGE_BYTES,
+    snapshot::{Expect, verify_and_decode},
+    v1,
+};
+use annulus_ring::{Lookup, Placement, RingName, Route, Snapshot};
 use clap::Args;
+use prost::Message as _;
 use serde::Serialize;
 
 use crate::{
-    admin::newest_snapshot,
+    admin::{newest_snapshot, placement},
     exit::{Failure, Result},
     input::{
         Global,
         key::{self, KeyArgs},
     },
-    output::render::{self, Hex64, Render, Wide},
+    output::{
+        render::{self, Hex64, Render, Wide},
+        token::TokenView,
+    },
 };
 
 /// `annulus lookup`.
@@ -27,6 +42,9 @@ pub struct LookupArgs {
     /// Read one key per line and look them all up in one snapshot
     #[arg(long, requires = "stdin")]
     pub lines: bool,
+    /// Use a file from `ring export` instead of contacting a server
+    #[arg(long, value_name = "FILE")]
+    pub snapshot: Option<PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -39,6 +57,8 @@ struct Found {
     hash: Hex64,
     slot: u32,
     range: Span,
+    #[serde(flatten)]
+    token: Option<TokenView>,
     replicas: Vec<Replica>,
     #[serde(skip)]
     shown_key: String,
@@ -61,9 +81,10 @@ struct Replica {
 }
 
 impl Found {
-    fn new(key: &[u8], lookup: &Lookup, route: &Route<'_>) -> Self {
+    fn new(key: &[u8], lookup: &Lookup, placement: &Placement, route: &Route<'_>) -> Self {
         let snapshot = lookup.snapshot();
         let range = route.range();
+        let token = placement.token_of(route.slot, snapshot.layout.slots.bits());
         let replicas = route.members().enumerate().map(|(at, member)| Replica {
             node: member.node_id.to_string(),
             zone: member.zone.to_string(),
@@ -82,6 +103,10 @@ impl Found {
                 start: Hex64(range.start.0),
                 end: Hex64(range.end.0),
             },
+            token: token.map(|(token, node)| TokenView {
+                token: Hex64(token.0),
+                token_node: node.to_string(),
+            }),
             replicas: replicas.collect(),
             shown_key: key::show(key),
         }
@@ -97,6 +122,9 @@ impl Render for Found {
             "range  ({},{}]  slot {}",
             self.range.start, self.range.end, self.slot
         )?;
+        if let Some(token) = &self.token {
+            writeln!(out, "token  {token}")?;
+        }
         writeln!(out, "epoch  {}", self.epoch)?;
         writeln!(out)?;
         let mut table = render::columns(&["NODE", "ZONE", "ENDPOINT", "STATE", "ROLE"]);
@@ -122,16 +150,45 @@ struct FoundAll(Vec<Found>);
 
 impl Render for FoundAll {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut table = render::columns(&["KEY", "HASH", "SLOT", "OWNER", "REPLICAS"]);
+        let mut header = vec!["KEY", "HASH", "SLOT", "OWNER", "REPLICAS"];
+        if self.0.iter().any(|found| found.token.is_some()) {
+            header.push("TOKEN");
+        }
+        let mut table = render::columns(&header);
         for found in &self.0 {
             let mut nodes = found.replicas.iter().map(|replica| replica.node.as_str());
             let owner = nodes.next().unwrap_or_default();
             let others = nodes.collect::<Vec<_>>().join(",");
             let (hash, slot) = (found.hash.to_string(), found.slot.to_string());
-            table.add_row([&found.shown_key, &hash, &slot, owner, &others]);
+            let mut row = vec![
+                found.shown_key.clone(),
+                hash,
+                slot,
+                owner.to_owned(),
+                others,
+            ];
+            row.extend(found.token.as_ref().map(|view| view.token.to_string()));
+            table.add_row(row);
         }
         render::write_table(out, &table)
     }
+}
+
+fn read_snapshot(
+    path: &Path,
+    ring: &RingName,
+) -> Result<(Arc<Snapshot>, v1::SnapshotBytes), Box<dyn Error>> {
+    let mut content = Vec::new();
+    File::open(path)?
+        .take(MAX_MESSAGE_BYTES as u64)
+        .read_to_end(&mut content)?;
+    let bytes = v1::SnapshotBytes::decode(content.as_slice())?;
+    let expect = Expect {
+        cluster_id: None,
+        ring,
+        held: None,
+    };
+    Ok((Arc::new(verify_and_decode(&bytes, expect)?), bytes))
 }
 
 /// Runs `annulus lookup`.
@@ -141,7 +198,16 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
     } else {
         vec![key::read(&args.key)?]
     };
-    let snapshot = newest_snapshot(global, &args.ring).await?;
+    let (snapshot, bytes) = match &args.snapshot {
+        None => newest_snapshot(global, &args.ring).await?,
+        Some(path) => read_snapshot(path, &args.ring).map_err(|error| {
+            Failure::usage(
+                format!("cannot read snapshot {}: {error}", path.display()),
+                format!("write one with `annulus ring export {} FILE`", args.ring),
+            )
+        })?,
+    };
+    let (_, placement) = placement(&bytes)?;
     let lookup = Lookup::compile(snapshot).map_err(|error| {
         Failure::failed(
             format!("ring {}: invalid snapshot: {error}", args.ring),
@@ -159,7 +225,7 @@ pub async fn run(global: &Global, args: &LookupArgs) -> Result {
                 ),
             )
         })?;
-        found.push(Found::new(key, &lookup, &route));
+        found.push(Found::new(key, &lookup, &placement, &route));
     }
     match found.pop() {
         Some(only) if !args.lines => render::print(global.output, &only),
@@ -187,11 +253,16 @@ mod tests {
                 start: Hex64(1),
                 end: Hex64(u64::MAX),
             },
+            token: Some(TokenView {
+                token: Hex64(2),
+                token_node: "n1".to_owned(),
+            }),
             replicas: Vec::new(),
             shown_key: String::new(),
         };
         let json = serde_json::to_value(&found).expect("serializes");
         assert_eq!(json["hash"], "fffffffffffffffe");
+        assert_eq!(json["token"], "0000000000000002");
         assert_eq!(json["epoch"], u64::MAX.to_string());
         assert_eq!(json["range"]["end"], "ffffffffffffffff");
     }

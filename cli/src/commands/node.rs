@@ -157,11 +157,17 @@ pub enum NodeCommand {
         nodes: Vec<NodeId>,
     },
     /// Abort a queued or running change, rolling it back if needed
+    ///
+    /// If part of a chain of transitions has ended, a new change reverses it, and this command
+    /// waits for that change.
     Abort {
         /// Ring name
         ring: RingName,
         /// Change ID, as listed by `ring show`
         change: u64,
+        /// Do not wait for the change that reverses a chain
+        #[arg(long)]
+        detach: bool,
     },
     /// End the soak period now: outgoing replicas stop receiving writes
     Settle {
@@ -375,14 +381,25 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
         NodeCommand::OkToRestart { ring, nodes } => {
             restart::run(global, &admin, &ring, &nodes).await
         }
-        NodeCommand::Abort { ring, change } => {
+        NodeCommand::Abort {
+            ring,
+            change,
+            detach,
+        } => {
             let request = v1::AbortChangeRequest {
                 request_id: admin.request_id(),
                 ring: ring.to_string(),
                 change_id: change,
             };
             let aborted = admin.abort_change(request).await?;
-            // The answer to an abort accepts no new change; what it is about is the old one.
+            if aborted.change_id != 0 {
+                let asked = Asked::of_ring(ring, format!("reversal of aborted change {change}"));
+                let how = ChangeArgs {
+                    detach,
+                    expect_layout: None,
+                };
+                return follow(global, &admin, asked, aborted, &how).await;
+            }
             let aborted = MutationResponse {
                 change_id: change,
                 ..aborted

@@ -43,6 +43,7 @@ Changes, applied in the given order:
   zone NODE=ZONE..           change zones
   drain-zone ZONE..          drain all nodes of a zone
   replication RF/W/R         change the replication factor or the quorums
+  layout NAME[=TOKENS]       change the layout, such as rendezvous or tokens=128
   pin NODE=SLOTS..           pin slots to a node, such as n2=3,5-7
   pin-owner NODE=SLOTS..     pin slots to a node as their owner
   unpin NODE[=SLOTS]..       unpin slots
@@ -312,8 +313,10 @@ async fn commit(
     }
     let sentence = format!("plan {plan} is committed as {changes}");
     progress::say_accepted(global, &sentence, &hints::notes(&accepted, ring));
-    // They run, and end, together.
-    progress::wait(global, admin, ring, first).await?;
+    // They start together, but in a chain a drain ends before the others.
+    for change in &accepted.change_ids {
+        progress::wait(global, admin, ring, *change).await?;
+    }
     let leavers: Vec<String> = planned.changes.iter().filter_map(words::leaver).collect();
     if !leavers.is_empty() {
         accepted.notes.push(format!(

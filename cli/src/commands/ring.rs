@@ -10,27 +10,30 @@ use std::{
 use annulus_client::{AdminClient, admin::Read};
 use annulus_proto::v1::{self, MutationResponse};
 use annulus_ring::{Epoch, Lookup, NodeId, RingKind, RingName};
-use clap::{Args, Subcommand, ValueEnum, value_parser};
+use clap::{Args, Subcommand, ValueEnum, builder::NonEmptyStringValueParser, value_parser};
 use prost::Message as _;
 use serde::Serialize;
 
 use crate::{
-    admin::{failure::REPORT_BUG, newest_snapshot, read_mode},
+    admin::{failure::REPORT_BUG, newest_snapshot, placement, read_mode},
     commands::follow::{Asked, ChangeArgs, follow},
     exit::{Failure, Result},
     input::{
         Global,
         slots::{self, Spans},
-        values::{from_one, millis, parse_duration},
+        values::{from_one, millis, parse_duration, token_count},
     },
     output::{
-        hints, progress,
+        hints,
         render::{self, Render, Wide},
         views::{RingView, nodes_by_state},
     },
 };
 
+mod convert;
 mod dump;
+
+pub use convert::ConvertArgs;
 
 /// `annulus ring ..`.
 #[derive(Debug, Subcommand)]
@@ -94,23 +97,12 @@ pub enum RingCommand {
         #[command(flatten)]
         args: ReplicationArgs,
     },
-    /// Double the slot count, or change a cache ring's hash function
+    /// Change the layout, double the slot count, or change a cache ring's hash function
     ///
-    /// All nodes briefly stop serving. A durable ring cannot change its hash function.
-    #[command(group = clap::ArgGroup::new("what").required(true).multiple(true).args(["double", "hash", "layout"]))]
-    Convert {
-        /// Ring name
-        ring: RingName,
-        /// Split every slot in two; no data moves
-        #[arg(long)]
-        double: bool,
-        /// New hash function (cache rings only)
-        #[arg(long)]
-        hash: Option<String>,
-        /// New layout (clusters support only `slots`)
-        #[arg(long)]
-        layout: Option<String>,
-    },
+    /// A layout change moves data under traffic. With --double or --hash, all nodes briefly stop
+    /// serving. A durable ring cannot change its hash function.
+    #[command(after_help = "Example:\n  annulus ring convert users --layout tokens --tokens 128")]
+    Convert(ConvertArgs),
     /// Pin slots to a node, overriding automatic balancing
     #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]
     Pin {
@@ -206,8 +198,14 @@ pub struct CreateArgs {
     /// Divide the hash space into 2^K slots
     #[arg(long, value_name = "K", default_value_t = 14, value_parser = value_parser!(u8).range(slot_bits()))]
     pub slot_bits: u8,
-    /// Replication factor: replicas per slot
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..=7))]
+    /// How slots are assigned: slots, tokens, rendezvous, or jump (cache rings only)
+    #[arg(long, default_value = "slots", value_parser = NonEmptyStringValueParser::new())]
+    pub layout: String,
+    /// With --layout tokens: tokens of a node of weight 100 [default: 256]
+    #[arg(long, value_name = "N", value_parser = token_count)]
+    pub tokens: Option<u32>,
+    /// Replication factor: replicas per slot; 1 with --layout jump
+    #[arg(long, default_value_t = 3, default_value_if("layout", "jump", "1"), value_parser = value_parser!(u8).range(1..=7))]
     pub rf: u8,
     /// Write quorum: replicas that must store a write before it is acknowledged [default: a
     /// majority]
@@ -352,14 +350,16 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
         }
         RingCommand::Dump { ring, epoch, local } => {
             let read = read_mode(local);
-            let snapshot = admin.snapshot(&ring, epoch.map(Epoch), read).await?;
+            let (snapshot, bytes) = admin.snapshot_bytes(&ring, epoch.map(Epoch), read).await?;
             let id = (snapshot.generation.0, snapshot.epoch.0);
             let epochs = admin.epochs(&ring, read).await?.epochs;
             let listed = epochs
                 .iter()
                 .find(|kept| (kept.generation, kept.epoch) == id);
             let checksum = listed.map_or_else(String::new, |kept| hex::encode(&kept.checksum));
-            render::print(global.output, &dump::Dump::new(&snapshot, checksum))
+            let (strategy, placement) = placement(&bytes)?;
+            let dump = dump::Dump::new(&snapshot, strategy, &placement, checksum);
+            render::print(global.output, &dump)
         }
         RingCommand::Export { ring, file, epoch } => {
             let (snapshot, bytes) = admin
@@ -376,28 +376,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             eprintln!("wrote epoch {epoch} of ring {ring} to {}", file.display());
             Ok(())
         }
-        RingCommand::Convert {
-            ring,
-            double,
-            hash,
-            layout,
-        } => {
-            let request = v1::ConvertRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                hash,
-                layout,
-                double,
-            };
-            let accepted = admin.convert_ring(request).await?;
-            let epoch = progress::wait_until_converted(&admin, &ring, accepted.epoch).await?;
-            print_done(
-                global,
-                &ring,
-                "converted",
-                &MutationResponse { epoch, ..accepted },
-            )
-        }
+        RingCommand::Convert(args) => convert::run(global, &admin, args).await,
         RingCommand::Replication { ring, args } => {
             let request = v1::SetReplicationRequest {
                 request_id: admin.request_id(),
@@ -410,12 +389,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             };
             let accepted = admin.set_replication(request).await?;
             let (rf, w, r) = (args.rf, args.w(), args.r());
-            let asked = Asked {
-                ring,
-                what: format!("replication to rf {rf} w {w} r {r}"),
-                nodes: Vec::new(),
-                leaves: Vec::new(),
-            };
+            let asked = Asked::of_ring(ring, format!("replication to rf {rf} w {w} r {r}"));
             follow(global, &admin, asked, accepted, &args.change).await
         }
         RingCommand::Pin {
@@ -554,6 +528,8 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         }),
         serve_when_isolated: args.stop_when_isolated.then_some(false),
         safety_window_ms: args.safety_window.map(millis),
+        layout: args.layout.clone(),
+        tokens: args.tokens,
     }
 }
 
@@ -584,7 +560,7 @@ async fn slots_of(global: &Global, ring: &RingName, ranges: &RangeArgs) -> Resul
     if ranges.key.is_empty() {
         return Ok(named);
     }
-    let snapshot = newest_snapshot(global, ring).await?;
+    let (snapshot, _) = newest_snapshot(global, ring).await?;
     let lookup = Lookup::compile(snapshot).map_err(|error| Failure::failed(error, REPORT_BUG))?;
     let slots = ranges
         .key
@@ -628,8 +604,9 @@ struct RingList {
 
 impl Render for RingList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut table =
-            render::columns(&["RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE"]);
+        let mut table = render::columns(&[
+            "RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE", "LAYOUT",
+        ]);
         for ring in &self.rings {
             let change = ring
                 .transition
@@ -645,7 +622,8 @@ impl Render for RingList {
                 ring.w.to_string(),
                 ring.r.to_string(),
                 nodes_by_state(&ring.nodes),
-                change,
+                change + &ring.chain_suffix(),
+                ring.strategy.clone(),
             ]);
         }
         render::write_table(out, &table)

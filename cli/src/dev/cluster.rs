@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_client::{AdminClient, admin::Read};
-use annulus_ring::{NodeId, RingName};
+use annulus_ring::{NodeId, RingName, Strategy};
 use tokio::net::TcpStream;
 
 use super::{
@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Starts the servers and the first nodes, founds cluster and ring.
-    pub async fn found(&mut self) -> Result {
+    pub async fn found(&mut self, layout: Strategy) -> Result {
         let deadline = Instant::now() + START_LIMIT;
         self.servers.iter_mut().try_for_each(Process::start)?;
         let servers: Vec<(u64, String)> = (1..).zip(self.endpoints.iter().cloned()).collect();
@@ -118,6 +118,8 @@ impl Cluster {
         let create = CreateArgs {
             ring: ring.clone(),
             slot_bits: plan::SLOT_BITS,
+            layout: layout.name().to_owned(),
+            tokens: None,
             rf: 3,
             w: None,
             r: None,

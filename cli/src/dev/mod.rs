@@ -28,6 +28,7 @@ use annulus_kv::{
     KvClient,
     load::{Load, LoadConfig},
 };
+use annulus_ring::Strategy;
 use clap::Args;
 
 use self::{cluster::Cluster, display::Display, plan::Plan, summary::Summary};
@@ -58,6 +59,9 @@ pub struct DevArgs {
     /// Run a shorter demo with fewer keys
     #[arg(long)]
     pub short: bool,
+    /// Layout of the demo ring: slots, tokens or rendezvous
+    #[arg(long, default_value = "slots")]
+    pub layout: Strategy,
 }
 
 /// How long one operation of the load may take before its caller gives up.
@@ -116,7 +120,7 @@ async fn tell(
         plan::ZONES,
         home.dir.display()
     ));
-    cluster.found().await?;
+    cluster.found(plan.layout).await?;
     let client = kv::connect(plan::RING, &cluster.endpoints, "annulus dev", PATIENCE).await?;
     first_write(&client, &plan.keys[0]).await?;
     let ready = start.elapsed();

@@ -3,6 +3,7 @@
 use std::{num::NonZeroU32, time::Duration};
 
 use annulus_kv::limits::MAX_KEY_BYTES;
+use annulus_ring::Strategy;
 use bytes::Bytes;
 
 use crate::{
@@ -36,6 +37,8 @@ pub const WRITERS: usize = 32;
 
 /// What differs from run to run.
 pub struct Plan {
+    /// The ring's layout.
+    pub layout: Strategy,
     /// The keys, each once.
     pub keys: Vec<Bytes>,
     /// Sentences about the keys, for the user.
@@ -52,6 +55,12 @@ pub struct Plan {
 impl Plan {
     /// The plan of these arguments.
     pub fn new(args: &DevArgs) -> Result<Self> {
+        if args.layout == Strategy::Jump {
+            return Err(Failure::usage(
+                "the demo runs a durable ring, and jump supports only cache rings",
+                "use --layout slots, tokens or rendezvous",
+            ));
+        }
         let mut notes = Vec::new();
         let keys = match &args.keys {
             Some(path) => {
@@ -90,6 +99,7 @@ impl Plan {
         let calm = Duration::from_millis(if args.short { 500 } else { 1_500 });
         let keys = keys.into_iter().map(Bytes::from).collect();
         Ok(Self {
+            layout: args.layout,
             keys,
             notes,
             ops_per_s: NonZeroU32::new(4_000),

@@ -114,6 +114,16 @@ pub fn parse_size_range(text: &str) -> Result<String, String> {
     Ok(ends.collect::<Result<Vec<_>, _>>()?.join(".."))
 }
 
+/// The token count of a node of weight 100.
+pub fn token_count(text: &str) -> Result<u32, String> {
+    let limit = annulus_ring::strategy::MAX_TOKEN_COUNT;
+    let count = text
+        .parse()
+        .ok()
+        .filter(|count| (1..=limit).contains(count));
+    count.ok_or_else(|| format!("expected a token count from 1 to {limit}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

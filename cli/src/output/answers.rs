@@ -73,6 +73,13 @@ impl From<v1::RingStatus> for RingView {
             layout_epoch: ring.layout_epoch.into(),
             checksum: hex::encode(&ring.checksum),
             slot_bits: ring.slot_bits,
+            strategy: match ring.layout.as_str() {
+                // Version 0.1.0 does not send it.
+                "" => "slots".to_owned(),
+                _ => ring.layout,
+            },
+            tokens: ring.tokens,
+            transitions_left: ring.transitions_left,
             hash: ring.hash,
             seed: ring.seed.into(),
             rf: ring.rf,

@@ -5,4 +5,5 @@ pub mod changes;
 pub mod hints;
 pub mod progress;
 pub mod render;
+pub mod token;
 pub mod views;

@@ -53,8 +53,10 @@ pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
     )
 }
 
-/// Waits until the conversion that `begun` began took effect, in the epoch that is answered.
+/// Waits until the conversion that `begun` began took effect, in the epoch that is answered,
+/// and until the slots are where the layout assigns them.
 pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
+    let mut meter = None;
     let mut every = tokio::time::interval(ASK_EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -68,7 +70,13 @@ pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u
             continue;
         };
         if status.converted_epoch.0 > begun {
-            return Ok(status.converted_epoch.0);
+            if status.transitions_left.is_none() {
+                return Ok(status.converted_epoch.0);
+            }
+            meter
+                .get_or_insert_with(Meter::new)
+                .show("realignment", "running", &status);
+            continue;
         }
         if status.converting_since_epoch.0 != begun {
             return Err(Failure::failed(
@@ -81,7 +89,7 @@ pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u
 }
 
 async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Result {
-    let mut meter = Meter::new(change);
+    let mut meter = Meter::new();
     let mut every = tokio::time::interval(ASK_EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -94,7 +102,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
         {
             Ok(status) => status,
             Err(error) => {
-                meter.no_answer(&error.to_string());
+                meter.no_answer(change, &error.to_string());
                 continue;
             }
         };
@@ -105,10 +113,9 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
             ));
         };
         if let Some(end) = ended(view, ring) {
-            meter.finish();
             return end;
         }
-        meter.show(view, &status);
+        meter.show(&view.sentence(), view.state, &status);
     }
 }
 
@@ -120,7 +127,7 @@ fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
     match *state {
         "done" => Some(Ok(())),
         "aborted" => Some(Err(Failure::failed(
-            format!("change {id}, {sentence}, was aborted: replica sets are unchanged"),
+            format!("change {id}, {sentence}, was aborted: any moves are rolled back"),
             format!("submit it again; `annulus ring show {ring}` lists recent changes"),
         ))),
         "refused" => Some(Err(Failure::refused(
@@ -133,12 +140,11 @@ fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
 
 struct Meter {
     bar: Option<ProgressBar>,
-    change: u64,
     last: Option<(Instant, String)>,
 }
 
 impl Meter {
-    fn new(change: u64) -> Self {
+    fn new() -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::new(0);
             bar.set_style(
@@ -149,35 +155,33 @@ impl Meter {
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
-        Self {
-            bar,
-            change,
-            last: None,
-        }
+        Self { bar, last: None }
     }
 
-    fn show(&mut self, change: &ChangeView, ring: &RingView) {
-        let prefix = change.sentence();
-        let moving = ring
-            .transition
-            .as_ref()
-            .filter(|_| change.state == "running");
+    fn show(&mut self, prefix: &str, state: &str, ring: &RingView) {
+        let moving = ring.transition.as_ref().filter(|_| state == "running");
         let Some(transition) = moving else {
-            self.line(&prefix, (0, 0), change.state.to_owned());
+            let mut message = format!("{state}{}", ring.chain_suffix());
+            if ring.transitions_left.is_some() {
+                // Between two transitions, the warnings say what delays the next one.
+                message.extend(ring.warnings.iter().map(|warning| format!("; {warning}")));
+            }
+            self.line(prefix, (0, 0), message);
             return;
         };
         let mut message = format!("step {} {}", transition.step, transition.step_name);
+        message.push_str(&ring.chain_suffix());
         if let Some(sentence) = transition.waiting_for.first() {
             message.push_str(&format!("; waiting for {sentence}"));
         }
         let copies = (transition.copied.into(), transition.copies.into());
-        self.line(&prefix, copies, message);
+        self.line(prefix, copies, message);
     }
 
-    fn no_answer(&mut self, why: &str) {
+    fn no_answer(&mut self, change: u64, why: &str) {
         let first = why.lines().next().unwrap_or_default().to_owned();
         self.line(
-            &format!("change {}", self.change),
+            &format!("change {change}"),
             (0, 0),
             format!("no response yet: {first}"),
         );
@@ -200,8 +204,10 @@ impl Meter {
             self.last = Some((Instant::now(), message));
         }
     }
+}
 
-    fn finish(&mut self) {
+impl Drop for Meter {
+    fn drop(&mut self) {
         if let Some(bar) = self.bar.take() {
             bar.finish_and_clear();
         }

@@ -8,6 +8,7 @@ use std::{
     io::{self, Write},
 };
 
+use annulus_ring::Strategy;
 use serde::Serialize;
 
 use crate::output::render::{self, Render, Wide, span};
@@ -98,6 +99,12 @@ pub struct RingView {
     pub checksum: String,
     /// k: the circle is cut into 2^k ranges.
     pub slot_bits: u32,
+    /// The layout: `slots`, `tokens`, `rendezvous` or `jump`.
+    pub strategy: String,
+    /// Token rings: the tokens of a node of weight 100.
+    pub tokens: Option<u32>,
+    /// During a chain: the transitions that have not ended, including the running one.
+    pub transitions_left: Option<u32>,
     /// Hash of keys.
     pub hash: String,
     /// Seed of the hash.
@@ -454,6 +461,13 @@ impl RingView {
         self.changes.iter().find(|change| change.id.0 == id)
     }
 
+    /// Chain progress, to append to a transition's step. Empty outside a chain.
+    #[must_use]
+    pub fn chain_suffix(&self) -> String {
+        self.transitions_left
+            .map_or_else(String::new, |left| format!(" ({left} transition(s) left)"))
+    }
+
     fn title(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,
@@ -479,6 +493,11 @@ impl RingView {
                 out,
                 "  not bootstrapped: run `annulus ring bootstrap {ring} NODE..`"
             )?;
+        }
+        match self.tokens {
+            Some(count) => writeln!(out, "  layout      {}", Strategy::Tokens { count })?,
+            None if self.strategy == Strategy::Slots.name() => {}
+            None => writeln!(out, "  layout      {}", self.strategy)?,
         }
         writeln!(out, "  nodes       {}", nodes_by_state(&self.nodes))?;
         for node in self
@@ -513,7 +532,12 @@ impl RingView {
             )?;
         }
         if let Some(transition) = &self.transition {
-            writeln!(out, "  transition  {}", transition.sentence())?;
+            writeln!(
+                out,
+                "  transition  {}{}",
+                transition.sentence(),
+                self.chain_suffix()
+            )?;
             for sentence in &transition.waiting_for {
                 writeln!(out, "  waits for   {sentence}")?;
             }

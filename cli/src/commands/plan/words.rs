@@ -6,10 +6,13 @@ use annulus_ring::{NodeId, Zone};
 use crate::{
     commands::plan::SaidArgs,
     exit::{Failure, Result},
-    input::slots::{self, told},
+    input::{
+        slots::{self, told},
+        values::token_count,
+    },
 };
 
-const VERBS: [&str; 12] = [
+const VERBS: [&str; 13] = [
     "join",
     "drain",
     "weight",
@@ -19,6 +22,7 @@ const VERBS: [&str; 12] = [
     "zone",
     "drain-zone",
     "replication",
+    "layout",
     "pin",
     "pin-owner",
     "unpin",
@@ -151,6 +155,14 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
             };
             Change::Replication(v1::PlannedReplication { rf, w, r, accept })
         }
+        "layout" => {
+            let (name, count) = word.split_once('=').unzip();
+            let tokens = count.map(token_count).transpose();
+            Change::Layout(v1::PlannedLayout {
+                layout: name.unwrap_or(word).to_owned(),
+                tokens: tokens.map_err(|error| wrong(format!("layout {word}: {error}")))?,
+            })
+        }
         "pin" | "pin-owner" => {
             let (name, slots) = pair("NODE=SLOTS, such as n2=3,5-7")?;
             Change::Pin(v1::PlannedPin {
@@ -198,6 +210,10 @@ pub fn show(change: &v1::PlannedChange) -> String {
         Some(Change::Zone(moved)) => format!("zone {}={}", moved.node, moved.zone),
         Some(Change::DrainZone(drain)) => format!("drain-zone {}", drain.zone),
         Some(Change::Replication(to)) => format!("replication {}/{}/{}", to.rf, to.w, to.r),
+        Some(Change::Layout(to)) => match to.tokens {
+            Some(count) => format!("layout {}={count}", to.layout),
+            None => format!("layout {}", to.layout),
+        },
         Some(Change::Pin(pin)) => {
             let verb = if pin.owner { "pin-owner" } else { "pin" };
             format!("{verb} {}={}", pin.node, told(&pin.slots))
@@ -223,6 +239,7 @@ pub fn leaver(change: &v1::PlannedChange) -> Option<String> {
         | Change::Weight(_)
         | Change::Zone(_)
         | Change::Replication(_)
+        | Change::Layout(_)
         | Change::Pin(_)
         | Change::Unpin(_) => None,
     }

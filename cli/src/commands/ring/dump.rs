@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use annulus_ring::Snapshot;
+use annulus_ring::{Placement, Snapshot, Strategy};
 use serde::Serialize;
 
 use crate::output::render::{self, Hex64, Render, Wide};
@@ -23,6 +23,9 @@ pub struct Dump {
     w: u8,
     r: u8,
     slot_bits: u8,
+    strategy: String,
+    /// Token rings: the tokens of a node of weight 100.
+    tokens: Option<u32>,
     members: Vec<DumpMember>,
     ranges: Vec<DumpRange>,
     transition: Option<DumpTransition>,
@@ -36,6 +39,10 @@ struct DumpMember {
     weight: u32,
     endpoint: String,
     state: &'static str,
+    /// Sorted. Empty unless the ring is a token ring.
+    tokens: Vec<Hex64>,
+    /// Jump rings: the member's number, from 0.
+    bucket: Option<u32>,
 }
 
 /// `(start, end]` and who holds it, owner first.
@@ -62,7 +69,12 @@ struct DumpTransition {
 }
 
 impl Dump {
-    pub fn new(snapshot: &Snapshot, checksum: String) -> Self {
+    pub fn new(
+        snapshot: &Snapshot,
+        strategy: String,
+        placement: &Placement,
+        checksum: String,
+    ) -> Self {
         let table = &snapshot.layout.slots;
         let replication = snapshot.layout.replication;
         let names = |list: &[annulus_ring::Handle]| -> Vec<String> {
@@ -78,6 +90,10 @@ impl Dump {
                 .ok()?;
             Some(names(&target[at].to))
         };
+        let tokens = |node| {
+            let tokens = placement.tokens.get(node).into_iter().flatten();
+            tokens.map(|token| Hex64(token.0)).collect()
+        };
         Self {
             cluster_id: snapshot.cluster_id.to_string(),
             ring: snapshot.ring.to_string(),
@@ -92,6 +108,11 @@ impl Dump {
             w: replication.w,
             r: replication.r,
             slot_bits: table.bits(),
+            strategy,
+            tokens: match placement.strategy {
+                Strategy::Tokens { count } => Some(count),
+                _ => None,
+            },
             members: snapshot
                 .members
                 .iter()
@@ -102,6 +123,8 @@ impl Dump {
                     weight: member.weight.get(),
                     endpoint: member.endpoint.to_string(),
                     state: member.state.as_str(),
+                    tokens: tokens(&member.node_id),
+                    bucket: placement.buckets.get(&member.node_id).copied(),
                 })
                 .collect(),
             ranges: table
@@ -138,6 +161,9 @@ impl Render for Dump {
             "ring {}  epoch {}  checksum {}",
             self.ring, self.epoch, self.checksum
         )?;
+        if self.strategy != Strategy::Slots.name() {
+            writeln!(out, "layout {}", self.strategy)?;
+        }
         if let Some(DumpTransition {
             id,
             step,
@@ -156,7 +182,10 @@ impl Render for Dump {
             }
         }
         writeln!(out)?;
-        let mut table = render::columns(&["NODE", "ZONE", "WEIGHT", "STATE", "ENDPOINT"]);
+        let mut header = vec!["NODE", "ZONE", "WEIGHT", "STATE", "ENDPOINT"];
+        header.extend(self.tokens.map(|_| "TOKENS"));
+        header.extend((self.strategy == Strategy::Jump.name()).then_some("BUCKET"));
+        let mut table = render::columns(&header);
         for member in &self.members {
             let DumpMember {
                 node,
@@ -166,7 +195,11 @@ impl Render for Dump {
                 state,
                 ..
             } = member;
-            table.add_row([node, zone, &weight.to_string(), *state, endpoint]);
+            let mut row =
+                Vec::from([node, zone, &weight.to_string(), *state, endpoint].map(str::to_owned));
+            row.extend(self.tokens.map(|_| member.tokens.len().to_string()));
+            row.extend(member.bucket.map(|bucket| bucket.to_string()));
+            table.add_row(row);
         }
         render::write_table(out, &table)?;
         writeln!(out)?;
@@ -191,7 +224,7 @@ impl Render for Dump {
 mod tests {
     use annulus_ring::{
         Checksum, ClusterId, Epoch, Generation, Handle, HashName, Layout, Replication, Slot,
-        SlotTable,
+        SlotTable, Token,
     };
     use serde_json::Value;
 
@@ -245,12 +278,28 @@ mod tests {
             members: vec![member],
             transition: None,
         };
-        let dump = Dump::new(&snapshot, Checksum([0xab; 32]).to_string());
+        let mut placement = Placement::default();
+        placement.strategy = Strategy::Tokens { count: 200 };
+        let tokens = vec![Token(1), Token(u64::MAX - 1)];
+        placement
+            .tokens
+            .insert("n1".parse().expect("a name"), tokens);
+        let dump = Dump::new(
+            &snapshot,
+            "tokens".to_owned(),
+            &placement,
+            Checksum([0xab; 32]).to_string(),
+        );
         let json = serde_json::to_value(&dump).expect("serializes");
         assert_eq!(through_doubles(json.clone()), json);
         // And what is in it is the truth, token by token.
         assert_eq!(json["epoch"], ((1_u64 << 53) + 1).to_string());
         assert_eq!(json["seed"], ((1_u64 << 62) + 1).to_string());
+        assert_eq!(json["strategy"], "tokens");
+        assert_eq!(
+            json["members"][0]["tokens"],
+            serde_json::json!(["0000000000000001", "fffffffffffffffe"])
+        );
         let ranges = json["ranges"].as_array().expect("ranges");
         for (slot, range) in (0..).map(Slot).zip(ranges) {
             let token = |field: &str| {

@@ -1,0 +1,20 @@
+//! The token that `lookup` and `explain` name on a token ring.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use super::render::Hex64;
+
+/// Where a slot's walk starts. The node is the owner once the ring has settled.
+#[derive(Debug, Serialize)]
+pub struct TokenView {
+    pub token: Hex64,
+    pub token_node: String,
+}
+
+impl fmt::Display for TokenView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {}", self.token, self.token_node)
+    }
+}
