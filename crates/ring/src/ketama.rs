@@ -8,7 +8,7 @@
 //! | client | name | groups of 4 points | equal points |
 //! |---|---|---|---|
 //! | libmemcached with `KETAMA_WEIGHTED` (pylibmc `ketama_weighted`) | `host:port`, `host` for port 11211 | the weighted rule | the first server's |
-//! | twemproxy, `distribution: ketama` | the same, or the name in its file | the weighted rule | the first server's |
+//! | twemproxy, `distribution: ketama` | the same, or the name in its file; `path:` for a Unix socket | the weighted rule | the shorter name's, then by byte order |
 //! | spymemcached, `KetamaNodeLocator` | `ip:port` or `host/ip:port` | 40 at equal weights, else the weighted rule | the last server's |
 //!
 //! *The weighted rule*: `floor(weight / total x 160 / 4 x servers)`, each step in single precision,
@@ -17,11 +17,12 @@
 //! decides nothing else.
 //!
 //! twemproxy hashes keys as its file says, by default with its own shortened FNV-1a:
-//! [`twemproxy_fnv1a_64`]. libmemcached's unweighted `KETAMA` is another continuum and not offered.
+//! [`twemproxy_fnv1a_64`]. It hashes the empty key to 0 under every hash, and only the first 272
+//! bytes of `name-g`. If the pool has a `hash_tag`, pass only the tagged part of the key.
+//! libmemcached's unweighted `KETAMA` is another continuum and not offered.
 //!
 //! (Jones: libketama, 2007. Checked against libmemcached 1.1.4, twemproxy 0.5.0 and spymemcached
-//! 2.12.3: `tests/fixtures/ketama`. Two servers have an equal point in none of those fleets, so
-//! the last column is how the clients are built and not what they were seen to do.)
+//! 2.12.3: `tests/fixtures/ketama`. The last column was observed only for twemproxy.)
 
 use md5::{Digest, Md5};
 
@@ -31,6 +32,8 @@ use crate::{Handle, Weight, rounding::Rounded};
 pub const POINTS_PER_SERVER: u64 = 160;
 /// The port that clients leave out of a server's name.
 pub const DEFAULT_PORT: u16 = 11_211;
+/// twemproxy formats `name-g` into a buffer that holds this many bytes.
+const TWEMPROXY_LABEL_BYTES: usize = 272;
 
 /// Whose continuum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +41,7 @@ pub enum KetamaClient {
     /// libmemcached with `MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED`, and what is built on it.
     #[default]
     Libmemcached,
-    /// twemproxy (nutcracker). The same continuum as libmemcached's.
+    /// twemproxy (nutcracker) 0.5 on x86-64.
     Twemproxy,
     /// spymemcached's `KetamaNodeLocator`.
     Spymemcached,
@@ -60,6 +63,7 @@ pub struct KetamaServer {
 pub struct Ketama {
     /// Sorted by point, each once.
     points: Vec<(u32, Handle)>,
+    empty_key_hash: u32,
 }
 
 /// Why there is no continuum.
@@ -109,7 +113,7 @@ impl Ketama {
             let name = pair[0].clone();
             return Err(KetamaError::Twice { name });
         }
-        let eligible: Vec<_> = servers
+        let mut eligible: Vec<_> = servers
             .iter()
             .filter(|server| server.weight.get() > 0)
             .collect();
@@ -121,6 +125,11 @@ impl Ketama {
             .windows(2)
             .all(|pair| pair[0].weight == pair[1].weight);
 
+        let twemproxy = client == KetamaClient::Twemproxy;
+        if twemproxy {
+            // twemproxy sorts the servers when it reads its configuration.
+            eligible.sort_by_key(|server| (server.name.len(), &server.name));
+        }
         let mut points = Vec::new();
         for server in &eligible {
             let groups = match client {
@@ -128,7 +137,11 @@ impl Ketama {
                 _ => groups(server.weight, total, eligible.len() as u64),
             };
             for group in 0..groups {
-                let digest = Md5::digest(format!("{}-{group}", server.name));
+                let mut label = format!("{}-{group}", server.name).into_bytes();
+                if twemproxy {
+                    label.truncate(TWEMPROXY_LABEL_BYTES);
+                }
+                let digest = Md5::digest(label);
                 let (quarters, _) = digest.as_slice().as_chunks::<4>();
                 let point = |bytes: &[u8; 4]| (u32::from_le_bytes(*bytes), server.handle);
                 points.extend(quarters.iter().map(point));
@@ -144,7 +157,10 @@ impl Ketama {
         if points.is_empty() {
             return Err(KetamaError::NoEligibleServer);
         }
-        Ok(Self { points })
+        Ok(Self {
+            points,
+            empty_key_hash: if twemproxy { 0 } else { md5_32(b"") },
+        })
     }
 
     /// Sorted by point, each once, never empty.
@@ -156,7 +172,10 @@ impl Ketama {
     /// The owner of `key`. One MD5 and a binary search.
     #[must_use]
     pub fn owner(&self, key: &[u8]) -> Handle {
-        self.owner_of_hash(md5_32(key))
+        self.owner_of_hash(match key {
+            [] => self.empty_key_hash,
+            _ => md5_32(key),
+        })
     }
 
     /// The owner of a hash that the client made in its own way.
@@ -176,7 +195,8 @@ fn groups(weight: Weight, total: u64, servers: u64) -> u64 {
     groups.times(single(servers)).floor()
 }
 
-/// How the clients hash a key: first 4 bytes, little-endian, of its MD5.
+/// How the clients hash a key: first 4 bytes, little-endian, of its MD5. [`Ketama::owner`] also
+/// applies twemproxy's rule for the empty key.
 #[must_use]
 pub fn md5_32(key: &[u8]) -> u32 {
     let digest = Md5::digest(key);
@@ -184,10 +204,14 @@ pub fn md5_32(key: &[u8]) -> u32 {
 }
 
 /// twemproxy's `fnv1a_64`, its default for keys: FNV-1a in 32 bits with the lower halves of the
-/// basis and the prime of 64 bits.
+/// basis and the prime of 64 bits. Bytes are sign-extended, as C's `char` is on x86-64, and the
+/// empty key hashes to 0.
 #[must_use]
 pub fn twemproxy_fnv1a_64(key: &[u8]) -> u32 {
+    if key.is_empty() {
+        return 0;
+    }
     key.iter().fold(0x8422_2325, |state: u32, byte| {
-        (state ^ u32::from(*byte)).wrapping_mul(0x0000_01b3)
+        (state ^ i32::from(*byte as i8) as u32).wrapping_mul(0x0000_01b3)
     })
 }

@@ -123,3 +123,44 @@ fn a_very_small_share_may_own_nothing() {
     let ketama = Ketama::new(KetamaClient::Libmemcached, &servers).unwrap();
     assert!(ketama.points().iter().all(|(_, owner)| *owner == Handle(1)));
 }
+
+#[test]
+fn unusual_keys_and_names_go_where_twemproxy_sends_them() {
+    let fixtures: Vec<Fixture> =
+        serde_json::from_str(include_str!("../fixtures/ketama/twemproxy.json")).unwrap();
+    assert_eq!(fixtures.len(), 12);
+    let mut keys = vec![Vec::new()];
+    for (prefix, count) in [("k", 1_000), ("é", 200), ("鍵", 200)] {
+        keys.extend((0..count).map(|at| format!("{prefix}{at}").into_bytes()));
+    }
+    keys.extend((0..=u8::MAX).map(|byte| vec![byte]));
+    for (case, fixture) in fixtures.iter().enumerate() {
+        let servers: Vec<_> = (0..)
+            .zip(&fixture.servers)
+            .map(|(at, Named { name, weight })| server(at, name, u32::try_from(*weight).unwrap()))
+            .collect();
+        let ketama = Ketama::new(KetamaClient::Twemproxy, &servers).unwrap();
+        assert_eq!(fixture.owners.len(), keys.len());
+        for (key, owner) in keys.iter().zip(fixture.owners.chars()) {
+            let found = match fixture.client.as_str() {
+                "twemproxy md5" => ketama.owner(key),
+                _ => ketama.owner_of_hash(twemproxy_fnv1a_64(key)),
+            };
+            assert_eq!(Some(found.0.into()), owner.to_digit(36), "{case}: {key:?}");
+        }
+    }
+    assert_eq!(twemproxy_fnv1a_64("é".as_bytes()), 0xb4cc_3001);
+    assert_eq!(twemproxy_fnv1a_64(b""), 0);
+}
+
+#[test]
+fn only_twemproxy_breaks_ties_by_name() {
+    let owners = |client| {
+        let (a, b) = (server(705, "s705", 1), server(272, "s272", 1));
+        [[a.clone(), b.clone()], [b, a]]
+            .map(|servers| Ketama::new(client, &servers).unwrap().owner(b"k965").0)
+    };
+    assert_eq!(owners(KetamaClient::Twemproxy), [272, 272]);
+    assert_eq!(owners(KetamaClient::Libmemcached), [705, 272]);
+    assert_eq!(owners(KetamaClient::Spymemcached), [272, 705]);
+}
