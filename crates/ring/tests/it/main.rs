@@ -17,5 +17,6 @@ mod properties;
 mod ranges;
 mod rules;
 mod scale;
+mod strategy;
 mod tokens;
 mod vectors;

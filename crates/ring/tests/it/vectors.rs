@@ -780,7 +780,12 @@ fn c07_vectors_are_what_this_build_makes() {
 }
 
 /// Those of snapshots, which the tests of `annulus-proto` make and compare.
-const MADE_BY_PROTO: [&str; 3] = ["snapshots.json", "deltas.json", "refusals.json"];
+const MADE_BY_PROTO: [&str; 4] = [
+    "snapshots.json",
+    "strategies.json",
+    "deltas.json",
+    "refusals.json",
+];
 
 /// No file is there that nothing checks, and they stay small enough to be carried along.
 #[test]
