@@ -73,10 +73,13 @@ pub struct SimulateRun {
     /// [default: slots]
     #[arg(long)]
     pub layout: Option<String>,
+    /// Place keys exactly as a running ring of this layout does, with the same limits
+    #[arg(long)]
+    pub live: bool,
     /// Divide the hash space into 2^K slots [default: 14]
     #[arg(long, value_name = "K")]
     pub slot_bits: Option<u8>,
-    /// Tokens per unit of weight [default: 256]
+    /// Tokens per unit of weight; with --live, for a node of weight 100 [default: 256]
     #[arg(long, value_name = "N")]
     pub tokens: Option<u32>,
     /// Hash function for keys [default: xxh3-64]
@@ -116,6 +119,12 @@ pub struct CompareArgs {
     /// Check published claims about consistent hashing by measurement
     #[arg(long, conflicts_with_all = ["keys", "trace", "nodes", "weights"])]
     pub claims: bool,
+    /// Compare the four layouts exactly as running rings apply them
+    #[arg(long, conflicts_with_all = ["hashes", "claims"])]
+    pub live: bool,
+    /// With --live: tokens for a node of weight 100 [default: 256]
+    #[arg(long, value_name = "N", requires = "live", conflicts_with_all = ["hashes", "claims"])]
+    pub tokens: Option<u32>,
     /// Who is there.
     #[command(flatten)]
     pub nodes: NodeArgs,
@@ -145,7 +154,7 @@ pub struct NodeArgs {
     /// Number of zones, assigned round-robin [default: 3]
     #[arg(long, value_name = "N")]
     pub zones: Option<usize>,
-    /// Node weights, repeated as needed [default: 1]
+    /// Node weights, repeated as needed [default: 1, or 100 with --live]
     #[arg(long, value_name = "W,..", value_delimiter = ',')]
     pub weights: Option<Vec<u32>>,
 }
@@ -233,6 +242,7 @@ impl SimulateRun {
     pub fn options(&self) -> Options {
         Options {
             layout: self.layout.clone(),
+            live: self.live.then_some(true),
             slot_bits: self.slot_bits,
             tokens: self.tokens,
             hash: self.hash.clone(),
@@ -250,6 +260,7 @@ impl CompareArgs {
     #[must_use]
     pub fn options(&self) -> Options {
         Options {
+            live: self.live.then_some(true),
             slot_bits: self.slot_bits,
             hash: self.hash.clone(),
             ..self.source.options(&self.nodes)
@@ -313,7 +324,11 @@ pub fn compare(global: &Global, args: &CompareArgs) -> Result {
         source: plan.source,
         timing,
     };
-    let report = compare::compare(&contest, &Bar::default())?;
+    let report = if args.live {
+        compare::compare_live(&contest, args.tokens, &Bar::default())?
+    } else {
+        compare::compare(&contest, &Bar::default())?
+    };
     finish(global, &report, charts)
 }
 

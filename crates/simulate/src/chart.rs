@@ -414,6 +414,8 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
                         title,
                         across: if name == "slots" {
                             "slots"
+                        } else if report.run.live {
+                            "tokens at weight 100"
                         } else {
                             "tokens per unit of weight"
                         },

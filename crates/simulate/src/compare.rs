@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use annulus_ring::List;
+use annulus_ring::{List, Strategy};
 use serde::Serialize;
 
 use crate::{
@@ -117,6 +117,38 @@ struct Trial {
 /// # Errors
 /// [`InputError`].
 pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison, InputError> {
+    let middle = contest.nodes.len() / 2;
+    run(contest, layouts(contest.slot_bits), middle, progress)
+}
+
+/// Compares the layouts of running rings; `tokens` is the count for a node of weight 100. The last
+/// node leaves, because a jump ring allows no other.
+///
+/// # Errors
+/// [`InputError`].
+pub fn compare_live(
+    contest: &Contest,
+    tokens: Option<u32>,
+    progress: &dyn Progress,
+) -> Result<Comparison, InputError> {
+    let bits = contest.slot_bits;
+    let live = |strategy| Layout::Live { strategy, bits };
+    let layouts = vec![
+        live(Strategy::Jump),
+        live(Strategy::Rendezvous),
+        Layout::parse_live("tokens", bits, tokens)?,
+        live(Strategy::Slots),
+    ];
+    let last = contest.nodes.len().saturating_sub(1);
+    run(contest, layouts, last, progress)
+}
+
+fn run(
+    contest: &Contest,
+    layouts: Vec<Layout>,
+    leaver: usize,
+    progress: &dyn Progress,
+) -> Result<Comparison, InputError> {
     let nodes = &contest.nodes;
     if nodes.len() < 2 {
         return Err(crate::error::setting(
@@ -131,11 +163,10 @@ pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison,
         let mut steps = cluster::after(nodes, &mut next, &event)?;
         Ok(steps.swap_remove(0))
     };
-    let leaver = &nodes[nodes.len() / 2].name;
+    let leaver = &nodes[leaver].name;
     let (more, fewer) = (step("join +1")?, step(&format!("drain {leaver}"))?);
     let mut trials = Vec::new();
     let mut left_out = Vec::new();
-    let layouts = layouts(contest.slot_bits);
     progress.start("maps", Some(layouts.len() as u64));
     for (done, layout) in (1..).zip(layouts) {
         match Trial::new(contest, layout, &more, &fewer) {
@@ -299,8 +330,8 @@ impl Report for Comparison {
         table.note("zones: whether the layout is zone-aware. Client state: size estimated from the layout.");
         if timed {
             table.note(
-                "ns: lookup time including hashing, best of 3. Rendezvous scores every node; token \
-                 rings use a",
+                "ns: lookup time including hashing, best of 3. Without --live, rendezvous scores every \
+                 node and token rings use a",
             );
             table.note(
                 "simple bucket index. See the benchmarks for the client library's lookup times.",

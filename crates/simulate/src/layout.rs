@@ -10,7 +10,7 @@
 use std::{fmt, num::NonZeroU32};
 
 use annulus_ring::{
-    Candidate, Handle, Ketama, List, Rendezvous, Slot, SlotTable,
+    Candidate, Handle, Ketama, List, Rendezvous, Slot, SlotTable, Strategy,
     hash::{SLOTS_OF_CRC16, crc16_hash_tag_slot},
     jump, place, slots, tokens,
 };
@@ -22,8 +22,10 @@ use crate::{
     hash::Hash,
 };
 
+mod live;
 mod ours;
 
+pub use live::LiveRing;
 pub use ours::Ring;
 
 /// Most buckets of modulo, weights unfolded.
@@ -53,6 +55,13 @@ pub enum Layout {
     Modulo,
     /// 16,384 slots by CRC-16, as Redis Cluster has them.
     RedisSlots,
+    /// A running ring: a strategy assigns 2^`bits` slots.
+    Live {
+        /// How slots are assigned.
+        strategy: Strategy,
+        /// k.
+        bits: u8,
+    },
 }
 
 /// How many replicas, and by which hash.
@@ -106,19 +115,35 @@ impl Layout {
         })
     }
 
+    /// Reads the layout of a running ring; `tokens` is the count for a node of weight 100.
+    ///
+    /// # Errors
+    /// [`InputError::Setting`] for what a running ring does not support.
+    pub fn parse_live(name: &str, bits: u8, tokens: Option<u32>) -> Result<Self, InputError> {
+        if !slots::SLOT_BITS.contains(&bits) {
+            return Err(setting("--slot-bits", bits, "1 to 20"));
+        }
+        let strategy = live::strategy(name, tokens)?;
+        Ok(Self::Live { strategy, bits })
+    }
+
     /// Whether it can place more than one copy, on other zones where there are some.
     #[must_use]
     pub fn replicates(self) -> bool {
-        matches!(
-            self,
-            Self::Slots { .. } | Self::Tokens { .. } | Self::Rendezvous
-        )
+        match self {
+            Self::Live { strategy, .. } => strategy != Strategy::Jump,
+            Self::Slots { .. } | Self::Tokens { .. } | Self::Rendezvous => true,
+            Self::Jump | Self::Ketama | Self::Modulo | Self::RedisSlots => false,
+        }
     }
 
     /// Whether nodes may differ in weight.
     #[must_use]
     pub fn weighs(self) -> bool {
-        self != Self::Jump
+        match self {
+            Self::Live { strategy, .. } => strategy != Strategy::Jump,
+            _ => self != Self::Jump,
+        }
     }
 
     /// The name alone.
@@ -132,6 +157,7 @@ impl Layout {
             Self::Ketama => "ketama",
             Self::Modulo => "modulo",
             Self::RedisSlots => "redis-slots",
+            Self::Live { strategy, .. } => strategy.name(),
         }
     }
 }
@@ -143,6 +169,7 @@ impl fmt::Display for Layout {
             Self::Tokens { per_weight: 1 } => "ring, 1 token".to_owned(),
             Self::Tokens { per_weight } => format!("ring, {per_weight} tokens"),
             Self::RedisSlots => "redis 16,384 slots".to_owned(),
+            Self::Live { strategy, bits } => format!("live {strategy}, 2^{bits} slots"),
             layout => layout.name().to_owned(),
         };
         f.pad(&text)
@@ -180,6 +207,8 @@ pub enum Map {
     },
     /// See [`Layout::RedisSlots`].
     Redis(Vec<Handle>),
+    /// See [`Layout::Live`].
+    Live(LiveRing),
 }
 
 impl Map {
@@ -215,7 +244,20 @@ impl Map {
                 "every weight is 0, so no node can own a key".to_owned(),
             ));
         }
+        if !layout.weighs() && nodes.iter().any(|node| node.weight != nodes[0].weight) {
+            return Err(refused(
+                "does not support weights; give every node the same weight".into(),
+            ));
+        }
         Ok(match layout {
+            Layout::Live { strategy, bits } => {
+                let previous = match previous {
+                    Some(Self::Live(ring)) => Some(ring),
+                    _ => None,
+                };
+                let ring = LiveRing::new(strategy, bits, settings, nodes, previous);
+                Self::Live(ring.map_err(refused)?)
+            }
             Layout::Slots { bits } => {
                 let current = match previous {
                     Some(Self::Slots { table, .. }) if (table.bits(), table.rf()) == (bits, rf) => {
@@ -255,13 +297,6 @@ impl Map {
                 Self::Ketama(ketama.map_err(|error| refused(error.to_string()))?)
             }
             Layout::Jump => {
-                let weights: std::collections::BTreeSet<_> =
-                    nodes.iter().map(|node| node.weight).collect();
-                if weights.len() > 1 {
-                    return Err(refused(
-                        "does not support weights; give every node the same weight".into(),
-                    ));
-                }
                 let handles = nodes.iter().map(|node| node.handle).collect();
                 Self::Numbered {
                     hash,
@@ -315,6 +350,7 @@ impl Map {
                 let slot = Slot::of(hash.hash(*seed, key), table.bits());
                 list.extend_from_slice(table.list(slot));
             }
+            Self::Live(ring) => list.extend_from_slice(ring.list(key)),
             Self::Ring(ring) => list.extend_from_slice(ring.list(key)),
             Self::Rendezvous(rendezvous) => *list = rendezvous.choose(key).list,
             Self::Ketama(ketama) => list.push(ketama.owner(key)),
@@ -344,10 +380,12 @@ impl Map {
     #[must_use]
     pub fn snapshot_bytes(&self, nodes: &Nodes) -> u64 {
         let width = handle_bits(nodes);
+        let table_bytes = |table: &SlotTable| {
+            (table.slot_count() as u64 * u64::from(table.rf()) * width).div_ceil(8)
+        };
         let carried = match self {
-            Self::Slots { table, .. } => {
-                (table.slot_count() as u64 * u64::from(table.rf()) * width).div_ceil(8)
-            }
+            Self::Slots { table, .. } => table_bytes(table),
+            Self::Live(ring) => table_bytes(&ring.table) + 8 * ring.token_count(nodes),
             Self::Ring(ring) => ring.token_count() as u64 * 8,
             Self::Redis(table) => (table.len() as u64 * width).div_ceil(8),
             Self::Rendezvous(_) | Self::Ketama(_) | Self::Numbered { .. } => 0,
@@ -361,11 +399,18 @@ impl Map {
     pub fn delta_bytes(&self, before: &Self, nodes: (&Nodes, &Nodes)) -> u64 {
         let changed = changed(nodes.0, nodes.1);
         let width = handle_bits(nodes.1);
+        let table_bytes = |old: &SlotTable, new: &SlotTable| {
+            let slots = annulus_ring::placement::diff(old, new).len() as u64;
+            // A changed slot is named by its distance from the one before: a byte or two.
+            slots * 2 + (slots * u64::from(new.rf()) * width).div_ceil(8)
+        };
         let carried = match (before, self) {
             (Self::Slots { table: old, .. }, Self::Slots { table: new, .. }) => {
-                let slots = annulus_ring::placement::diff(old, new).len() as u64;
-                // A changed slot is named by its distance from the one before: a byte or two.
-                slots * 2 + (slots * u64::from(new.rf()) * width).div_ceil(8)
+                table_bytes(old, new)
+            }
+            (Self::Live(old), Self::Live(new)) => {
+                let resent = nodes.1.iter().filter(|node| !nodes.0.contains(node));
+                table_bytes(&old.table, &new.table) + 8 * new.token_count(resent)
             }
             (Self::Redis(old), Self::Redis(new)) => {
                 let slots = old.iter().zip(new).filter(|(old, new)| old != new).count() as u64;

@@ -39,6 +39,8 @@ pub struct Options {
     pub node: Vec<NodeEntry>,
     /// The layout; slots.
     pub layout: Option<String>,
+    /// Model a running ring: weights default to 100, and `tokens` counts for that weight; false.
+    pub live: Option<bool>,
     /// k of slots; 14.
     pub slot_bits: Option<u8>,
     /// Tokens per unit of weight; 256.
@@ -150,6 +152,7 @@ impl Options {
                 base.node
             },
             layout: self.layout.or(base.layout),
+            live: self.live.or(base.live),
             slot_bits: self.slot_bits.or(base.slot_bits),
             tokens: self.tokens.or(base.tokens),
             hash: self.hash.or(base.hash),
@@ -176,11 +179,13 @@ impl Options {
     /// [`InputError`]: the first thing that makes no sense.
     pub fn plan(&self) -> Result<Plan, InputError> {
         let nodes = self.node_list()?;
-        let layout = Layout::parse(
-            self.layout.as_deref().unwrap_or("slots"),
-            self.slot_bits.unwrap_or(14),
-            self.tokens.unwrap_or(256),
-        )?;
+        let name = self.layout.as_deref().unwrap_or("slots");
+        let bits = self.slot_bits.unwrap_or(14);
+        let layout = if self.is_live() {
+            Layout::parse_live(name, bits, self.tokens)?
+        } else {
+            Layout::parse(name, bits, self.tokens.unwrap_or(256))?
+        };
         let usual = if layout.replicates() {
             nodes.len().min(3) as u8
         } else {
@@ -192,6 +197,13 @@ impl Options {
             seed: self.seed.unwrap_or(0),
             rf: self.rf.unwrap_or(usual),
         };
+        if self.is_live() && settings.hash == Hash::Fnv1a {
+            return Err(setting(
+                "--hash",
+                settings.hash,
+                "a hash that running rings support, such as xxh3-64",
+            ));
+        }
         let events = match &self.events {
             Some(texts) => texts
                 .iter()
@@ -208,6 +220,14 @@ impl Options {
         })
     }
 
+    fn is_live(&self) -> bool {
+        self.live == Some(true)
+    }
+
+    fn default_weight(&self) -> u32 {
+        if self.is_live() { 100 } else { 1 }
+    }
+
     /// One event of each kind that the layout can have.
     fn usual_events(&self, nodes: &Nodes, layout: Layout) -> Vec<Event> {
         let exists = |event: &Event| {
@@ -220,7 +240,15 @@ impl Options {
                 }
             })
         };
-        DEFAULT_EVENTS
+        let mut texts = DEFAULT_EVENTS.map(str::to_owned).to_vec();
+        if self.is_live() && layout.weighs() {
+            texts[3] = "weight n3 200".to_owned();
+        } else if self.is_live() {
+            // Only the last node can leave a jump ring.
+            let last = &nodes[nodes.len() - 1].name;
+            texts = vec![format!("drain {last}"), "join +1".to_owned()];
+        }
+        texts
             .iter()
             .map(|text| text.parse::<Event>().expect("the defaults are events"))
             .filter(exists)
@@ -231,7 +259,11 @@ impl Options {
         if self.node.is_empty() {
             let count = self.nodes.unwrap_or(12);
             let zones = self.zones.unwrap_or(3.min(count));
-            return cluster::regular(count, zones, self.weights.as_deref().unwrap_or(&[1]));
+            return cluster::regular(
+                count,
+                zones,
+                self.weights.as_deref().unwrap_or(&[self.default_weight()]),
+            );
         }
         if self.nodes.is_some() || self.zones.is_some() || self.weights.is_some() {
             let expected = "either nodes, zones and weights, or [[node]] entries";
@@ -254,7 +286,7 @@ impl Options {
                 handle: Handle(at as u16),
                 name: entry.name.clone(),
                 zone: zone.unwrap_or_else(|| Zone::new("z1").expect("a name")),
-                weight: cluster::checked(entry.weight.unwrap_or(1))?,
+                weight: cluster::checked(entry.weight.unwrap_or(self.default_weight()))?,
             })
         };
         let nodes: Nodes = self

@@ -118,14 +118,17 @@ pub(super) fn rendezvous(
     seed: u64,
     rf: u8,
 ) -> Result<Rendezvous, tokens::TokensError> {
+    Rendezvous::new(hash, seed, rf, &ring_nodes(nodes))
+}
+
+pub(super) fn ring_nodes(nodes: &[Node]) -> Vec<RendezvousNode> {
     let node = |node: &Node| RendezvousNode {
         node_id: node.name.clone(),
         handle: node.handle,
         zone: node.zone.clone(),
         weight: node.weight,
     };
-    let nodes: Vec<_> = nodes.iter().map(node).collect();
-    Rendezvous::new(hash, seed, rf, &nodes)
+    nodes.iter().map(node).collect()
 }
 
 pub(super) fn ketama(nodes: &[Node]) -> Result<Ketama, annulus_ring::ketama::KetamaError> {

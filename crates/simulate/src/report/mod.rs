@@ -55,6 +55,9 @@ pub struct Simulation {
 pub struct Run {
     /// The layout with its size.
     pub layout: String,
+    /// Whether it models a running ring.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub live: bool,
     /// Hash of keys.
     pub hash: String,
     /// Replicas of a key.
@@ -174,7 +177,7 @@ pub struct Later {
 pub struct Swept {
     /// "slots" or "tokens".
     pub name: String,
-    /// 2^k, or tokens per unit of weight.
+    /// 2^k, or tokens per unit of weight (at weight 100 in a running ring).
     pub pieces: u64,
     /// Pieces per node.
     pub per_node: f64,

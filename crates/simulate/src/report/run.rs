@@ -1,5 +1,7 @@
 //! Builds a map for each step of a plan and measures the keys against them.
 
+use annulus_ring::Strategy;
+
 use super::{
     Extras, Simulation,
     summary::{Span, World},
@@ -104,7 +106,10 @@ fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, I
         .into_iter()
         .filter(|tokens| weights * u64::from(*tokens) <= 1 << 20)
         .map(|per_weight| Layout::Tokens { per_weight });
-    let layouts: Vec<Layout> = slots.chain(tokens).collect();
+    let layouts: Vec<Layout> = match plan.settings.layout {
+        Layout::Live { strategy, bits } => live_sweep(plan, strategy, bits),
+        _ => slots.chain(tokens).collect(),
+    };
     progress.start("varying slot and token counts", Some(layouts.len() as u64));
     let mut maps = Vec::new();
     for (done, layout) in (1..).zip(layouts) {
@@ -118,4 +123,21 @@ fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, I
         progress.at(done);
     }
     Ok(maps)
+}
+
+/// Varies the token count of a token ring and the slot count of any other, within the ring's limits.
+fn live_sweep(plan: &Plan, strategy: Strategy, bits: u8) -> Vec<Layout> {
+    let variants: Vec<_> = match strategy {
+        Strategy::Tokens { .. } => SWEEP_TOKENS
+            .map(|count| (Strategy::Tokens { count }, bits))
+            .into(),
+        _ => SWEEP_BITS.map(|bits| (strategy, bits)).into(),
+    };
+    let weights = || plan.nodes.iter().map(|node| node.weight);
+    variants
+        .into_iter()
+        .filter(|(_, bits)| 1 << bits >= plan.nodes.len())
+        .filter(|(strategy, bits)| strategy.check(*bits, weights()).is_ok())
+        .map(|(strategy, bits)| Layout::Live { strategy, bits })
+        .collect()
 }

@@ -38,6 +38,7 @@ impl World<'_> {
         let Stage { nodes, map } = &self.stages[0];
         Run {
             layout: self.plan.settings.layout.to_string(),
+            live: matches!(self.plan.settings.layout, Layout::Live { .. }),
             hash: hash_name(self.plan.settings),
             rf: self.plan.settings.rf,
             nodes: nodes.len(),
@@ -243,6 +244,12 @@ impl World<'_> {
                             ring.token_count(),
                         )
                     }
+                    Map::Live(ring) => match ring.strategy {
+                        annulus_ring::Strategy::Tokens { count } => {
+                            ("tokens", count as usize, ring.token_count(nodes) as usize)
+                        }
+                        _ => ("slots", ring.table.slot_count(), ring.table.slot_count()),
+                    },
                     _ => ("", 0, 0),
                 };
                 Swept {

@@ -292,6 +292,10 @@ impl Simulation {
                 bytes(swept.snapshot_bytes_estimate as f64),
             ]);
         }
+        if self.run.live {
+            table.note("count: the ring's slots, or the tokens of a node of weight 100.");
+            return table;
+        }
         table.note(
             "tokens: per unit of weight. Four times as many tokens halve the CV. Slots are \
              assigned evenly:",
