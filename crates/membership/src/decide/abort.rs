@@ -4,7 +4,7 @@
 use annulus_ring::Step;
 
 use super::Decision;
-use crate::{Change, ChangeId, ChangePhase, Event, Rejection, RingState};
+use crate::{Change, ChangeId, ChangePhase, Event, Rejection, RingState, chain};
 
 pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejection> {
     let record = ring
@@ -57,6 +57,14 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
 
 /// Aborts a change that took effect in an earlier link: stops the running link and queues `undo`.
 fn walk_back(ring: &RingState, id: ChangeId, undo: &Change) -> Result<Decision, Rejection> {
+    if let Some(later) = chain::overridden_by(ring, id) {
+        return Ok(Decision {
+            events: vec![Event::ChangeWithdrawn { id }],
+            notes: vec![format!(
+                "nothing moves back, because change {later} overrides this one"
+            )],
+        });
+    }
     let Decision { mut events, .. } = super::change(ring, undo, None)?;
     events.push(Event::ChangeWithdrawn { id });
     match ring.transition.as_ref().map(|transition| transition.step) {

@@ -6,14 +6,14 @@ use annulus_ring::{Handle, NodeId, SessionId, Step, TransitionId};
 
 use super::Decision;
 use crate::{
-    ChangePhase, ChangeRecord, Event, Evidence, EvidenceFault, Rejection, RingState,
+    ChangePhase, ChangeRecord, Event, Evidence, EvidenceFault, Rejection, RingState, State,
     TransitionState, cache,
     evidence::{self, Barrier, Proof},
 };
 
 pub(super) fn decide(
+    state: &State,
     ring: &RingState,
-    now_ms: u64,
     id: TransitionId,
     from_step: Step,
     evidence: &Evidence,
@@ -42,7 +42,7 @@ pub(super) fn decide(
         }
     }
     if from_step == Step::Switched {
-        let left_ms = soak_left_ms(ring, transition, now_ms);
+        let left_ms = soak_left_ms(ring, transition, state.ring_time_ms);
         if left_ms > 0 {
             return Err(Rejection::Soaking { left_ms });
         }
@@ -51,7 +51,7 @@ pub(super) fn decide(
     let said: BTreeMap<&NodeId, Option<u16>> =
         nodes.map(|said| (&said.node, said.hit_permille)).collect();
     let hits = |node: &NodeId| said.get(node).copied().flatten();
-    let barrier = cache::barrier(ring, transition, now_ms, hits);
+    let barrier = cache::barrier(state, ring, transition, hits);
     check(ring, transition.session(), &barrier, evidence)
         .map_err(|reason| Rejection::Evidence { reason })?;
     let event = match (from_step.next(), transition.withdrawn) {

@@ -146,7 +146,7 @@ impl State {
                     .rings
                     .get(name)
                     .ok_or_else(|| Rejection::UnknownRing { ring: name.clone() })?;
-                decide_ring(name, ring, self.ring_time_ms, command)
+                decide_ring(self, name, ring, command)
             }
         }
     }
@@ -182,11 +182,12 @@ impl State {
 }
 
 fn decide_ring(
+    state: &State,
     name: &RingName,
     ring: &RingState,
-    now_ms: u64,
     command: &RingCommand,
 ) -> Result<Decision, Rejection> {
+    let now_ms = state.ring_time_ms;
     if ring.conversion.is_some() && names_slots(command) {
         return Err(Rejection::Converting);
     }
@@ -235,7 +236,7 @@ fn decide_ring(
             transition,
             from_step,
             evidence,
-        } => advance::decide(ring, now_ms, *transition, *from_step, evidence),
+        } => advance::decide(state, ring, *transition, *from_step, evidence),
         RingCommand::HandOver(hand_over) => hand_over::decide(ring, hand_over),
         RingCommand::Abort { change } => abort::decide(ring, *change),
         RingCommand::Replan {

@@ -248,7 +248,7 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     if left_ms > 0 {
         sentences.push(format!("warm-up: {} s left", left_ms.div_ceil(1000)));
     }
-    let evidence = gather(ring, transition, reports, state.ring_time_ms);
+    let evidence = gather(state, ring, transition, reports);
     for gap in evidence.err().into_iter().flatten() {
         let heard = heard(reports.node(&gap.node), now_ms);
         let node = &gap.node;

@@ -16,7 +16,7 @@ use annulus_ring::{NodeId, RingKind, Step};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    RingConfig, RingState, TransitionState,
+    RingConfig, RingState, State, TransitionState,
     evidence::{self, Barrier, Proof},
     rejection::Rejection,
 };
@@ -108,18 +108,29 @@ pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, no
     (transition.step_since_ms + ring.config.warm_up.limit_ms()).saturating_sub(now_ms)
 }
 
-/// Whom the present step waits for, by the ring's kind. `now_ms` is ring time; `hits` tells a
+/// Whom the present step waits for, by the ring's kind. `hits` tells a
 /// gainer's hits of 1,000 lookups, where it reported them.
 pub(crate) fn barrier(
+    state: &State,
     ring: &RingState,
     transition: &TransitionState,
-    now_ms: u64,
     hits: impl Fn(&NodeId) -> Option<u16>,
 ) -> Barrier {
     let mut barrier = evidence::barrier(ring, transition);
     if !ring.config.is_cache() {
         return barrier;
     }
+    if state.rules().skips_stopped_cache_owners {
+        let stopped = ring
+            .burials()
+            .filter(|(_, burial)| burial.stopped.is_some());
+        for member in stopped.filter_map(|(node, _)| ring.members.get(node)) {
+            if !transition.lists(member.handle) {
+                barrier.nodes.remove(&member.node_id);
+            }
+        }
+    }
+    let now_ms = state.ring_time_ms;
     let warm = || {
         let wanted = ring.config.warm_up.hit_ratio_permille();
         let enough = |node| wanted.is_some_and(|wanted| hits(node) >= Some(wanted));

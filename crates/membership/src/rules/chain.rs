@@ -141,6 +141,35 @@ pub(crate) fn led_by_holder(ring: &RingState, slot: Slot, mut to: List) -> SlotC
     SlotChange { slot, to }
 }
 
+/// Whether both changes assign the same setting, so that the later one overrides the earlier.
+fn same_setting(one: &Change, other: &Change) -> bool {
+    let assigns = matches!(
+        one,
+        Change::Weight { .. }
+            | Change::Zone { .. }
+            | Change::Replication { .. }
+            | Change::Layout { .. }
+    );
+    assigns && one.kind() == other.kind() && one.node() == other.node()
+}
+
+/// The later change that gives the setting of change `id` another value.
+pub(crate) fn overridden_by(ring: &RingState, id: ChangeId) -> Option<ChangeId> {
+    let change = &ring.changes.get(&id)?.change;
+    let mut canceled = id;
+    let mut last = None;
+    for (later, record) in ring.changes.range(id..).skip(1) {
+        let failed = matches!(record.phase, ChangePhase::Aborted | ChangePhase::Refused(_));
+        if record.after == Some(canceled) {
+            // The remaining steps of a gradual change are canceled with it.
+            canceled = *later;
+        } else if !failed && same_setting(change, &record.change) {
+            last = (record.change != *change).then_some(*later);
+        }
+    }
+    last
+}
+
 impl RingState {
     /// The changes that have taken effect and wait for the end of the chain.
     pub fn chained(&self) -> impl Iterator<Item = ChangeId> {
@@ -155,9 +184,15 @@ impl RingState {
     /// before the transition's table and settings are applied.
     pub(crate) fn finish_link(&mut self, transition: &TransitionState) {
         let transitions_left = transition.afterwards.transitions_left;
-        for id in &transition.changes {
+        for (at, id) in transition.changes.iter().enumerate() {
             let record = self.changes.get(id).filter(|_| transitions_left > 0);
-            let undo = record.and_then(|record| self.inverse(&record.change));
+            let undo = record.and_then(|record| {
+                // An earlier change of this transition may have set the value that this one replaced.
+                let earlier = transition.changes[..at].iter();
+                let mut earlier = earlier.filter_map(|id| Some(&self.changes.get(id)?.change));
+                let previous = earlier.rfind(|other| same_setting(other, &record.change));
+                previous.cloned().or_else(|| self.inverse(&record.change))
+            });
             match self.changes.get_mut(id) {
                 Some(record) if undo.is_some() => record.undo = undo,
                 _ => self.set_phase(*id, ChangePhase::Done),

@@ -19,14 +19,21 @@ pub(crate) struct Rules {
     pub(crate) snapshot_format: u32,
     /// The placement version in published snapshots.
     pub(crate) placement_version: u32,
+    /// Whether a cache ring's transition proceeds without an outgoing owner that is declared dead
+    /// and stopped. A slot with one replica cannot fail over, so it would wait forever.
+    pub(crate) skips_stopped_cache_owners: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
 const LEVEL_1: Rules = Rules {
     snapshot_format: 1,
     placement_version: 1,
+    skips_stopped_cache_owners: false,
 };
-const LEVEL_2: Rules = LEVEL_1;
+const LEVEL_2: Rules = Rules {
+    skips_stopped_cache_owners: true,
+    ..LEVEL_1
+};
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2];
 
 const _: () = assert!(

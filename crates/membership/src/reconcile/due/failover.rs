@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Availability, Handle, Member, NodeId, SessionId, Slot};
+use annulus_ring::{Availability, Handle, Member, NodeId, SessionId, Slot, Step};
 
 use super::{FAILOVER_BUDGET_MS, current};
 use crate::{
@@ -23,11 +23,23 @@ pub(crate) struct Orphans {
 
 /// The next failover, if an owner is down and enough others are there.
 pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    if !reports.may_begin_wave(now_ms) {
+    // A cache fails over by an ordinary handover, which a pause or a moving slot forbids.
+    let is_cache = ring.config.is_cache();
+    if !reports.may_begin_wave(now_ms) || (is_cache && ring.paused.is_some()) {
         return None;
     }
     let orphans = orphans(ring, reports, now_ms);
-    orphans.into_iter().find_map(|(owner, orphans)| {
+    orphans.into_iter().find_map(|(owner, mut orphans)| {
+        if is_cache {
+            orphans.by_successor.retain(|successor, slots| {
+                slots.retain(|slot| {
+                    let sets = ring.sets(*slot);
+                    sets.step
+                        .is_none_or(|step| step == Step::Prepared && sets.new[0] == *successor)
+                });
+                !slots.is_empty()
+            });
+        }
         let most = |(_, slots): &(&Handle, &Vec<Slot>)| slots.len();
         let (successor, slots) = orphans.by_successor.iter().max_by_key(most)?;
         let (owner, successor) = (
@@ -35,7 +47,7 @@ pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
             ring.by_handle(*successor)?.node_id.clone(),
         );
         let up_to = |most| slots.iter().copied().take(most).collect();
-        Some(RingCommand::HandOver(if ring.config.is_cache() {
+        Some(RingCommand::HandOver(if is_cache {
             // Nobody is to refuse anything, and nothing is read: a change of order is all of it.
             HandOver::Begin {
                 owner,

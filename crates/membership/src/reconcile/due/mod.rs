@@ -308,7 +308,7 @@ fn transition_due(
     if transition.step == Step::Switched && soak_left_ms(ring, transition, state.ring_time_ms) > 0 {
         return None;
     }
-    let evidence = gather(ring, transition, reports, state.ring_time_ms).ok()?;
+    let evidence = gather(state, ring, transition, reports).ok()?;
     Some(RingCommand::Advance {
         transition: transition.id,
         from_step: transition.step,

@@ -4,7 +4,8 @@ use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, TransitionState, cache,
+    CopyEvidence, Evidence, NodeEvidence, NodeReport, Reports, RingState, State, TransitionState,
+    cache,
     evidence::{Barrier, Proof, RootBuilder, ranges_of},
 };
 
@@ -30,12 +31,12 @@ pub(crate) enum Missing {
     Ranges(usize, Proof),
 }
 
-/// The evidence for the next step, or what it lacks. `ring_time_ms` is ring time. O(ranges that move x rf).
+/// The evidence for the next step, or what it lacks. O(ranges that move x rf).
 pub(crate) fn gather(
+    state: &State,
     ring: &RingState,
     transition: &TransitionState,
     reports: &Reports,
-    ring_time_ms: u64,
 ) -> Result<Evidence, Vec<Gap>> {
     let session_hits = |node: &NodeId| {
         let asked =
@@ -46,7 +47,7 @@ pub(crate) fn gather(
             .filter(|(session, _)| *session == transition.session())
     };
     let hits = |node: &NodeId| session_hits(node).map(|(_, permille)| permille);
-    let barrier = cache::barrier(ring, transition, ring_time_ms, hits);
+    let barrier = cache::barrier(state, ring, transition, hits);
     let session = transition.session();
     let mut nodes = Vec::new();
     let mut gaps = Vec::new();
