@@ -6,6 +6,7 @@ mod begin_empty;
 mod conversion;
 mod failover;
 mod failures;
+mod layouts;
 mod plans;
 mod quorums;
 mod scenarios;

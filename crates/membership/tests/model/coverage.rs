@@ -16,7 +16,6 @@ pub type Edge = (String, String, String);
 
 /// Names of rejections that nothing gives now: each must stay unseen, or leave the list.
 const UNREACHABLE: &[(&str, &str)] = &[
-    ("OnlySlots", "no ring of these worlds is a cache"),
     ("NotActive", "no rule gives it; kept since logs may hold it"),
     (
         "Assign",

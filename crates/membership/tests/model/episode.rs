@@ -3,6 +3,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use annulus_membership::RingState;
 use annulus_ring::NodeId;
 use fastrand::Rng;
 
@@ -115,6 +116,58 @@ impl Episode {
             self.say(&format!("found strict {}", names.join(" ")));
         }
         self.say(&format!("found accept {}", names.join(" ")));
+    }
+
+    /// A ring that starts in one layout and is converted to others. It has enough nodes for a
+    /// conversion to replace whole replica sets.
+    fn varies_layout(&mut self, turn: u64) {
+        let (layout, kind, rfs) = [
+            ("tokens:8", "durable", [2, 3]),
+            ("slots", "durable", [2, 3]),
+            ("jump", "cache", [1, 1]),
+            ("rendezvous", "durable", [2, 3]),
+            ("tokens:1", "durable", [2, 2]),
+            ("tokens:8", "cache", [1, 2]),
+            ("slots", "durable", [2, 2]),
+        ][(turn % 7) as usize];
+        let (rf, zones) = (rfs[self.chance.usize(..2)], self.chance.usize(1..4));
+        let (bits, seed) = (self.chance.u8(3..5), self.chance.u8(..));
+        self.say("upgrades");
+        self.say(&format!(
+            "ring layout={layout} kind={kind} bits={bits} rf={rf} seed={seed} soak=1500 grace=500"
+        ));
+        (0..8).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % zones + 1)));
+        self.draw_only("layout", 1);
+        self.say("found accept n5 n1 n2 n3 n4 n0 n6");
+        if turn.is_multiple_of(2) {
+            // Too many tokens.
+            self.say("weight n0 10000");
+            self.say("layout tokens:16384");
+            self.say("abort 1");
+            self.say("abort 2");
+        }
+        for to in ["tokens:3", "rendezvous", "tokens:2"] {
+            if kind == "durable" {
+                self.starts_chain(to);
+            }
+            self.draw(MOVES / 5);
+            self.say("rests");
+        }
+    }
+
+    /// Runs a conversion into a later link, which random moves alone rarely reach.
+    fn starts_chain(&mut self, layout: &str) {
+        self.say(&format!("layout {layout}"));
+        let is_first_link = |ring: &RingState| ring.chain.is_none() && ring.transition.is_some();
+        for _ in 0..80 {
+            self.say("goes");
+            if !self.world.ring_state().is_some_and(is_first_link) {
+                break;
+            }
+        }
+        self.draw_only("forges", 2);
+        (0..self.chance.u8(..40)).for_each(|_| self.say("goes"));
+        self.say("forges step-too-early 0");
     }
 
     fn crowds(&mut self, kind: u64) {
@@ -315,6 +368,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
         119..124 => episode.fails_over(),
         124..128 => episode.begins_anew(),
         kind if kind % 24 == 17 => episode.plans(),
+        kind if kind % 4 == 2 => episode.varies_layout(number / 4),
         _ => {
             episode.begins();
             episode.draw(MOVES);

@@ -138,6 +138,25 @@ fn every_promise_holds_through_random_changes_and_failures() {
     );
 }
 
+/// The short run above has too few episodes to reach every layout and an aborted chain.
+#[test]
+fn every_promise_holds_on_every_layout() {
+    let seed = number("ANNULUS_MODEL_SEED", 1);
+    let mut coverage = Coverage::default();
+    for turn in 0..14 {
+        let number = 202 + 4 * turn;
+        let run = episode::play(seed, number, None);
+        if let Some(violation) = run.violation {
+            tell(seed, number, run.moves, violation);
+        }
+        coverage.add(run.coverage);
+    }
+    for verb in ["layout", "abort-chained"] {
+        assert!(coverage.verbs[verb].1 > 0, "no {verb} was accepted");
+    }
+    assert!(coverage.step_edges.keys().any(|edge| edge.1 == "Realign"));
+}
+
 /// What once broke a promise is kept as a scenario, and replayed.
 #[test]
 fn scenarios_that_broke_a_promise_break_none_now() {

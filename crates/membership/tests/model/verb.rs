@@ -126,7 +126,7 @@ fn lingers(world: &World) -> u8 {
             Step::Joint => 3,
             Step::Prepared | Step::Writing | Step::Switched => 1,
         },
-        None if ring.changes.values().any(waits) => 4,
+        None if ring.chain.is_some() || ring.changes.values().any(waits) => 4,
         None => 1,
     }
 }

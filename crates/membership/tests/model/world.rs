@@ -82,6 +82,8 @@ pub struct World {
     memory: Memory,
     pub coverage: Coverage,
     pub violation: Option<Violation>,
+    /// Whether random moves change the layout.
+    pub varies_layout: bool,
     pub planted: Option<Planted>,
 }
 
@@ -108,6 +110,7 @@ impl World {
             memory: Memory::default(),
             coverage: Coverage::default(),
             violation: None,
+            varies_layout: false,
             planted: None,
         }
     }
@@ -115,6 +118,10 @@ impl World {
     /// None before it was created.
     pub fn ring_state(&self) -> Option<&RingState> {
         self.state.rings.get(&self.ring)
+    }
+
+    pub fn is_cache(&self) -> bool {
+        self.ring_state().is_some_and(|ring| ring.config.is_cache())
     }
 
     pub fn fresh_id(&mut self) -> u128 {
@@ -456,7 +463,9 @@ impl World {
             report: node.report.clone(),
         };
         let lost = promises::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
-        if let Err(what) = lost {
+        if let Err(what) = lost
+            && !ring.config.is_cache()
+        {
             self.fail("LAST-COPY", what);
         }
         Some(letter)

@@ -14,8 +14,8 @@ use annulus_membership::{
     found_command, founders, greet, tick_due,
 };
 use annulus_ring::{
-    Checksum, ClusterId, Endpoint, HashName, NodeId, Replication, RingKind, RingName, Snapshot,
-    Step, Weight, Zone,
+    Checksum, ClusterId, Endpoint, FeatureLevel, HashName, NodeId, Replication, RingKind, RingName,
+    Snapshot, Step, Weight, Zone,
 };
 use node::Node;
 use promises::Promises;
@@ -41,6 +41,10 @@ pub struct World {
 
 impl World {
     pub fn new(config: RingConfig) -> Self {
+        Self::at_level(FeatureLevel::FIRST, config)
+    }
+
+    pub fn at_level(level: FeatureLevel, config: RingConfig) -> Self {
         let ring = RingName::new("test").unwrap();
         let mut world = Self {
             state: State::new(),
@@ -61,6 +65,7 @@ impl World {
                 cluster_id: ClusterId(7),
             },
         );
+        world.apply(None, Command::RaiseLevel { level });
         world
             .ring_command(RingCommand::Create {
                 config,
@@ -415,6 +420,7 @@ impl World {
     pub fn is_at_rest(&self) -> bool {
         let ring = self.ring_state();
         ring.transition.is_none()
+            && ring.chain.is_none()
             && ring.wave.is_none()
             && ring.retained.is_empty()
             && ring

@@ -261,17 +261,7 @@ pub const VERBS: &[Verb] = &[
         },
         act: |world, words| {
             let changes: Vec<Change> = words.all().split(", ").filter_map(planned).collect();
-            let Some(ring) = world.ring_state() else {
-                return;
-            };
-            match plan_command(&world.ring, ring, &changes) {
-                Ok(command) => {
-                    world.request(command);
-                }
-                Err(rejection) => {
-                    world.refuse(&rejection);
-                }
-            }
+            plans(world, &changes);
         },
     },
     Verb {
@@ -329,7 +319,21 @@ pub const VERBS: &[Verb] = &[
     },
 ];
 
-fn asks(world: &mut World, change: Change) {
+pub fn plans(world: &mut World, changes: &[Change]) {
+    let Some(ring) = world.ring_state() else {
+        return;
+    };
+    match plan_command(&world.ring, ring, changes) {
+        Ok(command) => {
+            world.request(command);
+        }
+        Err(rejection) => {
+            world.refuse(&rejection);
+        }
+    }
+}
+
+pub fn asks(world: &mut World, change: Change) {
     world.request(RingCommand::Change {
         change,
         expected_layout_epoch: None,

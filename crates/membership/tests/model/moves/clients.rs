@@ -28,7 +28,11 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "client",
         weight: 24,
-        draw: |_, chance| {
+        draw: |world, chance| {
+            // These clients expect durable reads.
+            if world.is_cache() {
+                return None;
+            }
             let (intent, news) = (one_of(INTENTS, chance)?.0, one_of(NEWS, chance)?.0);
             let (client, key) = (chance.usize(..CLIENTS), chance.usize(..KEYS));
             Some(format!("{client} {intent} k{key} {news}"))

@@ -9,6 +9,7 @@ use super::clients::all_are_served;
 use crate::{
     coverage::Failure,
     node::Node,
+    promises::layout,
     verb::{Verb, plain},
     world::{ON_ITS_WAY, World},
 };
@@ -153,7 +154,12 @@ fn rests(world: &mut World) {
             // An owner that begins its reign only now is followed by those who acted before it.
             world.everybody_acts();
             world.everybody_acts();
-            all_are_served(world);
+            if !world.is_cache() {
+                all_are_served(world);
+            }
+            if let Some(Err(what)) = world.ring_state().map(layout::at_rest) {
+                world.fail("LAYOUT", what);
+            }
             return;
         }
         let acted = world.leader_acts();
@@ -303,6 +309,7 @@ fn at_rest(world: &World) -> bool {
     };
     let mut reports = world.reports.clone();
     ring.transition.is_none()
+        && ring.chain.is_none()
         && ring.wave.is_none()
         && ring.conversion.is_none()
         && ring.retained.is_empty()

@@ -6,6 +6,7 @@ mod clients;
 mod crowd;
 mod forged;
 pub mod forgeries;
+mod layouts;
 mod leaders;
 mod operators;
 mod setup;
@@ -25,6 +26,7 @@ pub const TABLES: &[&[Verb]] = &[
     setup::VERBS,
     operators::VERBS,
     changes::VERBS,
+    layouts::VERBS,
     agents::VERBS,
     clients::VERBS,
     leaders::VERBS,

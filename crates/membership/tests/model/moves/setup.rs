@@ -3,9 +3,9 @@
 use annulus_membership::{
     Birth, Command, Outcome, Registration, RingCommand, RingConfig, found_command, founders,
 };
-use annulus_ring::{ClusterId, Endpoint, NodeId, Replication, Weight, Zone};
+use annulus_ring::{ClusterId, Endpoint, NodeId, Replication, RingKind, Weight, Zone};
 
-use super::any_node;
+use super::{any_node, layouts::strategy};
 use crate::{
     verb::{Verb, Words},
     world::World,
@@ -100,6 +100,15 @@ pub fn config(words: Words<'_>) -> RingConfig {
         soak_ms: number("soak", 1_000),
         grace_ms: number("grace", 2_000),
         safety_window_ms: words.option("window").and_then(|word| word.parse().ok()),
+        strategy: words
+            .option("layout")
+            .and_then(strategy)
+            .unwrap_or_default(),
+        kind: match words.option("kind") {
+            Some("cache") => RingKind::Cache,
+            _ => RingKind::Durable,
+        },
+        seed: number("seed", 0),
         ..RingConfig::default()
     }
 }

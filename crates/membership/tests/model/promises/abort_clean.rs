@@ -50,6 +50,14 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
             phase => return Err(format!("change {id} is {phase:?} after the abort")),
         }
     }
+    // A chained change belongs to an earlier transition.
+    let named = match command {
+        Some(RingCommand::Abort { change }) => Some(change),
+        _ => was.withdrawn.as_ref(),
+    };
+    if let Some(id) = named.filter(|id| !was.changes.contains(id)) {
+        aborted += usize::from(withdrawn(id) == Some(&ChangePhase::Aborted));
+    }
     ensure(aborted == usize::from(!replanned), || {
         format!("{aborted} changes were withdrawn by one abort")
     })

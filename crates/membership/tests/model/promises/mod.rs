@@ -7,6 +7,7 @@ mod epoch_chain;
 mod evidence;
 mod exactly_once;
 pub mod last_copy;
+pub mod layout;
 mod no_lost_write;
 mod nothing_else;
 mod one_owner;
@@ -149,11 +150,19 @@ const PROMISES: &[(&str, Check)] = &[
     ("ABORT-CLEAN", abort_clean::check),
     ("LAST-COPY", last_copy::check),
     ("QUEUE", queue::check),
+    ("LAYOUT", layout::check),
 ];
+
+/// The invariants about data, which a cache ring is allowed to lose.
+const DURABLE_ONLY: &[&str] = &["EVIDENCE", "ONE-OWNER", "NO-LOST-WRITE", "LAST-COPY"];
 
 /// The first promise that is broken.
 pub fn judge(seen: &Seen<'_>, memory: &Memory) -> Option<Violation> {
+    let is_cache = seen.rings().is_some_and(|(ring, _)| ring.config.is_cache());
     PROMISES.iter().find_map(|(promise, check)| {
+        if is_cache && DURABLE_ONLY.contains(promise) {
+            return None;
+        }
         let what = check(seen, memory).err()?;
         Some(Violation { promise, what })
     })

@@ -1,5 +1,5 @@
 //! ONE-TRANSITION: at most one transition and one wave at a time, and one does not take the other's
-//! place; a change runs exactly while its transition does.
+//! place; a change runs exactly while its transition or its chain does.
 
 use annulus_membership::{ChangePhase, HandOver, RingCommand};
 
@@ -43,7 +43,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         let named = running
             .filter(|one| one.changes.contains(id))
             .map(|one| one.id);
-        ensure(runs == named, || {
+        let is_chained = after.chain.is_some() && record.undo.is_some() && named.is_none();
+        ensure(runs == named || is_chained, || {
             format!("change {id} runs in {runs:?}, and {named:?} names it")
         })?;
         let was = before.changes.get(id).map(|record| &record.phase);
@@ -62,9 +63,10 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     if let Some((was, _)) = ended(before, after, Some(command)) {
         let one = was.id;
         let still = |record: &annulus_membership::ChangeRecord| matches!(record.phase, ChangePhase::Running(id) if id == one);
-        ensure(!after.changes.values().any(still), || {
-            format!("transition {one} ended and its change runs")
-        })?;
+        ensure(
+            after.chain.is_some() || !after.changes.values().any(still),
+            || format!("transition {one} ended and its change runs"),
+        )?;
     }
     Ok(())
 }

@@ -38,7 +38,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 .old
                 .first()
                 .is_some_and(|owner| sets.new.contains(owner));
-            ensure(led && !stays, || {
+            let starts_cold =
+                after.config.is_cache() && as_set(sets.old).is_disjoint(&as_set(sets.new));
+            ensure((led || starts_cold) && !stays, || {
                 format!("slot {slot}: the owner stays, or the new one never held it")
             })?;
         }

@@ -1,6 +1,7 @@
 //! The tables of forgeries: a name, and what is proposed in the world as it is. `pick` chooses among
 //! what fits. To have a new rule tried, add a line that breaks it and nothing else.
 
+mod chains;
 mod conversions;
 mod copies;
 mod plans;
@@ -26,6 +27,7 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
         conversions::FORGERIES,
         replans::FORGERIES,
         words::FORGERIES,
+        chains::FORGERIES,
     ]
     .into_iter()
     .flatten()
@@ -41,6 +43,7 @@ pub fn rare() -> impl Iterator<Item = &'static Forgery> {
         copies::FORGERIES,
         replans::FORGERIES,
         conversions::FORGERIES,
+        chains::FORGERIES,
     ]
     .into_iter()
     .flatten()

@@ -100,7 +100,7 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     // All copies in fewer zones than there are.
     ("target-that-is-narrow", |world, pick| {
-        let ring = founded(world)?;
+        let ring = assigned(world)?;
         let candidates = fold::fold(ring).candidates;
         let zone_of = |handle: &Handle| {
             let mut all = candidates.iter();
@@ -126,6 +126,7 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     // Legal where the old list is whole: an assigner may leave as much as it likes as it is.
     ("target-that-is-lazy", |world, pick| {
+        assigned(world)?;
         bent(world, |ring, target| {
             let rf = usize::from(ring.config.replication.rf);
             let whole = |at: &usize| ring.slots.list(target[*at].slot).len() == rf;
@@ -153,6 +154,17 @@ pub const FORGERIES: &[Forgery] = &[
         (busy || !ring.founded).then(|| start(world, ring))?
     }),
 ];
+
+/// The ring, if any well-formed target is right for it. Other layouts have one right target, which
+/// `decide` trusts the leader to compute.
+fn assigned(world: &World) -> Option<&RingState> {
+    let ring = founded(world).filter(|ring| ring.chain.is_none())?;
+    let strategy = fold::fold(ring).afterwards.strategy;
+    strategy
+        .unwrap_or(ring.config.strategy)
+        .is_slots()
+        .then_some(ring)
+}
 
 fn start(world: &World, ring: &RingState) -> Option<Command> {
     let fold = fold::fold(ring);
