@@ -66,7 +66,10 @@ fn next_step(reason: &str, message: &str) -> String {
             "raise --w or --r; --accept takes the risk of losing writes"
         }
         "UnsupportedByLayout" if message.contains("cache") => {
-            "the jump layout needs a ring with --kind cache and --rf 1"
+            "run `annulus ring create NAME --kind cache --layout jump`"
+        }
+        "UnsupportedByLayout" if message.contains("renumber") => {
+            "run `annulus node replace RING OLD NEW`"
         }
         "SingleReplica" => "add replicas with `annulus ring replication RING --rf 3`",
         "NotACache" => "create the ring with --kind cache, or omit the setting",

@@ -64,7 +64,7 @@ pub enum NodeCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Replace a member with a registered node in the same zone, which takes over its slots
+    /// Replace a member with a registered node in the same zone
     #[command(after_help = "Example:\n  annulus node replace users n1 n5")]
     Replace {
         /// Ring name

@@ -127,8 +127,8 @@ fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
     match *state {
         "done" => Some(Ok(())),
         "aborted" => Some(Err(Failure::failed(
-            format!("change {id}, {sentence}, was aborted: any moves are rolled back"),
-            format!("submit it again; `annulus ring show {ring}` lists recent changes"),
+            format!("change {id}, {sentence}, was aborted"),
+            format!("`annulus ring show {ring}` shows whether replicas are still moving back"),
         ))),
         "refused" => Some(Err(Failure::refused(
             format!("change {id}, {sentence}: {reason}"),
@@ -161,10 +161,11 @@ impl Meter {
     fn show(&mut self, prefix: &str, state: &str, ring: &RingView) {
         let moving = ring.transition.as_ref().filter(|_| state == "running");
         let Some(transition) = moving else {
-            let mut message = format!("{state}{}", ring.chain_suffix());
-            if ring.transitions_left.is_some() {
-                // Between two transitions, the warnings say what delays the next one.
-                message.extend(ring.warnings.iter().map(|warning| format!("; {warning}")));
+            let mut message = state.to_owned();
+            if state == "running" && ring.transitions_left.is_some() {
+                message.push_str(&ring.chain_suffix());
+                // Between two transitions, the last warning says what delays the next one.
+                message.extend(ring.warnings.last().map(|warning| format!("; {warning}")));
             }
             self.line(prefix, (0, 0), message);
             return;

@@ -63,6 +63,16 @@ pub(super) fn conversion(
         .as_deref()
         .map(str::parse::<HashName>)
         .transpose()?;
+    let unknown = |name: &String| name.parse::<Strategy>().is_err();
+    if let layout @ Some(_) = request.layout.clone().filter(unknown) {
+        // The state machine rejects it, with the reason names that 0.1.0 gave.
+        let double = request.double;
+        return Ok(RingCommand::Convert {
+            hash,
+            layout,
+            double,
+        });
+    }
     let to = strategy(current, request.layout.as_deref(), request.tokens)?;
     let stops_ring = hash.is_some() || request.double;
     if stops_ring && to != current {
@@ -148,11 +158,21 @@ mod tests {
         for (request, reason) in [
             (request(None, Some(9), false), "has no tokens"),
             (request(Some("tokens"), None, true), "two steps"),
-            (request(Some("ketama"), None, false), "offline"),
-            (request(Some("maglev"), None, false), "unknown layout"),
         ] {
             let error = conversion(Strategy::Slots, &request).unwrap_err();
             assert!(error.to_string().contains(reason), "{error}");
         }
+    }
+
+    #[test]
+    fn an_unknown_layout_is_left_for_the_state_machine_to_reject() {
+        let command = conversion(Strategy::Slots, &request(Some("ketama"), None, false));
+        assert!(matches!(
+            command,
+            Ok(RingCommand::Convert {
+                layout: Some(_),
+                ..
+            })
+        ));
     }
 }

@@ -36,6 +36,10 @@ pub(super) fn ring(
         if ring.transition.is_none() {
             // A wave without a transition evens the owners out; it has no other place to show.
             warnings.extend(waiting.clone().unwrap_or_default());
+            let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
+            if computed && reports.is_some_and(|reports| !reports.is_tidy(ring)) {
+                warnings.push("handovers to the layout's owners are still pending".to_owned());
+            }
         }
         v1::RingStatus {
             ring: name.to_string(),

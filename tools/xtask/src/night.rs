@@ -147,7 +147,7 @@ impl Night {
         }
         check("system")?;
         let test = Cargo::new(["test", "--workspace", "--tests", "--no-fail-fast"])
-            .args(["--", "--include-ignored", "--skip", "nightly_"])
+            .args(["--", "--include-ignored", "--skip", "nightly_rolling"])
             .env("ANNULUS_HISTORIES", &histories.to_string_lossy())
             .env("ANNULUS_NIGHT_PERCENT", &self.percent.to_string());
         let unset = |(name, ..): &&(&str, u64, u64)| std::env::var_os(name).is_none();

@@ -277,6 +277,7 @@ mod tests {
             "pin-owner n2=4",
             "unpin n2",
             "unpin n2=5",
+            "layout tokens=128",
         ];
         for verb in VERBS {
             assert!(

@@ -10,7 +10,7 @@ use crate::{
     commands::follow::{Asked, ChangeArgs, follow},
     exit::Result,
     input::{Global, values::token_count},
-    output::progress,
+    output::{hints, progress},
 };
 
 /// `annulus ring convert`.
@@ -65,6 +65,11 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
     if args.change.detach {
         return print_done(global, &ring, "converting", &accepted);
     }
+    progress::say_accepted(
+        global,
+        "the conversion is accepted",
+        &hints::notes(&accepted, &ring),
+    );
     let epoch = progress::wait_until_converted(admin, &ring, accepted.epoch).await?;
     print_done(
         global,

@@ -597,7 +597,8 @@ impl Reports {
     }
 
     /// Whether nothing changed since there was nothing to be tidied.
-    pub(crate) fn is_tidy(&self, ring: &RingState) -> bool {
+    #[must_use]
+    pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
         known.is_some_and(|(epoch, aside)| *epoch == ring.layout_epoch && *aside == set_aside(ring))
     }

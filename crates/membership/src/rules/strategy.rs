@@ -122,7 +122,7 @@ pub(crate) fn too_few_slots(strategy: Strategy, bits: u8, nodes: usize) -> Optio
     (slots < wanted).then(|| {
         format!(
             "{slots} slots are too few to balance {nodes} nodes, which need at least {wanted}; run \
-             `annulus ring convert RING --double`"
+             `annulus ring convert RING --double` until there are enough"
         )
     })
 }

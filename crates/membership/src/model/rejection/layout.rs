@@ -44,3 +44,18 @@ pub enum LayoutFault {
         last: NodeId,
     },
 }
+
+pub(super) fn unknown(layout: &str) -> StrategyError {
+    StrategyError::Unknown(layout.to_owned())
+}
+
+/// `what` is stored text: "layout slots to X" or "hash X to Y".
+pub(super) fn not_convertible(what: &str) -> String {
+    match what.strip_prefix("layout slots to ") {
+        Some(layout) => unknown(layout).to_string(),
+        None => format!(
+            "cannot convert a durable ring from {what}: every key would move; create a second ring, \
+             copy the data, and switch your clients to it"
+        ),
+    }
+}

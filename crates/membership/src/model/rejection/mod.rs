@@ -539,16 +539,13 @@ pub enum Rejection {
         change: ChangeId,
     },
     /// A change of coordinates.
-    #[error(
-        "cannot convert a durable ring from {what}: every key would move; create a second ring, \
-         copy the data, and switch your clients to it"
-    )]
+    #[error("{}", layout::not_convertible(what))]
     OtherCoordinates {
         /// From what to what.
         what: String,
     },
-    /// A `Convert` command named a layout. Layouts change through `Change::Layout`.
-    #[error("a conversion of the hash or slot count cannot change the layout to `{layout}`")]
+    /// A cache ring was to get a layout that running rings do not have.
+    #[error("{}", layout::unknown(layout))]
     OnlySlots {
         /// As asked.
         layout: String,
