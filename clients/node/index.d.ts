@@ -199,7 +199,7 @@ export class Client {
    * returns. Throws `TypeError` or `RangeError` for what makes no sense, `Refused` for a `file` that is not
    * taken, or what the file system says of it.
    */
-  constructor(endpoints: readonly string[], ring: string, options?: ClientOptions);
+  constructor(endpoints: string | readonly string[], ring: string, options?: ClientOptions);
   /** Where `key` lives: asks nobody, waits for nothing. Throws `NoSnapshot`, `Stale` or `NoOwner`. */
   lookup(key: Uint8Array): Lookup;
   /** What is held, for many lookups at one epoch. Throws `NoSnapshot` or `Stale`. */

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import * as grpc from '@grpc/grpc-js';
 
 import { Current } from './current.js';
+import { Outage, parseEndpoints } from './endpoints.js';
 import { Keep, read } from './keep.js';
 import * as messages from './messages.js';
 import { Refused } from './refused.js';
@@ -89,6 +90,7 @@ export class Client {
   #options;
   #current;
   #keep;
+  #outage;
   #news = new EventEmitter().setMaxListeners(0);
   #closing = new AbortController();
   #watching = Promise.resolve();
@@ -112,17 +114,18 @@ export class Client {
   /** What the server of the stream was told, and took. @type {import('./table.js').Table | null} */
   #told = null;
 
-  /** @param {readonly string[]} endpoints @param {string} ring @param {ClientOptions} [options] */
+  /** @param {string | readonly string[]} endpoints @param {string} ring @param {ClientOptions} [options] */
   constructor(endpoints, ring, options = {}) {
-    this.#options = checked(endpoints, ring, options);
-    this.#endpoints = [...endpoints];
+    this.#endpoints = parseEndpoints(endpoints);
+    this.#options = checked(this.#endpoints, ring, options);
+    this.#outage = new Outage(ring, this.#endpoints);
     this.#ring = ring;
     const { clusterId, directory, file } = this.#options;
     this.#current = new Current(ring, clusterId);
     this.#keep = directory === null ? null : new Keep(directory, ring);
     if (file !== null) this.#offerFile(file, 'file');
     if (this.#keep !== null) this.#startFromDisk(this.#keep);
-    if (endpoints.length) this.#watching = this.#watch();
+    if (this.#endpoints.length) this.#watching = this.#watch();
   }
 
   /** Ends the watch and every `changes`; lookups go on. */
@@ -290,6 +293,7 @@ export class Client {
       } catch (error) {
         // Whatever it is: the loop that watches must outlive any surprise.
         this.#note(error, endpoint);
+        if (!signal.aborted) this.#outage.fail(endpoint, error);
       }
       this.#endpoint = null;
       // Hints of a hinted server are not followed: two could name each other for ever.
@@ -345,6 +349,7 @@ export class Client {
         patience.extend(this.#options.silenceMs);
         const farewell = await this.#take(bytes, channel, endpoint);
         if (farewell !== null) return farewell;
+        this.#outage.clear();
       }
       throw new Error('ended the stream');
     } catch (error) {
@@ -379,7 +384,9 @@ export class Client {
       if (this.#told !== this.#current.table) this.#report(channel, endpoint);
     }
     if (bye === null) return null;
-    this.#note(new Error(`closed the watch: ${BYE.get(bye.reason) ?? 'no reason given'}`), endpoint);
+    const closed = new Error(`closed the watch: ${BYE.get(bye.reason) ?? 'no reason given'}`);
+    this.#note(closed, endpoint);
+    this.#outage.fail(endpoint, closed);
     const hints = bye.tryEndpoints.slice(0, FOLLOWED_HINTS).filter(endpointIsGood);
     return { hints, retryAfterMs: bye.retryAfterMs, behind: bye.reason === BEHIND };
   }
@@ -522,10 +529,6 @@ function needText(name, value) {
 
 /** The options with their defaults; throws `TypeError` or `RangeError` that names what makes no sense. */
 function checked(endpoints, ring, options) {
-  if (!Array.isArray(endpoints)) throw new TypeError('endpoints: a list of "host:port", empty beside a file');
-  for (const endpoint of endpoints) {
-    if (!endpointIsGood(endpoint)) throw new TypeError(`endpoint ${JSON.stringify(endpoint)} is not host:port`);
-  }
   if (!nameIsGood(ring)) throw new TypeError(`${JSON.stringify(ring)} is not a valid ring name`);
   for (const name of Object.keys(options)) {
     if (!Object.hasOwn(DEFAULTS, name)) {

@@ -111,7 +111,7 @@ test('a key is bytes', async (t) => {
 test('what a caller says wrongly is named', () => {
   const make = (endpoints, ring, options) => () => new Client(endpoints, ring, options);
   assert.throws(make(['host'], 'orders'), /endpoint "host" is not host:port/);
-  assert.throws(make('host:1', 'orders'), /endpoints: a list/);
+  assert.throws(make(undefined, 'orders'), /endpoints: a list/);
   assert.throws(make([], 'orders'), /neither an endpoint nor a file/);
   assert.throws(make(NOBODY, 'no ring'), /"no ring" is not a valid ring name/);
   assert.throws(make(NOBODY, 'orders', { silence: 5 }), /no option is called silence; there are .*silenceMs/);

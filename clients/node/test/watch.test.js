@@ -244,3 +244,18 @@ test('a change names members and slots, also over another cut of the circle', as
   assert.deepEqual([fromNothing.joined, fromNothing.left], [members.map((member) => member.nodeId), []]);
   assert.equal(fromNothing.moved.length, before.slotCount);
 });
+
+test('failing servers are named in one warning', async (t) => {
+  const { mock } = t.mock.method(process, 'emitWarning', () => {});
+  const bad = [Buffer.from([0xff])];
+  const { endpoint } = await serve(t, [bad, bad, bad, [{ full: await fixture() }]]);
+  assert.ok(await clientOf(t, endpoint).waitFor(7, 10_000));
+  assert.equal(mock.calls.filter((call) => call.arguments[0].includes(endpoint)).length, 1);
+});
+
+test('endpoint lists are split and trimmed', async (t) => {
+  const { endpoint } = await serve(t, [[{ full: await fixture() }]]);
+  const client = new Client(` ${endpoint}, http://${endpoint}/,`, 'orders');
+  t.after(() => client.close());
+  assert.ok(await client.waitFor(7, 10_000));
+});

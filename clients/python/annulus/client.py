@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Sequence, Tuple
 
 from . import delta, keep, messages
+from .endpoints import Outage, parse_endpoints
 from .refused import Refused
 from .snapshot import EpochRef, Expect, endpoint_is_good, name_is_good
 from .table import Lookup, Table
@@ -122,9 +123,8 @@ class Client:
     ):
         if not name_is_good(ring):
             raise ValueError("%r is not a valid ring name" % ring)
-        for endpoint in endpoints:
-            if not endpoint_is_good(endpoint):
-                raise ValueError("endpoint %r is not host:port" % endpoint)
+        endpoints = parse_endpoints(endpoints)
+        self._outage = Outage(ring, endpoints)
         if not endpoints and file is None:
             raise ValueError("neither an endpoint nor a file")
         if len(name.encode()) > 128 or not name.isprintable():
@@ -301,6 +301,8 @@ class Client:
                 given = self._follow(endpoint)
             except Exception as error:  # The thread that watches must outlive any surprise.
                 self._note(error, endpoint)
+                if not self._closed.is_set():
+                    self._outage.fail(endpoint, error)
             self._endpoint = None
             # Hints of a hinted server are not followed: two could name each other for ever.
             if not by_hint:
@@ -359,6 +361,7 @@ class Client:
                     farewell = self._take(raw, endpoint, report)
                     if farewell is not None:
                         return farewell
+                    self._outage.clear()
                 raise ConnectionError("ended the stream")
             except grpc.RpcError as error:
                 if patience.over:
@@ -417,7 +420,9 @@ class Client:
         bye = event["bye"]
         if bye is not None:
             reason = _BYE.get(bye["reason"], "no reason given")
-            self._note(ConnectionError("closed the watch: " + reason), endpoint)
+            closed = ConnectionError("closed the watch: " + reason)
+            self._note(closed, endpoint)
+            self._outage.fail(endpoint, closed)
             tries = bye["try_endpoints"][:_FOLLOWED_HINTS]
             hints = [hint for hint in tries if endpoint_is_good(hint)]
             return _Farewell(hints, bye["retry_after_ms"] / 1000, bye["reason"] == _BEHIND)

@@ -129,3 +129,17 @@ class Watching(unittest.TestCase):
         self.client_of(server)
         self.assertEqual(server.reports.get(timeout=10)["applied"]["epoch"], 7)
         self.assertEqual(len(server.requests), 1)
+
+    def test_failing_servers_are_named_in_one_warning(self):
+        with self.assertLogs("annulus", "WARNING") as logs:
+            client, _ = self.client([b"\xff"], [b"\xff"], [b"\xff"], [{"full": self.first}])
+            self.assertTrue(client.wait_for(7, timeout=10))
+        self.assertEqual(len(logs.output), 1)
+        self.assertIn(client.status().source, logs.output[0])
+
+    def test_endpoint_lists_are_split_and_trimmed(self):
+        first, _ = self.client([{"full": self.first}], [{"full": self.first}])
+        self.assertTrue(first.wait_for(7, timeout=10))
+        endpoint = first.status().source
+        with Client(f" {endpoint}, http://{endpoint}/,", "orders") as client:
+            self.assertTrue(client.wait_for(7, timeout=10))
