@@ -3,7 +3,9 @@
 mod backoff;
 mod file;
 mod suggest;
+mod text;
 
 pub use backoff::Backoff;
 pub use file::{sync_directory, write_atomically};
 pub use suggest::nearest_key;
+pub use text::{decode_text, read_toml_text};
