@@ -85,6 +85,9 @@ pub struct KvLoadArgs {
     /// File with one key per line
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
+    /// Keep every byte of a line except its final LF
+    #[arg(long, requires = "keys")]
+    pub raw_keys: bool,
     /// Number of synthetic keys
     #[arg(
         long,
@@ -436,7 +439,7 @@ fn in_ms(us: u64) -> String {
 
 async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     let keys = match &args.keys {
-        Some(path) => keys_of(path)?,
+        Some(path) => keys_of(path, args.raw_keys)?,
         None => LoadConfig::synthetic_keys(args.count),
     };
     let count = keys.len();
@@ -492,8 +495,8 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     ))
 }
 
-fn keys_of(path: &Path) -> Result<Vec<Bytes>> {
-    let file = key::read_file(path)?;
+fn keys_of(path: &Path, raw: bool) -> Result<Vec<Bytes>> {
+    let file = key::read_file(path, raw)?;
     if file.empty_lines + file.repeated_lines > 0 {
         let (empty, repeated) = (file.empty_lines, file.repeated_lines);
         eprintln!("note: skipped {empty} empty line(s) and {repeated} duplicate key(s)");

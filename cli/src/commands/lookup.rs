@@ -42,6 +42,9 @@ pub struct LookupArgs {
     /// Read one key per line and look them all up in one snapshot
     #[arg(long, requires = "stdin")]
     pub lines: bool,
+    /// Keep every byte of a line except its final LF
+    #[arg(long, requires = "lines")]
+    pub raw_keys: bool,
     /// Use a file from `ring export` instead of contacting a server
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
@@ -194,7 +197,7 @@ fn read_snapshot(
 /// Runs `annulus lookup`.
 pub async fn run(global: &Global, args: &LookupArgs) -> Result {
     let keys = if args.lines {
-        key::read_stdin_lines(args.key.hex)?
+        key::read_stdin_lines(args.key.hex, args.raw_keys)?
     } else {
         vec![key::read(&args.key)?]
     };

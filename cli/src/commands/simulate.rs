@@ -23,7 +23,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
     exit::{Failure, Result},
-    input::{Global, values::parse_size_range},
+    input::{Global, key::Notes, values::parse_size_range},
     output::render::{self, Output},
 };
 
@@ -168,6 +168,9 @@ pub struct SourceArgs {
     /// CSV or TSV trace of key, bytes and requests, optionally gzipped
     #[arg(long, value_name = "FILE", conflicts_with = "key_count")]
     pub trace: Option<PathBuf>,
+    /// Take keys byte for byte: no trimming, decoding or skipping of totals rows
+    #[arg(long)]
+    pub raw_keys: bool,
     /// Number of synthetic keys [default: 1000000]
     #[arg(long, value_name = "N")]
     pub key_count: Option<u64>,
@@ -230,6 +233,7 @@ impl SourceArgs {
             weights: nodes.weights.clone(),
             keys: self.keys.clone(),
             trace: self.trace.clone(),
+            raw_keys: self.raw_keys.then_some(true),
             key_count: self.key_count,
             ..self.made.options()
         }
@@ -340,7 +344,12 @@ fn generate(args: &TraceArgs) -> Result {
     let Source::Synthetic(synthetic) = options.source()? else {
         unreachable!("options without a file name synthetic keys")
     };
-    let totals = trace::generate(&synthetic, &args.out, &Bar::default())?;
+    let totals = match trace::generate(&synthetic, &args.out, &Bar::default()) {
+        Err(InputError::File { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe => {
+            return Ok(());
+        }
+        written => written?,
+    };
     eprintln!(
         "wrote {}: {} keys, {}, {} requests",
         args.out.display(),
@@ -407,6 +416,14 @@ impl Progress for Bar {
         }
     }
 
+    fn note(&self, path: &str, line: u64, message: &str) {
+        let print = || Notes.note(path, line, message);
+        match &*self.0.borrow() {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+
     fn at(&self, done: u64) {
         if let Some(bar) = &*self.0.borrow() {
             bar.set_position(done);
@@ -455,7 +472,7 @@ mod tests {
                 text.contains("line 2: bytes is \"one\""),
                 "{command}: {text}"
             );
-            assert!(text.contains("next: use digits only"), "{command}: {text}");
+            assert!(text.contains("next: write a number"), "{command}: {text}");
         }
     }
 

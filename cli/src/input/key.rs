@@ -1,6 +1,6 @@
 //! Keys as bytes: from the command line, from hexadecimal, from standard input or from a file.
 //!
-//! Nothing is trimmed, added or normalised: a key with a newline at its end is another key.
+//! A single key is used byte for byte. Key lists are read as text unless raw mode is requested.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use annulus_simulate::{lines::Lines, progress::Progress};
 use clap::Args;
 
 use crate::exit::{Failure, Result};
@@ -34,38 +35,48 @@ pub fn read(args: &KeyArgs) -> Result<Vec<u8>> {
     if !args.stdin {
         return from_argument(args.key.as_deref().unwrap_or_default(), args.hex);
     }
-    let key = all_of_stdin()?;
+    let mut key = Vec::new();
+    std::io::stdin().lock().read_to_end(&mut key)?;
     if args.hex {
         // `printf` writes no newline, most tools do; it is no digit.
-        return decoded(key.strip_suffix(b"\n").unwrap_or(&key));
+        return decoded(key.trim_ascii(), None);
     }
     Ok(key)
 }
 
-/// The keys of standard input, one a line: all bytes of a line but its `\n`, or what its hexadecimal
-/// stands for. Every line is a key, an empty one too.
-///
-/// # Errors
-/// Usage, if a line is to be hexadecimal and is not; failed, if standard input cannot be read.
-pub fn read_stdin_lines(hex: bool) -> Result<Vec<Vec<u8>>> {
-    let all = all_of_stdin()?;
-    if hex {
-        lines(&all).map(decoded).collect()
-    } else {
-        Ok(lines(&all).map(<[u8]>::to_vec).collect())
+/// Prints notes about input files to standard error.
+pub(crate) struct Notes;
+
+impl Progress for Notes {
+    fn start(&self, _what: &str, _total: Option<u64>) {}
+
+    fn at(&self, _done: u64) {}
+
+    fn note(&self, path: &str, line: u64, message: &str) {
+        eprintln!("note: {path}, line {line}: {message}");
     }
 }
 
-fn all_of_stdin() -> Result<Vec<u8>> {
-    let mut all = Vec::new();
-    std::io::stdin().lock().read_to_end(&mut all)?;
-    Ok(all)
-}
-
-/// A newline ends a line, so the last needs none.
-fn lines(all: &[u8]) -> impl Iterator<Item = &[u8]> {
-    all.split_inclusive(|byte| *byte == b'\n')
-        .map(|line| line.strip_suffix(b"\n").unwrap_or(line))
+/// Reads one key per line from standard input. A blank line is skipped, except with `hex` or
+/// `raw`, where it is the empty key.
+///
+/// # Errors
+/// Usage, if the input cannot be read or decoded.
+pub fn read_stdin_lines(hex: bool, raw: bool) -> Result<Vec<Vec<u8>>> {
+    let name = "standard input";
+    let mut lines = Lines::new(std::io::stdin().lock(), name, raw, &Notes)?;
+    let mut keys = Vec::new();
+    let mut skipped = false;
+    while let Some((line, key)) = lines.next_key()? {
+        if hex {
+            keys.push(decoded(key, Some(line))?);
+        } else if raw || !key.is_empty() {
+            keys.push(key.to_vec());
+        } else if !std::mem::replace(&mut skipped, true) {
+            Notes.note(name, line, "skipping blank lines; --raw-keys keeps them");
+        }
+    }
+    Ok(keys)
 }
 
 /// The bytes of an argument, decoded if it is hexadecimal.
@@ -76,17 +87,20 @@ pub fn from_argument(argument: &OsStr, hex: bool) -> Result<Vec<u8>> {
     // On Unix these are exactly the bytes that the shell passed.
     let bytes = argument.as_encoded_bytes();
     if hex {
-        decoded(bytes)
+        decoded(bytes, None)
     } else {
         Ok(bytes.to_vec())
     }
 }
 
-fn decoded(digits: &[u8]) -> Result<Vec<u8>> {
+fn decoded(digits: &[u8], line: Option<u64>) -> Result<Vec<u8>> {
     hex::decode(digits).map_err(|error| {
         let shown = String::from_utf8_lossy(digits);
+        let place = line
+            .map(|line| format!("line {line}: "))
+            .unwrap_or_default();
         Failure::usage(
-            format!("{shown:?} is not hexadecimal: {error}"),
+            format!("{place}{shown:?} is not hexadecimal: {error}"),
             "use two digits per byte, such as 00ff, or omit --hex",
         )
     })
@@ -112,17 +126,16 @@ pub struct KeyFile {
     pub repeated_lines: usize,
 }
 
-/// Reads the keys of a file: all bytes of a line but its `\n`.
+/// Reads the keys of a file. With `raw`, a key is every byte of a line except its final LF.
 ///
 /// # Errors
 /// Usage, if the file cannot be read or has no key.
-pub fn read_file(path: &Path) -> Result<KeyFile> {
+pub fn read_file(path: &Path, raw: bool) -> Result<KeyFile> {
     let shown = path.display();
     let next = "pass a readable file with one key per line";
     let file = std::fs::File::open(path)
         .map_err(|error| Failure::usage(format!("keys {shown}: {error}"), next))?;
-    let file = read_lines(BufReader::new(file))
-        .map_err(|error| Failure::usage(format!("keys {shown}: {error}"), next))?;
+    let file = read_lines(BufReader::new(file), &shown.to_string(), raw)?;
     if file.keys.is_empty() {
         return Err(Failure::usage(
             format!("keys {shown}: the file contains no keys"),
@@ -132,25 +145,20 @@ pub fn read_file(path: &Path) -> Result<KeyFile> {
     Ok(file)
 }
 
-fn read_lines(mut from: impl BufRead) -> std::io::Result<KeyFile> {
+fn read_lines(from: impl BufRead, name: &str, raw: bool) -> Result<KeyFile> {
+    let mut lines = Lines::new(from, name, raw, &Notes)?;
     let mut file = KeyFile::default();
     let mut seen = std::collections::HashSet::new();
-    loop {
-        let mut line = Vec::new();
-        if from.read_until(b'\n', &mut line)? == 0 {
-            return Ok(file);
-        }
-        if line.last() == Some(&b'\n') {
-            line.pop();
-        }
-        if line.is_empty() {
+    while let Some((_, key)) = lines.next_key()? {
+        if key.is_empty() {
             file.empty_lines += 1;
-        } else if seen.insert(line.clone()) {
-            file.keys.push(line);
+        } else if seen.insert(key.to_vec()) {
+            file.keys.push(key.to_vec());
         } else {
             file.repeated_lines += 1;
         }
     }
+    Ok(file)
 }
 
 #[cfg(test)]
@@ -171,15 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn every_line_of_standard_input_is_a_key() {
-        let all = lines(b" a \r\n\nb");
-        assert_eq!(all.collect::<Vec<_>>(), [&b" a \r"[..], b"", b"b"]);
-        assert_eq!(lines(b"").count(), 0);
+    fn a_key_file_is_read_as_text() {
+        let file = read_lines(&b"\xef\xbb\xbfa \r\nb\r \n\xff"[..], "keys", false).expect("text");
+        assert_eq!(file.keys, [b"a", b"b", b"\xff"]);
     }
 
     #[test]
-    fn lines_lose_their_newline_and_nothing_else() {
-        let file = read_lines(&b" a \r\nb\n\nb\nlast"[..]).expect("bytes");
+    fn raw_lines_lose_their_newline_and_nothing_else() {
+        let file = read_lines(&b" a \r\nb\n\nb\nlast"[..], "keys", true).expect("bytes");
         assert_eq!(
             file.keys,
             [b" a \r".to_vec(), b"b".to_vec(), b"last".to_vec()]

@@ -58,6 +58,18 @@ pub enum InputError {
         /// What was found.
         found: String,
     },
+    /// A line is ambiguous or in an unsupported format.
+    #[error("{path}, line {line}: {problem}")]
+    Content {
+        /// The file as named.
+        path: String,
+        /// From 1.
+        line: u64,
+        /// What is wrong.
+        problem: String,
+        /// How to fix it.
+        next: &'static str,
+    },
     /// A quoted field does not end on its line.
     #[error("{path}, line {line}: unterminated quote")]
     Quote {
@@ -146,13 +158,14 @@ impl InputError {
                 "download or generate the file again; `gzip -t` checks a compressed file".into()
             }
             Self::Columns { .. } | Self::Header { .. } => {
-                "use the columns key, bytes, requests, separated by commas or tabs; a header line \
-                 can change their order"
+                "use the columns key, bytes, requests, separated by commas, semicolons or tabs; \
+                 title rows, extra columns or another order need a header line"
                     .into()
             }
             Self::Number { .. } => {
-                "use digits only, with no sign, unit, decimal point or space".into()
+                "write a number such as 1200 or 1.2e3, or remove the row if it is not data".into()
             }
+            Self::Content { next, .. } => (*next).into(),
             Self::Quote { .. } => {
                 "escape a quote inside a quoted field as \"\", and keep each record on one line"
                     .into()

@@ -6,13 +6,7 @@
 
 use std::{
     collections::HashMap,
-    fs::File,
-    io::{self, BufRead, BufReader, Read},
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
 };
 
 use annulus_ring::HashName;
@@ -20,8 +14,9 @@ use annulus_ring::HashName;
 use crate::{
     InputError,
     error::setting,
+    lines::Lines,
     progress::Progress,
-    trace::Columns,
+    trace,
     zipf::{Apportion, mix},
 };
 
@@ -104,6 +99,8 @@ pub struct Synthetic {
 pub struct KeyList {
     /// The file; gzip is recognised by its first bytes.
     pub path: PathBuf,
+    /// Keep every byte of a line except its final LF.
+    pub raw: bool,
     /// Seed of the sizes.
     pub seed: u64,
     /// Who is asked for how often: the first line most.
@@ -123,6 +120,8 @@ pub enum Source {
     Keys(KeyList),
     /// Key, bytes, requests.
     Trace(PathBuf),
+    /// A trace whose keys are never trimmed, decoded or skipped as totals.
+    RawTrace(PathBuf),
 }
 
 /// What a source held.
@@ -153,9 +152,13 @@ impl Source {
         mut each: impl FnMut(Record<'_>),
     ) -> Result<Totals, InputError> {
         match self {
-            Self::Synthetic(synthetic) => synthetic.visit(progress, each),
+            Self::Synthetic(synthetic) => synthetic.try_visit(progress, |record| {
+                each(record);
+                Ok(())
+            }),
             Self::Keys(list) => list.visit(progress, &mut each),
-            Self::Trace(path) => visit_trace(path, progress, &mut each),
+            Self::Trace(path) => trace::read::visit(path, false, progress, &mut each),
+            Self::RawTrace(path) => trace::read::visit(path, true, progress, &mut each),
         }
     }
 
@@ -175,7 +178,7 @@ impl Source {
                 synthetic.popularity
             ),
             Self::Keys(list) => format!("keys from {}, {}", list.path.display(), list.popularity),
-            Self::Trace(path) => format!("trace {}", path.display()),
+            Self::Trace(path) | Self::RawTrace(path) => format!("trace {}", path.display()),
         }
     }
 }
@@ -220,10 +223,10 @@ impl Synthetic {
         };
     }
 
-    fn visit(
+    pub(crate) fn try_visit(
         &self,
         progress: &dyn Progress,
-        mut each: impl FnMut(Record<'_>),
+        mut each: impl FnMut(Record<'_>) -> Result<(), InputError>,
     ) -> Result<Totals, InputError> {
         self.check()?;
         let mut parts = Apportion::new(self.popularity, self.count, self.requests);
@@ -243,7 +246,7 @@ impl Synthetic {
             totals.keys += 1;
             totals.bytes += record.bytes;
             totals.requests += record.requests;
-            each(record);
+            each(record)?;
             if index.is_multiple_of(TELL_EVERY) {
                 progress.at(index);
             }
@@ -280,11 +283,16 @@ impl KeyList {
         each: &mut dyn FnMut(Record<'_>),
     ) -> Result<Totals, InputError> {
         check_weights(self.requests, self.popularity, self.sizes)?;
+        if self.path.metadata().is_ok_and(|file| !file.is_file()) {
+            let expected = "a regular file, because a key list is read twice";
+            return Err(setting("--keys", self.path.display(), expected));
+        }
         // Shares of requests need the number of lines first: a pass that only counts.
         let mut count = 0;
-        let mut lines = Lines::open(&self.path, progress, "counting keys")?;
-        while let Some(line) = lines.next()? {
-            count += u64::from(!line.is_empty());
+        let mut lines = Lines::open(&self.path, self.raw, progress, "counting keys")?;
+        while let Some((_, line)) = lines.next_line()? {
+            let key = if self.raw { line } else { line.trim_ascii() };
+            count += u64::from(!key.is_empty());
         }
         let requests = match self.requests {
             0 => count * 10,
@@ -292,64 +300,29 @@ impl KeyList {
         };
         let mut requests = Apportion::new(self.popularity, count, requests);
         let mut tally = Tally::new(&self.path);
-        let mut lines = Lines::open(&self.path, progress, "keys")?;
-        while let Some(line) = lines.next()? {
-            if line.is_empty() {
+        let mut lines = Lines::open(&self.path, self.raw, progress, "keys")?;
+        while let Some((at, key)) = lines.next_key()? {
+            if key.is_empty() {
                 tally.totals.empty_lines += 1;
                 continue;
             }
             let bytes = self.sizes.of(self.seed, tally.totals.keys);
-            let (key, at) = (line.to_vec(), lines.number);
-            each(tally.record(&key, bytes, requests.next(), at)?);
+            each(tally.record(key, bytes, requests.next(), at)?);
         }
         tally.end()
     }
 }
 
-fn visit_trace(
-    path: &Path,
-    progress: &dyn Progress,
-    each: &mut dyn FnMut(Record<'_>),
-) -> Result<Totals, InputError> {
-    let mut tally = Tally::new(path);
-    let mut lines = Lines::open(path, progress, "trace")?;
-    let shown = lines.path.clone();
-    let mut columns = None;
-    while let Some(line) = lines.next()? {
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        if line.is_empty() {
-            tally.totals.empty_lines += 1;
-            continue;
-        }
-        let line = line.to_vec();
-        let at = lines.number;
-        let columns = match &mut columns {
-            Some(columns) => columns,
-            None => {
-                let (found, is_header) = Columns::detect(&line, &shown, at)?;
-                let columns = columns.insert(found);
-                if is_header {
-                    continue;
-                }
-                columns
-            }
-        };
-        let (key, bytes, requests) = columns.parse(&line, &shown, at)?;
-        each(tally.record(key, bytes, requests, at)?);
-    }
-    tally.end()
-}
-
 /// Sums of a file, and which keys it has named.
-struct Tally {
+pub(crate) struct Tally {
     path: String,
-    totals: Totals,
+    pub totals: Totals,
     /// Hash of a key to its requests so far.
     seen: HashMap<u64, u64>,
 }
 
 impl Tally {
-    fn new(path: &Path) -> Self {
+    pub fn new(path: &Path) -> Self {
         Self {
             path: path.display().to_string(),
             totals: Totals::default(),
@@ -357,7 +330,7 @@ impl Tally {
         }
     }
 
-    fn record<'a>(
+    pub fn record<'a>(
         &mut self,
         key: &'a [u8],
         bytes: u64,
@@ -401,105 +374,10 @@ impl Tally {
         })
     }
 
-    fn end(self) -> Result<Totals, InputError> {
+    pub fn end(self) -> Result<Totals, InputError> {
         match self.totals.keys {
             0 => Err(InputError::NoKeys { path: self.path }),
             _ => Ok(self.totals),
         }
-    }
-}
-
-/// Lines of a file, gzip or not, each at most [`MAX_LINE_BYTES`].
-pub(crate) struct Lines<'a> {
-    reader: Box<dyn BufRead>,
-    progress: &'a dyn Progress,
-    /// Bytes of the file read so far, compressed if it is.
-    read: Arc<AtomicU64>,
-    line: Vec<u8>,
-    /// The file as named.
-    pub path: String,
-    /// Of the line that was given last, from 1.
-    pub number: u64,
-}
-
-/// Counts what passes.
-struct Counting {
-    file: File,
-    read: Arc<AtomicU64>,
-}
-
-impl Read for Counting {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read(into)?;
-        self.read.fetch_add(count as u64, Ordering::Relaxed);
-        Ok(count)
-    }
-}
-
-impl<'a> Lines<'a> {
-    pub fn open(path: &Path, progress: &'a dyn Progress, what: &str) -> Result<Self, InputError> {
-        let shown = path.display().to_string();
-        let refused = |source| InputError::File {
-            path: shown.clone(),
-            source,
-        };
-        let file = File::open(path).map_err(refused)?;
-        let length = file.metadata().map_err(refused)?.len();
-        let read = Arc::new(AtomicU64::new(0));
-        let counting = Counting {
-            file,
-            read: Arc::clone(&read),
-        };
-        let mut plain = BufReader::with_capacity(1 << 16, counting);
-        let gzip = plain
-            .fill_buf()
-            .map_err(refused)?
-            .starts_with(&[0x1f, 0x8b]);
-        let reader: Box<dyn BufRead> = if gzip {
-            let inner = flate2::bufread::MultiGzDecoder::new(plain);
-            Box::new(BufReader::with_capacity(1 << 16, inner))
-        } else {
-            Box::new(plain)
-        };
-        progress.start(what, (length > 0).then_some(length));
-        Ok(Self {
-            reader,
-            progress,
-            read,
-            line: Vec::new(),
-            path: shown,
-            number: 0,
-        })
-    }
-
-    /// The next line without its `\n`, or nothing at the end.
-    pub fn next(&mut self) -> Result<Option<&[u8]>, InputError> {
-        self.line.clear();
-        let limit = MAX_LINE_BYTES as u64 + 1;
-        let read = self.reader.by_ref().take(limit);
-        let count = { read }
-            .read_until(b'\n', &mut self.line)
-            .map_err(|source| InputError::Damaged {
-                path: self.path.clone(),
-                line: self.number,
-                source,
-            })?;
-        if count == 0 {
-            return Ok(None);
-        }
-        self.number += 1;
-        if self.number.is_multiple_of(TELL_EVERY) {
-            self.progress.at(self.read.load(Ordering::Relaxed));
-        }
-        if self.line.last() == Some(&b'\n') {
-            self.line.pop();
-        } else if count as u64 == limit {
-            return Err(InputError::LineLength {
-                path: self.path.clone(),
-                line: self.number,
-                limit: MAX_LINE_BYTES,
-            });
-        }
-        Ok(Some(&self.line))
     }
 }

@@ -29,6 +29,7 @@ pub mod hash;
 pub mod hashes;
 pub mod keys;
 pub mod layout;
+pub mod lines;
 pub mod measure;
 pub mod progress;
 pub mod report;

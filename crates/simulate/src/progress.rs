@@ -6,6 +6,8 @@ pub trait Progress {
     fn start(&self, what: &str, total: Option<u64>);
     /// So much of it is done.
     fn at(&self, done: u64);
+    /// Reports how a doubtful line of an input file was read.
+    fn note(&self, _path: &str, _line: u64, _message: &str) {}
 }
 
 /// Nobody listens.

@@ -21,8 +21,6 @@ pub const DEFAULT_ZIPF: f64 = 0.99;
 /// What happens where nothing else is said: one of each kind.
 pub const DEFAULT_EVENTS: [&str; 5] =
     ["join +1", "drain n1", "fail n2", "weight n3 2", "flap n4 3"];
-/// Longest scenario file, in bytes.
-const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Everything that may be said, by flag or in a TOML file under the same name. What is not said
 /// has the default named here.
@@ -61,6 +59,8 @@ pub struct Options {
     pub keys: Option<PathBuf>,
     /// A trace instead.
     pub trace: Option<PathBuf>,
+    /// Take the keys of a file byte for byte; false.
+    pub raw_keys: Option<bool>,
     /// Exponent of popularity, 0 for uniform; 0.99.
     pub zipf: Option<f64>,
     /// Requests over all keys; ten a key.
@@ -120,15 +120,13 @@ impl Options {
             path: shown.clone(),
             source,
         };
-        let length = std::fs::metadata(path).map_err(refused)?.len();
-        if length > MAX_FILE_BYTES {
-            let message = format!("{length} bytes, at most {MAX_FILE_BYTES} are allowed");
-            return Err(InputError::Scenario {
-                path: shown,
-                message,
-            });
-        }
-        let text = std::fs::read_to_string(path).map_err(refused)?;
+        let text = annulus_util::read_toml_text(path).map_err(|error| match error.kind() {
+            std::io::ErrorKind::InvalidData => InputError::Scenario {
+                path: shown.clone(),
+                message: error.to_string(),
+            },
+            _ => refused(error),
+        })?;
         toml::from_str(&text).map_err(|error| InputError::Scenario {
             path: shown,
             message: error.to_string().trim_end().replace('\n', "\n    "),
@@ -165,6 +163,7 @@ impl Options {
             sequential: self.sequential.or(base.sequential),
             keys: self.keys.or(base_keys(base.keys)),
             trace: self.trace.or(base_keys(base.trace)),
+            raw_keys: self.raw_keys.or(base.raw_keys),
             zipf: self.zipf.or(base.zipf),
             requests: self.requests.or(base.requests),
             value_bytes: self.value_bytes.or(base.value_bytes),
@@ -319,8 +318,10 @@ impl Options {
             let expected = "one of --keys, --trace and --key-count";
             return Err(setting("keys", "specified more than once", expected));
         }
+        let raw = self.raw_keys.unwrap_or(false);
         if let Some(path) = &self.trace {
-            return Ok(Source::Trace(path.clone()));
+            let source = if raw { Source::RawTrace } else { Source::Trace };
+            return Ok(source(path.clone()));
         }
         let popularity = match self.zipf.unwrap_or(DEFAULT_ZIPF) {
             0.0 => Popularity::Uniform,
@@ -330,6 +331,7 @@ impl Options {
         let seed = self.seed.unwrap_or(0);
         if let Some(path) = &self.keys {
             let list = KeyList {
+                raw,
                 path: path.clone(),
                 seed,
                 popularity,

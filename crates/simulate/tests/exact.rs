@@ -130,11 +130,12 @@ fn a_trace_may_be_tabs_a_header_in_any_order_gzip_and_repeat_keys() {
 }
 
 #[test]
-fn a_key_list_is_taken_byte_by_byte() {
+fn a_raw_key_list_is_taken_byte_by_byte() {
     let (_directory, keys) = file("keys", " a\r\na\n\n\u{e9}\n");
     let report = run(&Options {
         nodes: Some(1),
         keys: Some(keys),
+        raw_keys: Some(true),
         zipf: Some(0.0),
         requests: Some(6),
         value_bytes: Some("7".into()),

@@ -1,0 +1,217 @@
+//! Detects a trace's separator and header, and splits its lines.
+
+use std::{borrow::Cow, ops::Range};
+
+use csv_core::ReadFieldResult;
+
+use super::{NAMES, number};
+use crate::InputError;
+
+/// Separators in order of preference, and whether quotes are special. In plain TSV they are data.
+const DIALECTS: [(u8, bool); 5] = [
+    (b'\t', false),
+    (b'\t', true),
+    (b',', true),
+    (b';', true),
+    (b'|', true),
+];
+
+/// One data line.
+pub(super) struct Row<'a> {
+    pub key: &'a [u8],
+    /// Spaces around the key were removed.
+    pub trimmed: bool,
+    /// Bytes and requests.
+    pub values: [u64; 2],
+}
+
+struct Field {
+    range: Range<usize>,
+    quoted: bool,
+}
+
+/// How a trace's lines are split, and where its three columns are.
+pub(super) struct Columns<'a> {
+    path: &'a str,
+    raw: bool,
+    quoting: bool,
+    reader: csv_core::Reader,
+    /// Positions of key, bytes and requests.
+    at: [usize; 3],
+    count: usize,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    fields: Vec<Field>,
+}
+
+impl<'a> Columns<'a> {
+    /// Finds the dialect in which `text` is a header (`true`) or a data row (`false`). If there is
+    /// none, the error comes from the dialect that found the most columns.
+    pub fn detect(
+        text: &[u8],
+        path: &'a str,
+        line: u64,
+        raw: bool,
+    ) -> Result<(Self, bool), InputError> {
+        let mut errors = Vec::new();
+        for (delimiter, quoting) in DIALECTS {
+            let mut columns = Self {
+                path,
+                raw,
+                quoting,
+                reader: csv_core::ReaderBuilder::new()
+                    .delimiter(delimiter)
+                    .quoting(quoting)
+                    .build(),
+                at: [0, 1, 2],
+                count: 3,
+                input: Vec::new(),
+                output: Vec::new(),
+                fields: Vec::new(),
+            };
+            let Err(error) = columns.parse(text, line) else {
+                return Ok((columns, false));
+            };
+            match columns.read_header(line) {
+                Ok(true) => return Ok((columns, true)),
+                other => errors.push((columns.fields.len(), other.err().unwrap_or(error))),
+            }
+        }
+        let best = errors.into_iter().max_by_key(|(count, error)| {
+            (*count).max(usize::from(matches!(error, InputError::Quote { .. })))
+        });
+        Err(best.expect("there are dialects").1)
+    }
+
+    /// Adopts the line that was split last as the header, if it names a column.
+    fn read_header(&mut self, line: u64) -> Result<bool, InputError> {
+        let names: Vec<_> = (0..self.fields.len())
+            .map(|at| self.text(at).trim().to_lowercase())
+            .collect();
+        if !names.iter().any(|name| NAMES.contains(&name.as_str())) {
+            return Ok(false);
+        }
+        for (place, column) in self.at.iter_mut().zip(NAMES) {
+            let path = self.path.to_owned();
+            let Some(at) = names.iter().position(|name| name == column) else {
+                return Err(InputError::Header { path, line, column });
+            };
+            if !self.raw && names[at + 1..].contains(&names[at]) {
+                return Err(InputError::Content {
+                    path,
+                    line,
+                    problem: format!("the header has two columns named {column:?}"),
+                    next: "rename or remove one of them",
+                });
+            }
+            *place = at;
+        }
+        self.count = names.len();
+        Ok(true)
+    }
+
+    pub fn parse(&mut self, text: &[u8], line: u64) -> Result<Row<'_>, InputError> {
+        self.split(text, line)?;
+        let found = self.fields.len();
+        if found < self.count || (self.count..found).any(|at| !self.text(at).trim().is_empty()) {
+            let expected = match self.count {
+                3 => "3: key, bytes, requests".to_owned(),
+                count => format!("{count}, as in the header"),
+            };
+            return Err(InputError::Columns {
+                path: self.path.to_owned(),
+                line,
+                found,
+                expected,
+            });
+        }
+        let values = [self.number(1, line)?, self.number(2, line)?];
+        let field = &self.fields[self.at[0]];
+        let whole = &self.output[field.range.clone()];
+        let key = if self.raw || field.quoted {
+            whole
+        } else {
+            whole.trim_ascii()
+        };
+        if key.is_empty() {
+            return Err(InputError::EmptyKey {
+                path: self.path.to_owned(),
+                line,
+            });
+        }
+        Ok(Row {
+            key,
+            trimmed: key.len() < whole.len(),
+            values,
+        })
+    }
+
+    fn number(&self, index: usize, line: u64) -> Result<u64, InputError> {
+        let text = self.text(self.at[index]);
+        let text = text.trim();
+        number::parse(text).ok_or_else(|| {
+            let (path, column) = (self.path.to_owned(), NAMES[index]);
+            if number::is_ambiguous(text) {
+                let problem = format!(
+                    "{column} is {text:?}, which could have a thousands separator or decimals"
+                );
+                return InputError::Content {
+                    path,
+                    line,
+                    problem,
+                    next: "export whole numbers without thousands separators",
+                };
+            }
+            InputError::Number {
+                path,
+                line,
+                column,
+                found: text.chars().take(40).collect(),
+            }
+        })
+    }
+
+    fn text(&self, at: usize) -> Cow<'_, str> {
+        String::from_utf8_lossy(&self.output[self.fields[at].range.clone()])
+    }
+
+    fn split(&mut self, text: &[u8], line: u64) -> Result<(), InputError> {
+        self.reader.reset();
+        self.fields.clear();
+        text.clone_into(&mut self.input);
+        self.input.push(b'\n');
+        self.output.resize(self.input.len() + 1, 0);
+        let (mut input, mut start) = (&self.input[..], 0);
+        loop {
+            // The parser treats spaces outside the quotes as data, so they are removed here.
+            let padding = input.iter().take_while(|byte| **byte == b' ').count();
+            let quoted = self.quoting && !self.raw && input.get(padding) == Some(&b'"');
+            if quoted {
+                input = &input[padding..];
+            }
+            let (result, read, mut written) =
+                self.reader.read_field(input, &mut self.output[start..]);
+            let ReadFieldResult::Field { record_end } = result else {
+                return Err(InputError::Quote {
+                    path: self.path.to_owned(),
+                    line,
+                });
+            };
+            if quoted {
+                written -= input[..read - 1]
+                    .iter()
+                    .rev()
+                    .take_while(|byte| **byte == b' ')
+                    .count();
+            }
+            self.fields.push(Field {
+                range: start..start + written,
+                quoted,
+            });
+            if record_end {
+                return Ok(());
+            }
+            (input, start) = (&input[read..], start + written);
+        }
+    }
+}

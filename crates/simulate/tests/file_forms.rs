@@ -1,0 +1,113 @@
+//! Files saved by editors and spreadsheets give the clean file's records, or a precise error.
+
+use annulus_simulate::{InputError, lines::Lines, progress::Silent, scenario::Options};
+
+const CLEAN: &str = "key,bytes,requests\nx,1000,12\nz,5,6\nw,7,8\n";
+
+fn read(content: impl AsRef<[u8]>, raw: bool) -> Result<Vec<(Vec<u8>, u64, u64)>, InputError> {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, content).expect("written");
+    let options = Options {
+        trace: Some(file.path().into()),
+        raw_keys: Some(raw),
+        ..Options::default()
+    };
+    let mut rows = Vec::new();
+    options.source()?.visit(&Silent, |row| {
+        rows.push((row.key.to_vec(), row.bytes, row.requests))
+    })?;
+    Ok(rows)
+}
+
+#[test]
+fn saved_forms_of_a_trace_give_the_clean_records() {
+    let expected = [
+        (b"x".to_vec(), 1000, 12),
+        (b"z".to_vec(), 5, 6),
+        (b"w".to_vec(), 7, 8),
+    ];
+    for (from, to) in [
+        (",", ";"),
+        (",", "\t"),
+        (",", "|"),
+        (",", " , "),
+        ("\n", "\r"),
+        ("\n", "\r\n"),
+        ("\n", ",\n"),
+        ("\n", "\n  \n,,\n"),
+        ("1000", "1e3"),
+        ("12", "12.0"),
+        ("x", " \"x\" "),
+        ("key", "Requests,,\n# \"May\n,,\nkey"),
+        ("key", "```csv\nsep=,\nKEY"),
+        ("8\n", "8\nTotal,1012,26\n,,\n"),
+    ] {
+        for clean in [CLEAN, CLEAN.split_once('\n').expect("a header").1] {
+            let form = clean.replace(from, to);
+            assert_eq!(read(&form, false).expect(&form), expected, "{form:?}");
+            let wide: Vec<_> = format!("\u{feff}{form}")
+                .encode_utf16()
+                .flat_map(u16::to_le_bytes)
+                .collect();
+            assert_eq!(read(wide, false).expect(&form), expected, "{form:?}");
+        }
+    }
+}
+
+#[test]
+fn ambiguous_rows_are_refused_with_line_and_cause() {
+    for (form, cause) in [
+        (
+            CLEAN.replace("1000", "1.000"),
+            "line 2: bytes is \"1.000\", which could",
+        ),
+        (
+            format!("{CLEAN}Total,1,1"),
+            "line 5: \"Total\" could be a totals row",
+        ),
+        (
+            format!("{CLEAN}Gesamt,1012,26"),
+            "line 5: \"Gesamt\" could be a totals row",
+        ),
+        ("a;one;1\nb;1;1".into(), "line 1: bytes is \"one\""),
+        ("\"a,1,1".into(), "line 1: unterminated quote"),
+        ("Title\nkey,bytes\na,1".into(), "line 2: the header has no"),
+        (
+            "key,bytes,bytes,requests".into(),
+            "line 1: the header has two",
+        ),
+    ] {
+        let error = read(form.replace('\n', "\r\n"), false)
+            .expect_err(&form)
+            .to_string();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn keys_keep_their_bytes() {
+    let keys = |text, raw| {
+        read(text, raw)
+            .expect("a trace")
+            .into_iter()
+            .map(|row| row.0)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        keys(" a ,1,1\r\nTotal,1,1\r\n", true),
+        [" a ", "Total"].map(str::as_bytes)
+    );
+    assert_eq!(
+        keys("\" a;b \",1,1\ntotal,5,5\né,1,1\ne\u{301},1,1", false),
+        [" a;b ", "total", "é", "e\u{301}"].map(str::as_bytes)
+    );
+}
+
+#[test]
+fn crlf_split_across_reads_is_one_line_end() {
+    let input = std::io::BufReader::with_capacity(1, &b"first\r\nb"[..]);
+    let mut lines = Lines::new(input, "keys", false, &Silent).expect("text");
+    for expected in [Some((1, &b"first"[..])), Some((2, b"b")), None] {
+        assert_eq!(lines.next_key().expect("text"), expected);
+    }
+}
