@@ -8,11 +8,12 @@ pub(crate) mod metrics;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use annulus_daemon::{HEALTH_SERVICE, Health};
 use annulus_proto::{
     MAX_MESSAGE_BYTES,
-    v1::{admin_server::AdminServer, link_server::LinkServer},
+    v1::{self, admin_server::AdminServer, link_server::LinkServer},
 };
-use annulus_publish::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher, metrics_page};
+use annulus_publish::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher};
 use futures::{FutureExt, Stream, future::BoxFuture};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -21,8 +22,10 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::{Connected, Router};
-use tonic_health::pb::health_server::HealthServer;
+use tonic::{
+    service::Routes,
+    transport::server::{Connected, Router},
+};
 
 use crate::{
     Config, ConfigError,
@@ -34,7 +37,7 @@ use crate::{
     },
     publish,
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
-    server::{clock::Clock, context::Context, health::Health, metrics::Metrics},
+    server::{clock::Clock, context::Context, metrics::Metrics},
 };
 
 /// A server that answered within this may take the leadership over.
@@ -43,6 +46,8 @@ const LIVES: Duration = Duration::from_secs(5);
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// How long open calls may take to end once the server stops.
 const GOODBYE: Duration = Duration::from_secs(3);
+/// How long a dead task waits for a Raft failure that would explain it.
+const ROOT_CAUSE: Duration = Duration::from_secs(1);
 
 /// Serves the given services on some source of connections, until the token is cancelled.
 type Transport = Box<
@@ -96,7 +101,7 @@ pub enum StartError {
 pub enum Ended {
     /// It was asked to.
     Stopped,
-    /// Raft, its storage or the listener failed for good: the process must end, non-zero, with
+    /// Raft, its storage or a core task failed for good: the process must end, non-zero, with
     /// this as its last log line, so that a supervisor starts it again.
     Failed(String),
 }
@@ -182,6 +187,7 @@ impl Server {
             wall_clock: wiring.wall_clock,
             snapshot_every: config.log.snapshot_every.get(),
             keep_log: config.log.keep_entries.get(),
+            timing: config.raft.timing(),
             ..NodeConfig::new(config.server_id.get(), storage)
         })
         .await?;
@@ -201,36 +207,49 @@ impl Server {
         });
         let (ending, ended) = watch::channel(None);
         let ending = Arc::new(ending);
+        let health = Health::new(context.stop.clone());
         let mut tasks = Vec::new();
         let metrics_addr = match context.config.metrics_listen {
             Some(address) => {
                 let read = Arc::clone(&context);
                 let text = move || read.metrics.text(&read);
-                let served = metrics_page::serve(address, text, context.stop.clone()).await;
-                let (bound, task) =
-                    served.map_err(|source| StartError::Listen { address, source })?;
-                tasks.push(task);
+                let listen = |source| StartError::Listen { address, source };
+                let listener = TcpListener::bind(address).await.map_err(listen)?;
+                let bound = listener.local_addr().map_err(listen)?;
+                tasks.push(annulus_daemon::http::serve(listener, &health, text));
                 Some(bound)
             }
             None => None,
         };
-        let (reporter, health_service) = tonic_health::server::health_reporter();
-        let health = Health::start(Arc::clone(&context), reporter).await;
-        tasks.push(tokio::spawn(serve(
-            Arc::clone(&context),
-            health_service,
-            transport,
-            Arc::clone(&ending),
-        )));
-        tasks.push(tokio::spawn(publish::run(Arc::clone(&context))));
-        tasks.push(tokio::spawn(drive::run(Arc::clone(&context))));
-        tasks.push(tokio::spawn(confirm::run(Arc::clone(&context))));
+        tasks.push(health.spawn(
+            "readiness",
+            health::run(Arc::clone(&context), health.clone()),
+        ));
+        tasks.push(health.spawn(
+            "gRPC listener",
+            serve(
+                Arc::clone(&context),
+                health.clone(),
+                transport,
+                Arc::clone(&ending),
+            ),
+        ));
+        tasks.push(health.spawn("publisher", publish::run(Arc::clone(&context))));
+        tasks.push(health.spawn("reconciler", drive::run(Arc::clone(&context))));
+        tasks.push(health.spawn(
+            "leadership confirmation",
+            confirm::run(Arc::clone(&context)),
+        ));
         let comparing = context
             .stop
             .clone()
             .run_until_cancelled_owned(raft::compare::run(context.node.clone()).boxed());
-        tasks.push(tokio::spawn(comparing.map(drop)));
-        tasks.push(tokio::spawn(watch_over(Arc::clone(&context), ending)));
+        tasks.push(health.spawn("state comparison", comparing.map(drop)));
+        tasks.push(tokio::spawn(watch_over(
+            Arc::clone(&context),
+            health.clone(),
+            ending,
+        )));
         tracing::info!(
             server = context.config.server_id, listen = %local_addr,
             endpoint = %context.endpoint, "server started"
@@ -287,7 +306,7 @@ impl Server {
     }
 
     async fn leave(mut self) {
-        self.health.leave().await;
+        self.health.begin_stop();
         self.stop_leading().await;
         self.context.stop.cancel();
         for mut task in std::mem::take(&mut self.tasks) {
@@ -343,7 +362,7 @@ impl Drop for Server {
 /// Serves every gRPC service until the server stops.
 async fn serve(
     context: Arc<Context>,
-    health: HealthServer<impl tonic_health::pb::health_server::Health>,
+    health: Health,
     transport: Transport,
     ending: Arc<watch::Sender<Option<Ended>>>,
 ) {
@@ -354,11 +373,7 @@ async fn serve(
                 .max_encoding_message_size(MAX_MESSAGE_BYTES)
         };
     }
-    let router = tonic::transport::Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .max_concurrent_streams(context.config.limits.streams_per_connection.get())
-        .add_service(health)
+    let routes = Routes::new(health.service())
         .add_service(bounded!(AdminServer::new(Admin {
             context: Arc::clone(&context)
         })))
@@ -367,18 +382,38 @@ async fn serve(
             context: Arc::clone(&context)
         })))
         .add_service(context.node.service());
+    let services = [
+        HEALTH_SERVICE,
+        v1::admin_server::SERVICE_NAME,
+        v1::watch_server::SERVICE_NAME,
+        v1::link_server::SERVICE_NAME,
+    ];
+    let router = tonic::transport::Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .max_concurrent_streams(context.config.limits.streams_per_connection.get())
+        .add_routes(annulus_proto::grpc::standard(routes, &services, &[]));
     if let Err(error) = transport(router, context.stop.clone()).await {
         fail(&context, &ending, format!("the listener failed: {error}"));
     }
 }
 
-/// Ends the server when its raft has ended.
-async fn watch_over(context: Arc<Context>, ending: Arc<watch::Sender<Option<Ended>>>) {
+/// Ends the server when Raft or a core task has ended.
+async fn watch_over(
+    context: Arc<Context>,
+    health: Health,
+    ending: Arc<watch::Sender<Option<Ended>>>,
+) {
     tokio::select! {
         biased;
         () = context.stop.cancelled() => end(&ending, Ended::Stopped),
         reason = context.node.fatal() => fail(&context, &ending, reason),
+        reason = health.failed() => {
+            let cause = tokio::time::timeout(ROOT_CAUSE, context.node.fatal()).await;
+            fail(&context, &ending, cause.unwrap_or(reason));
+        }
     }
+    health.begin_stop();
 }
 
 fn fail(context: &Context, ending: &watch::Sender<Option<Ended>>, reason: String) {

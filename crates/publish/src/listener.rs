@@ -36,6 +36,7 @@ pub fn serve(
     incoming: TcpIncoming,
     stop: CancellationToken,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+    let incoming = annulus_daemon::with_backoff(incoming);
     Box::pin(router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
 }
 

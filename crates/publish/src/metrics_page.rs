@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr};
 
-use axum::{Router, http::header, routing::get};
+use annulus_daemon::{Health, http};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -17,18 +17,7 @@ pub async fn serve(
 ) -> io::Result<(SocketAddr, JoinHandle<()>)> {
     let listener = TcpListener::bind(address).await?;
     let bound = listener.local_addr()?;
-    let page = move || async move {
-        let form = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-        ([(header::CONTENT_TYPE, form)], text())
-    };
-    let router = Router::new().route("/metrics", get(page));
-    let task = tokio::spawn(async move {
-        let served = axum::serve(listener, router)
-            .with_graceful_shutdown(stop.cancelled_owned())
-            .await;
-        if let Err(error) = served {
-            tracing::error!(%error, "metrics endpoint failed");
-        }
-    });
-    Ok((bound, task))
+    let health = Health::new(stop);
+    health.set_ready(Ok(()));
+    Ok((bound, http::serve(listener, &health, text)))
 }

@@ -24,19 +24,20 @@ use std::{
 };
 
 use annulus_client::{Client, ConfigError, EpochRef};
+use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
 use annulus_proto::{
     convert::{self, grpc_timeout},
     v1,
 };
 use annulus_publish::{
-    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher, Refusal, Settings, Source, metrics_page,
+    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher, Refusal, Settings, Source,
 };
 use annulus_ring::{Checksum, Endpoint, Epoch, Generation, RingName};
 use prometheus_client::{encoding::text, registry::Registry};
 use prost::Message as _;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tonic::{Code, Status, metadata::MetadataMap};
+use tonic::{Code, Status, metadata::MetadataMap, service::Routes};
 
 /// As many as a control plane has.
 const MAX_RINGS: usize = 256;
@@ -66,7 +67,7 @@ pub struct Config {
     pub rings: Vec<RingName>,
     /// Keeps the last good snapshots here, and starts from them.
     pub cache_dir: Option<PathBuf>,
-    /// Serves `/metrics` here.
+    /// Serves `/metrics`, `/livez` and `/readyz` here.
     pub metrics_listen: Option<SocketAddr>,
     /// Bounds of its own streams.
     pub streams: Settings,
@@ -122,6 +123,7 @@ pub struct Relay {
 #[derive(Debug)]
 struct Inner {
     config: Config,
+    health: Health,
     publisher: Publisher,
     rings: Mutex<BTreeMap<RingName, Ring>>,
     registry: Registry,
@@ -164,6 +166,7 @@ impl Relay {
         publisher.metrics.register(&mut registry);
         let inner = Arc::new(Inner {
             config,
+            health: Health::new(publisher.stop.clone()),
             publisher,
             rings: Mutex::default(),
             registry,
@@ -172,19 +175,26 @@ impl Relay {
             let _client = inner.take_up(ring)?;
         }
         if let Some(address) = inner.config.metrics_listen {
-            let (read, stop) = (Arc::clone(&inner), inner.publisher.stop.clone());
-            let served = metrics_page::serve(address, move || read.metrics(), stop).await;
-            let _bound = served.map_err(|source| StartError::Listen { address, source })?;
+            let listener = TcpListener::bind(address).await;
+            let listener = listener.map_err(|source| StartError::Listen { address, source })?;
+            let read = Arc::clone(&inner);
+            annulus_daemon::http::serve(listener, &inner.health, move || read.metrics());
         }
+        let read = Arc::clone(&inner);
+        inner
+            .health
+            .poll_ready(move || std::future::ready(read.readiness()));
+        let copies = Arc::new(Copies(Arc::clone(&inner)));
+        let routes =
+            Routes::new(inner.health.service()).add_service(annulus_publish::service(copies));
+        let services = [HEALTH_SERVICE, v1::watch_server::SERVICE_NAME];
         let router = tonic::transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_PER_CONNECTION)
-            .add_service(annulus_publish::service(Arc::new(Copies(Arc::clone(
-                &inner,
-            )))));
+            .add_routes(annulus_proto::grpc::standard(routes, &services, &[]));
         let served = annulus_publish::serve(router, incoming, inner.publisher.stop.clone());
-        let serving = tokio::spawn(async move {
+        let serving = inner.health.spawn("gRPC listener", async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "relay listener failed");
             }
@@ -205,11 +215,13 @@ impl Relay {
 
     /// Comes back if it serves no more, which nobody asked for.
     pub async fn ended(&mut self) {
-        let _joined = (&mut self.serving).await;
+        let reason = self.inner.health.failed().await;
+        tracing::error!(reason, "relay failed");
     }
 
     /// Ends streams with a word, each with another time to come back.
     pub async fn shutdown(mut self) {
+        self.inner.health.begin_stop();
         self.inner.publisher.stop.cancel();
         if tokio::time::timeout(GOODBYE, &mut self.serving)
             .await
@@ -223,6 +235,20 @@ impl Relay {
 impl Inner {
     fn rings(&self) -> MutexGuard<'_, BTreeMap<RingName, Ring>> {
         self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// An old snapshot counts, because a relay must keep serving through a control-plane outage.
+    fn readiness(&self) -> Readiness {
+        let rings = self.rings();
+        let is_held = |name| {
+            rings
+                .get(name)
+                .is_some_and(|ring| ring.client.held().is_some())
+        };
+        let ready = self.config.rings.iter().all(is_held);
+        ready
+            .then_some(())
+            .ok_or("a configured ring has no snapshot yet")
     }
 
     /// Its counters, in the OpenMetrics text form.
@@ -258,7 +284,7 @@ impl Inner {
         let (readers, told) = watch::channel(BTreeMap::new());
         let client = builder.readers(told).connect_lazy()?;
         let follows = Arc::clone(self).follow(ring.clone(), client.clone(), readers);
-        let follows = tokio::spawn(follows);
+        let follows = self.health.spawn("ring publisher", follows);
         let known = Ring {
             client: client.clone(),
             _follows: AbortOnDropHandle::new(follows),
@@ -364,7 +390,9 @@ impl Source for Copies {
     async fn find(&self, ring: &RingName, metadata: &MetadataMap) -> Result<(), Status> {
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| grpc_timeout(asked.to_str().ok()?));
-        let patience = asked.map_or(FIRST, |asked| asked.min(FIRST));
+        let patience = asked.map_or(FIRST, |asked| {
+            annulus_proto::grpc::working_time(asked).min(FIRST)
+        });
         let client = self.0.take_up(ring);
         let client = client.map_err(|error| Status::resource_exhausted(error.to_string()))?;
         let ready = client.ready(patience).await;

@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     future::Future,
+    panic::AssertUnwindSafe,
     sync::{
         Arc, PoisonError, RwLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -12,7 +13,9 @@ use std::{
 
 use annulus_agent::{Shadow, guard::EpochGuard};
 use annulus_client::Dial;
+use annulus_daemon::Health;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
+use futures::FutureExt;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -70,6 +73,7 @@ pub(crate) struct Node {
     pub metrics: Metrics,
     /// Writes not acknowledged yet.
     pub pending: AtomicUsize,
+    pub health: Health,
     links: RwLock<HashMap<NodeId, Arc<Link>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -79,6 +83,7 @@ pub(crate) struct Node {
 impl Node {
     /// Starts the node's tasks on the present runtime.
     pub fn start(guard: EpochGuard, store: Store, mut settings: Settings) -> Arc<Self> {
+        let stop = CancellationToken::new();
         let node = Arc::new(Self {
             guard,
             found: Found::new(settings.found.take().unwrap_or_else(|| store.reigns())),
@@ -91,7 +96,8 @@ impl Node {
             pending: AtomicUsize::new(0),
             links: RwLock::default(),
             tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
+            health: Health::new(stop.clone()),
+            stop,
             runtime: tokio::runtime::Handle::current(),
         });
         node.spawn(node.clone().follow());
@@ -105,12 +111,14 @@ impl Node {
 
     /// Runs a task until the node is stopped. Also from threads of no runtime.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.stop.clone();
+        let (stop, health) = (self.stop.clone(), self.health.clone());
         let task = async move {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = task => {}
+                ended = AssertUnwindSafe(task).catch_unwind() => if ended.is_err() {
+                    health.fail("a replication task panicked".to_owned());
+                }
             }
         };
         self.tasks.spawn_on(task, &self.runtime);
@@ -163,6 +171,7 @@ impl Node {
 
     /// Tells tasks and waiting requests to end.
     pub fn begin_stop(&self) {
+        self.health.begin_stop();
         self.stop.cancel();
     }
 

@@ -8,15 +8,13 @@ use std::{
 };
 
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard};
+use annulus_daemon::HEALTH_SERVICE;
 use annulus_ring::{Endpoint, NameError};
-use axum::{
-    Router, extract::State, http::header::CONTENT_TYPE, response::IntoResponse, routing::get,
-};
-use futures::{FutureExt, Stream, future::BoxFuture};
+use futures::{FutureExt, Stream, future::BoxFuture, stream::BoxStream};
 use prometheus_client::registry::Registry;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
@@ -32,7 +30,7 @@ use crate::{
     config::KvConfig,
     limits::MAX_MESSAGE_BYTES,
     node::{Node, Settings},
-    pb::{kv_server::KvServer, replica_server::ReplicaServer},
+    pb::{self, kv_server::KvServer, replica_server::ReplicaServer},
     replica::ReplicaService,
     service::KvService,
     store::{OpenError, Store, StoreFault},
@@ -85,7 +83,7 @@ pub enum StartError {
 pub struct Server {
     address: SocketAddr,
     node: Arc<Node>,
-    agent: Agent,
+    agent: Arc<Agent>,
     registry: Arc<Mutex<Registry>>,
     stop: CancellationToken,
     serving: Vec<JoinHandle<()>>,
@@ -158,7 +156,7 @@ impl Server {
         }
         let found = store.reigns();
         let agent = agent_config(config, endpoint.clone());
-        let agent = Agent::start(agent, Arc::new(store.clone()))?;
+        let agent = Arc::new(Agent::start(agent, Arc::new(store.clone()))?);
         let (repairer, alarm) = (agent.repairer(), agent.repairer());
         let settings = Settings {
             dial: config.dial.clone(),
@@ -179,7 +177,20 @@ impl Server {
         let stop = CancellationToken::new();
         let mut routes = routes(&node);
         routes.add_service(agent.peer_service());
-        let serving = vec![serve(routes, incoming, stop.clone())];
+        let listener = serve(routes, incoming, stop.clone());
+        let health = &node.health;
+        let weak = Arc::downgrade(&agent);
+        let is_ready = move || weak.upgrade().is_some_and(|agent| agent.is_ready());
+        let readiness = move || {
+            is_ready()
+                .then_some(())
+                .ok_or("the agent is not ready; see its log")
+        };
+        let serving = vec![
+            health.spawn("gRPC listener", listener.map(drop)),
+            health.fail_on(agent.failed()),
+            health.poll_ready(move || std::future::ready(readiness())),
+        ];
         tracing::info!(node = %config.node_id, ring = %config.ring, %address, "data node started");
         Ok(Self {
             address,
@@ -192,19 +203,13 @@ impl Server {
     }
 
     fn serve_metrics(&mut self, listener: TcpListener) {
-        let metrics = (self.node.clone(), self.registry.clone());
-        let router = Router::new()
-            .route("/metrics", get(show_metrics))
-            .with_state(metrics);
-        let stopped = self.stop.clone().cancelled_owned();
-        self.serving.push(tokio::spawn(async move {
-            if let Err(error) = axum::serve(listener, router)
-                .with_graceful_shutdown(stopped)
-                .await
-            {
-                tracing::error!(%error, "metrics server stopped");
-            }
-        }));
+        let (node, registry) = (self.node.clone(), self.registry.clone());
+        let metrics = move || encode(&node, &registry);
+        self.serving.push(annulus_daemon::http::serve(
+            listener,
+            &self.node.health,
+            metrics,
+        ));
     }
 
     /// The address listened on.
@@ -249,6 +254,16 @@ impl Server {
         self.node.store.failed().await
     }
 
+    /// Waits until the storage engine or a core task has failed, and returns the reason. The
+    /// process should then exit.
+    pub async fn ended(&self) -> String {
+        tokio::select! {
+            biased;
+            fault = self.failed() => fault.to_string(),
+            reason = self.node.health.failed() => reason,
+        }
+    }
+
     /// Takes no more requests, ends those that run, stops the agent, closes the store.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         self.end().boxed()
@@ -261,7 +276,8 @@ impl Server {
             // A handler that panicked was reported by the runtime.
             drop(task.await);
         }
-        self.agent.shutdown().await;
+        let agent = Arc::into_inner(self.agent).expect("the readiness task has ended");
+        agent.shutdown().await;
         self.node.stop().await;
     }
 }
@@ -286,6 +302,7 @@ fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
 pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
     let mut routes = RoutesBuilder::default();
     routes
+        .add_service(node.health.service())
         .add_service(
             KvServer::new(KvService(node.clone()))
                 .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -300,9 +317,9 @@ pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
 }
 
 /// What a listener takes in.
-pub(crate) fn nodelay(listener: TcpListener) -> TcpIncoming {
+pub(crate) fn nodelay(listener: TcpListener) -> BoxStream<'static, io::Result<TcpStream>> {
     // An answer is several small packets: with Nagle's algorithm each would wait for an ack.
-    TcpIncoming::from(listener).with_nodelay(Some(true))
+    annulus_daemon::with_backoff(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
 /// Serves until `stop`; then takes no more, and gives what is under way a moment to end.
@@ -314,13 +331,21 @@ pub(crate) fn serve<IO>(
 where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
+    let services = [
+        HEALTH_SERVICE,
+        pb::kv_server::SERVICE_NAME,
+        pb::replica_server::SERVICE_NAME,
+        annulus_proto::v1::peer_server::SERVICE_NAME,
+    ];
+    let descriptors = include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"));
+    let routes = annulus_proto::grpc::standard(routes.routes(), &services, &[descriptors]);
     let server = transport::Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
-        .add_routes(routes.routes());
+        .add_routes(routes);
     tokio::spawn(async move {
         let serving = server.serve_with_incoming_shutdown(incoming, stop.cancelled());
         let patience = async {
@@ -337,13 +362,6 @@ where
             () = patience => tracing::warn!("requests were still in flight at shutdown"),
         }
     })
-}
-
-type Metrics = (Arc<Node>, Arc<Mutex<Registry>>);
-
-async fn show_metrics(State((node, registry)): State<Metrics>) -> impl IntoResponse {
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(CONTENT_TYPE, kind)], encode(&node, &registry))
 }
 
 fn encode(node: &Node, registry: &Mutex<Registry>) -> String {

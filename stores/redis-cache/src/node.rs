@@ -1,14 +1,22 @@
 //! The process beside one server: an agent, and the service that other nodes copy from.
 
-use std::{net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, CopyLimits};
+use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
+use prometheus_client::{encoding::text, registry::Registry};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{self, server::TcpIncoming};
+use tonic::{
+    service::Routes,
+    transport::{self, server::TcpIncoming},
+};
 
 use crate::store::{OpenError, RedisStore};
+
+/// How long open calls may delay a shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Settings of one node.
 #[derive(Clone, Debug)]
@@ -77,8 +85,10 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct RedisNode {
     address: SocketAddr,
-    agent: Agent,
+    agent: Arc<Agent>,
+    health: Health,
     stop: CancellationToken,
+    polling: JoinHandle<()>,
     serving: JoinHandle<()>,
 }
 
@@ -130,13 +140,22 @@ impl RedisNode {
             config.control,
         );
         agent.copy_limits = config.copy_limits;
-        let agent = Agent::start(agent, Arc::new(store.clone()))?;
+        let agent = Arc::new(Agent::start(agent, Arc::new(store.clone()))?);
         store.follow(agent.guard());
         let stop = CancellationToken::new();
-        let server = transport::Server::builder().add_service(agent.peer_service());
+        let health = Health::new(stop.clone());
+        health.fail_on(agent.failed());
+        let weak = Arc::downgrade(&agent);
+        let is_ready = move || weak.upgrade().is_some_and(|agent| agent.is_ready());
+        let polling = health.poll_ready(move || readiness(is_ready(), store.clone()));
+        let routes = Routes::new(health.service()).add_service(agent.peer_service());
+        let services = [HEALTH_SERVICE, annulus_proto::v1::peer_server::SERVICE_NAME];
+        let routes = annulus_proto::grpc::standard(routes, &services, &[]);
+        let server = transport::Server::builder().add_routes(routes);
         let stopped = stop.clone();
-        let serving = tokio::spawn(async move {
+        let serving = health.spawn("gRPC listener", async move {
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+            let incoming = annulus_daemon::with_backoff(incoming);
             let serving = server.serve_with_incoming_shutdown(incoming, stopped.cancelled());
             if let Err(error) = serving.await {
                 tracing::error!(%error, "server stopped");
@@ -145,7 +164,9 @@ impl RedisNode {
         Ok(Self {
             address,
             agent,
+            health,
             stop,
+            polling,
             serving,
         })
     }
@@ -162,11 +183,45 @@ impl RedisNode {
         self.agent.status()
     }
 
-    /// Stops serving copies, then the agent; the server beside it goes on serving clients.
-    pub async fn shutdown(self) {
-        self.stop.cancel();
-        // A handler that panicked was reported by the runtime.
-        drop(self.serving.await);
-        self.agent.shutdown().await;
+    /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
+    pub fn serve_metrics(&self, listener: TcpListener) {
+        let mut registry = Registry::default();
+        self.agent.metrics().register(&mut registry);
+        let registry = Arc::new(registry);
+        annulus_daemon::http::serve(listener, &self.health, move || {
+            let mut page = String::new();
+            text::encode(&mut page, &registry).expect("writing to a string cannot fail");
+            page
+        });
     }
+
+    /// Waits until a core task has failed, and returns the reason. The process should then exit.
+    pub async fn ended(&self) -> String {
+        self.health.failed().await
+    }
+
+    /// Stops serving copies, then the agent; the server beside it goes on serving clients.
+    pub async fn shutdown(mut self) {
+        self.health.begin_stop();
+        self.stop.cancel();
+        if tokio::time::timeout(STOP_TIMEOUT, &mut self.serving)
+            .await
+            .is_err()
+        {
+            self.serving.abort();
+        }
+        drop(self.polling.await);
+        let agent = Arc::into_inner(self.agent).expect("the readiness task has ended");
+        agent.shutdown().await;
+    }
+}
+
+async fn readiness(agent_is_ready: bool, store: RedisStore) -> Readiness {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.ask()).await {
+        tracing::warn!(%error, "the Redis server does not answer");
+        return Err("the Redis server does not answer");
+    }
+    agent_is_ready
+        .then_some(())
+        .ok_or("the agent is not ready; see its log")
 }

@@ -1,0 +1,53 @@
+//! `/metrics`, `/livez` and `/readyz`.
+
+use std::time::Duration;
+
+use axum::{
+    Router,
+    http::{StatusCode, header::CONTENT_TYPE},
+    routing::get,
+};
+use tokio::{net::TcpListener, task::JoinHandle};
+
+use crate::health::{Health, Probe, State};
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// How long open requests may delay a shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Serves the probes and the OpenMetrics text from `metrics` until the daemon stops.
+pub fn serve(
+    listener: TcpListener,
+    health: &Health,
+    metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
+) -> JoinHandle<()> {
+    let page = move || async move { ([(CONTENT_TYPE, OPEN_METRICS)], metrics()) };
+    serve_with_probes(listener, health, Router::new().route("/metrics", get(page)))
+}
+
+fn serve_with_probes(listener: TcpListener, health: &Health, router: Router) -> JoinHandle<()> {
+    let route = |probe: Probe| {
+        let state = health.state.subscribe();
+        get(move || async move {
+            match probe(&state.borrow()) {
+                Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
+                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+            }
+        })
+    };
+    let router = router
+        .route("/livez", route(State::liveness))
+        .route("/readyz", route(State::readiness));
+    let stop = health.stop.clone();
+    // axum pauses after accept errors by itself.
+    let serving =
+        axum::serve(listener, router).with_graceful_shutdown(stop.clone().cancelled_owned());
+    health.spawn("HTTP listener", async move {
+        tokio::select! {
+            served = serving => if let Err(error) = served {
+                tracing::error!(%error, "HTTP listener failed");
+            },
+            () = async { stop.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => {}
+        }
+    })
+}
