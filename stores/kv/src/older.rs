@@ -27,7 +27,7 @@ use crate::{
 
 /// How long a member is waited for that should be there, and one that is down. Only who answers can
 /// tell, and a range must not stay closed because one of its members hangs.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(300));
+const PATIENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(500));
 /// Slots of one question.
 const MESSAGE_SLOTS: usize = 4_096;
 
