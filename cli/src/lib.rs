@@ -10,9 +10,17 @@
 //! | `daemons` | long-running commands and their configuration |
 //! | `dev` | the demo cluster, which runs the daemons as child processes |
 //! | `admin` | builds the `AdminClient` and turns its errors into failures |
+//! | `logging` | log filter, rate limit and non-blocking standard error |
 //! | `input`, `output` | shared flags and parsers; shared views and progress |
 //!
 //! A new subcommand is one enum variant and one match arm in its command's module.
+
+/// Replaces the standard macro in this crate: that one panics when the reader has exited.
+macro_rules! eprintln {
+    ($($arg:tt)+) => {
+        $crate::logging::stderr::write((format!($($arg)+) + "\n").into_bytes())
+    };
+}
 
 mod admin;
 pub mod args;
@@ -21,6 +29,7 @@ mod daemons;
 mod dev;
 pub mod exit;
 mod input;
+mod logging;
 mod output;
 
 pub use commands::command;
@@ -40,31 +49,39 @@ use crate::{
 };
 
 /// Reads the command line, does what it says, and gives the exit code.
-///
-/// # Panics
-/// Never by input; only if the process can get no threads.
 #[must_use]
 pub fn run() -> ExitCode {
+    let code = run_command();
+    logging::stderr::flush();
+    code
+}
+
+fn run_command() -> ExitCode {
     let matches = command().get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    start_logging(&cli.command);
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
+    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    cli.global.normalize(&matches);
+    let daemon = is_daemon(&cli.command);
+    let runtime = match logging::start(daemon).and_then(|()| start_runtime()) {
         Ok(runtime) => runtime,
         Err(error) => {
             let next = "raise the limit on threads (`ulimit -u`)";
             let failure = Failure::failed(format!("cannot start threads: {error}"), next);
-            return end(Err(failure), None);
+            return end(Err(failure), None, cli.global.output);
         }
     };
+    if daemon {
+        let _entered = runtime.enter();
+        daemons::host::watch();
+    }
     let result = runtime
         .block_on(commands::run(&cli.global, cli.command))
+        .or_else(|failure| {
+            runtime.block_on(commands::repeat::resolve(&cli.global, &matches, failure))
+        })
         .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global.endpoints, failure)));
     // A blocking read of standard input may still be waiting: it must not hold up the end.
     runtime.shutdown_background();
-    end(result, ring_of(&matches))
+    end(result, ring_of(&matches), cli.global.output)
 }
 
 /// The `ring` argument of the innermost subcommand.
@@ -75,37 +92,32 @@ fn ring_of(matches: &ArgMatches) -> Option<&RingName> {
     }
 }
 
-fn end(result: Result, ring: Option<&RingName>) -> ExitCode {
+fn end(result: Result, ring: Option<&RingName>, output: args::Output) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let ring = ring.map_or("RING", RingName::as_str);
             eprintln!("annulus: {}", hints::fill(&failure.to_string(), ring));
+            if output == args::Output::Json {
+                eprintln!("{}", failure.json(ring));
+            }
             failure.exit_code()
         }
     }
 }
 
-/// Logs go to standard error: of long-running commands from `info` on, of others only what is
-/// wrong. `ANNULUS_LOG` says otherwise, in the syntax of tracing's `EnvFilter`.
-fn start_logging(command: &Command) {
-    let long_running = matches!(
+fn is_daemon(command: &Command) -> bool {
+    matches!(
         command,
-        Command::Serve(_) | Command::Kv(commands::kv::KvCommand::Serve(_)) | Command::Redis(_)
-    );
-    // Raft tells of every vote and heartbeat that went astray, several times a second while a server
-    // is alone; what it means for operators the servers say themselves.
-    let level = if long_running {
-        "info,openraft=error"
-    } else {
-        "error"
-    };
-    let filter = tracing_subscriber::EnvFilter::try_from_env("ANNULUS_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(level));
-    // Fails only if a test has installed a subscriber already; then that one is meant.
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .try_init();
+        Command::Serve(_)
+            | Command::Relay(_)
+            | Command::Kv(commands::kv::KvCommand::Serve(_))
+            | Command::Redis(_)
+    )
+}
+
+fn start_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    // tokio panics if it cannot start a worker thread.
+    std::panic::catch_unwind(tokio::runtime::Runtime::new)
+        .unwrap_or_else(|_| Err(std::io::Error::other("no worker thread started")))
 }

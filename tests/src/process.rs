@@ -174,7 +174,7 @@ impl Process {
     }
 
     /// The shell's own `kill`: signals need no `unsafe` this way.
-    fn signal(&self, signal: &str) {
+    pub fn signal(&self, signal: &str) {
         let sent = std::process::Command::new("sh")
             .args(["-c", &format!("kill -{signal} {}", self.pid())])
             .status();

@@ -36,7 +36,7 @@ const NEXT: &str = "correct the file; the configuration reference lists every ke
 /// value of the wrong kind.
 pub fn load<T: DeserializeOwned>(path: &Path, keys: Keys) -> Result<T> {
     let shown = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let text = annulus_util::read_toml_text(path).map_err(|error| {
         Failure::usage(
             format!("configuration {shown}: {error}"),
             "pass a readable file to --config, or pass the settings as flags",

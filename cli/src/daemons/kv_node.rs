@@ -51,7 +51,7 @@ pub struct KvServeArgs {
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Serve `/metrics` on this address [default: off]
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
     /// How fast ranges move through it.
@@ -106,6 +106,7 @@ struct File {
     listen: Option<SocketAddr>,
     advertise: Option<String>,
     data_dir: Option<PathBuf>,
+    #[serde(default, deserialize_with = "list")]
     control: Option<Vec<String>>,
     metrics_listen: Option<SocketAddr>,
     #[serde(default, deserialize_with = "rate")]
@@ -146,7 +147,7 @@ pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
     let why = tokio::select! {
         why = closing.wait(args.until_stdin_closes) => why,
         // What was not synced cannot be acknowledged: a supervisor starts it again.
-        fault = server.failed() => {
+        fault = server.ended() => {
             return Err(Failure::failed(fault, "restart the process; it recovers from its data directory"));
         }
     };
@@ -180,11 +181,10 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
     if let Some(address) = metrics_listen {
         config::loopback_unless(insecure, "--metrics", address)?;
     }
-    let control = file.control.unwrap_or_else(|| global.endpoints.clone());
-    let control = control
-        .iter()
-        .map(|text| values::endpoint(text, "--endpoints"))
-        .collect::<Result<Vec<_>>>()?;
+    let control = match file.control {
+        Some(control) if !global.endpoints_given => values::endpoints(&control, "control")?,
+        _ => values::endpoints(&global.endpoints, "--endpoints")?,
+    };
     let weight = config::weight(args.weight.or(file.weight).unwrap_or(DEFAULT_WEIGHT))?;
     let advertise = args.advertise.clone().or(file.advertise);
     let base = KvConfig::new(
@@ -201,7 +201,7 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
     );
     Ok(KvConfig {
         advertise: advertise
-            .map(|text| values::endpoint(&text, "--advertise"))
+            .map(|text| super::advertise::parse(&text))
             .transpose()?,
         weight,
         metrics_listen,
@@ -216,6 +216,14 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
             .unwrap_or(0),
         ..base
     })
+}
+
+/// Reads an array of strings, or one string in the form that the flag takes.
+fn list<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => Ok(Some(vec![text])),
+        other => other.try_into().map_err(serde::de::Error::custom),
+    }
 }
 
 /// Reads bytes per second from an integer or from a string such as `"50MB"`.

@@ -1,8 +1,10 @@
 //! Long-running commands, with their configuration and shutdown.
 
+mod advertise;
 pub mod closing;
 pub mod config;
 pub mod copying;
+pub mod host;
 pub mod kv_node;
 pub mod redis;
 pub mod relay;

@@ -5,6 +5,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig};
 use annulus_ring::{NodeId, RingName, Zone};
 use clap::{Args, Subcommand};
+use tokio::net::TcpListener;
 
 use crate::{
     daemons::{
@@ -12,7 +13,7 @@ use crate::{
         config::{self, DEFAULT_WEIGHT},
         copying::CopyingArgs,
     },
-    exit::Result,
+    exit::{Failure, Result},
     input::{
         Global,
         values::{self, parse_address},
@@ -63,6 +64,9 @@ pub struct RedisServeArgs {
     /// Dedicated directory for the agent's state
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    pub metrics: Option<SocketAddr>,
     /// How fast entries move through it.
     #[command(flatten)]
     pub copying: CopyingArgs,
@@ -84,10 +88,15 @@ pub async fn run(global: &Global, command: RedisCommand) -> Result {
 /// Runs until a signal comes.
 async fn serve(global: &Global, args: RedisServeArgs) -> Result {
     config::loopback_unless(args.insecure, "--listen", args.listen)?;
-    let control = global
-        .endpoints
-        .iter()
-        .map(|text| values::endpoint(text, "--endpoints"));
+    let metrics = match args.metrics {
+        Some(address) => {
+            config::loopback_unless(args.insecure, "--metrics", address)?;
+            let failure =
+                |error| super::cannot_start(format!("cannot listen on {address}: {error}"));
+            Some(TcpListener::bind(address).await.map_err(failure)?)
+        }
+        None => None,
+    };
     let advertise = args.advertise.as_deref();
     let config = RedisNodeConfig {
         dir: args.data_dir,
@@ -96,19 +105,23 @@ async fn serve(global: &Global, args: RedisServeArgs) -> Result {
         zone: args.zone,
         weight: config::weight(args.weight)?,
         listen: args.listen,
-        advertise: advertise
-            .map(|text| values::endpoint(text, "--advertise"))
-            .transpose()?,
+        advertise: advertise.map(super::advertise::parse).transpose()?,
         server: args.server,
-        control: control.collect::<Result<_>>()?,
+        control: values::endpoints(&global.endpoints, "--endpoints")?,
         copy_limits: args.copying.or(CopyLimits::default()),
     };
     let node = RedisNode::start(config)
         .await
         .map_err(super::cannot_start)?;
+    if let Some(listener) = metrics {
+        node.serve_metrics(listener);
+    }
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", node.local_addr());
-    let why = closing.wait(args.until_stdin_closes).await;
+    let why = tokio::select! {
+        why = closing.wait(args.until_stdin_closes) => why,
+        reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
+    };
     eprintln!("{why}: stopping");
     node.shutdown().await;
     Ok(())

@@ -25,7 +25,7 @@ pub struct RelayArgs {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub listen: SocketAddr,
     /// Rings to watch from startup; others are added on demand
-    #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',')]
+    #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',', value_parser = values::trimmed::<RingName>)]
     pub rings: Vec<RingName>,
     /// Cache snapshots in this directory and load them at startup
     #[arg(long, value_name = "DIR")]
@@ -36,7 +36,7 @@ pub struct RelayArgs {
     /// Maximum number of watch streams per client address [default: no separate limit]
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub watch_streams_per_address: u32,
-    /// Serve `/metrics` on this address [default: off]
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
     /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
@@ -51,14 +51,11 @@ pub struct RelayArgs {
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
     super::config::loopback_unless(args.insecure, "--listen", args.listen)?;
     let upstream = if args.upstream.is_empty() {
-        &global.endpoints
+        values::endpoints(&global.endpoints, "--endpoints")?
     } else {
-        &args.upstream
+        values::endpoints(&args.upstream, "--upstream")?
     };
-    let upstream = upstream
-        .iter()
-        .map(|text| values::endpoint(text, "--upstream"));
-    let mut config = Config::new(upstream.collect::<Result<_>>()?, args.listen);
+    let mut config = Config::new(upstream, args.listen);
     config.rings = args.rings;
     config.cache_dir = args.cache_dir;
     config.metrics_listen = args.metrics;

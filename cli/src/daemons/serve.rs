@@ -8,7 +8,7 @@ use std::{
 
 use annulus_control_plane::{
     Config, Ended, Server,
-    config::{LimitConfig, LinkConfig, LogConfig, WatchConfig},
+    config::{LimitConfig, LinkConfig, LogConfig, RaftConfig, WatchConfig},
 };
 use clap::Args;
 use serde::Deserialize;
@@ -20,7 +20,7 @@ use crate::{
         kv_node,
     },
     exit::{Failure, Result},
-    input::values::{self, from_one, parse_address},
+    input::values::{from_one, parse_address},
 };
 
 /// `annulus serve`.
@@ -41,7 +41,7 @@ pub struct ServeArgs {
     /// Directory for the Raft log and its snapshots
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Serve `/metrics` on this address [default: off]
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
     /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
@@ -112,6 +112,8 @@ struct File {
     #[serde(default)]
     log: LogConfig,
     #[serde(default)]
+    raft: RaftConfig,
+    #[serde(default)]
     watch: WatchConfig,
     #[serde(default)]
     link: LinkConfig,
@@ -137,11 +139,12 @@ fn settings(args: &ServeArgs) -> Result<Config> {
     let data_dir = args.data_dir.clone().or(file.data_dir);
     let settings = Config {
         advertise: advertise
-            .map(|text| values::endpoint(&text, "--advertise"))
+            .map(|text| super::advertise::parse(&text))
             .transpose()?,
         insecure: args.insecure || file.insecure.unwrap_or(false),
         metrics_listen: args.metrics.or(file.metrics_listen),
         log: file.log,
+        raft: file.raft,
         watch: file.watch,
         link: file.link,
         limits: file.limits,

@@ -47,6 +47,9 @@ pub struct DevArgs {
     /// Load keys from this file, one per line, instead of synthetic keys
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
+    /// Keep every byte of a line except its final LF
+    #[arg(long, requires = "keys")]
+    pub raw_keys: bool,
     /// Number of synthetic keys [default: 100000, with --short 20000]
     #[arg(long, value_name = "N", conflicts_with = "keys")]
     pub key_count: Option<usize>,

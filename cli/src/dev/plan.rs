@@ -64,7 +64,7 @@ impl Plan {
         let mut notes = Vec::new();
         let keys = match &args.keys {
             Some(path) => {
-                let file = key::read_file(path)?;
+                let file = key::read_file(path, args.raw_keys)?;
                 if file.empty_lines > 0 {
                     notes.push(format!("skipped {} empty line(s)", file.empty_lines));
                 }

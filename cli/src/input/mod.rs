@@ -6,7 +6,7 @@ pub mod values;
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgMatches, Args, parser::ValueSource};
 
 use crate::{input::values::parse_timeout, output::render::Output};
 
@@ -27,6 +27,9 @@ pub struct Global {
         value_name = "HOST:PORT,.."
     )]
     pub endpoints: Vec<String>,
+    /// Whether the flag or the environment set `endpoints`, which then override a file.
+    #[arg(skip)]
+    pub endpoints_given: bool,
     /// Output format
     #[arg(
         short,
@@ -46,4 +49,20 @@ pub struct Global {
         value_parser = parse_timeout
     )]
     pub timeout: Duration,
+}
+
+impl Global {
+    /// Cleans up `endpoints` and records where they came from.
+    pub(crate) fn normalize(&mut self, matches: &ArgMatches) {
+        let listed: Vec<String> = values::items(&self.endpoints).map(str::to_owned).collect();
+        self.endpoints_given = match matches.value_source("endpoints") {
+            Some(ValueSource::CommandLine) => true,
+            Some(ValueSource::EnvVariable) => !listed.is_empty(),
+            _ => false,
+        };
+        // An empty value stays an error where it is used; the default may be another cluster.
+        if !listed.is_empty() {
+            self.endpoints = listed;
+        }
+    }
 }

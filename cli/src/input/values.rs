@@ -38,8 +38,33 @@ pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
 /// # Errors
 /// [`crate::exit::Kind::Usage`], naming `flag`.
 pub fn endpoint(text: &str, flag: &str) -> Result<annulus_ring::Endpoint> {
-    annulus_ring::Endpoint::new(text)
+    annulus_ring::Endpoint::new(text.trim())
         .map_err(|error| Failure::usage(format!("{flag}: {error}"), "write host:port"))
+}
+
+/// The nonempty items of comma-separated lists, without surrounding spaces.
+pub fn items(lists: &[String]) -> impl Iterator<Item = &str> {
+    lists
+        .iter()
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+}
+
+/// Parses one item of a comma-separated list.
+pub fn trimmed<T: FromStr>(text: &str) -> Result<T, T::Err> {
+    text.trim().parse()
+}
+
+/// Parses one or more endpoints. Errors name `source`, a flag or a configuration key.
+pub fn endpoints(lists: &[String], source: &str) -> Result<Vec<annulus_ring::Endpoint>> {
+    if items(lists).next().is_none() {
+        return Err(Failure::usage(
+            format!("{source} is empty"),
+            "write host:port",
+        ));
+    }
+    items(lists).map(|text| endpoint(text, source)).collect()
 }
 
 /// Parses a duration such as `250ms`, `1h30m` or `7d`.

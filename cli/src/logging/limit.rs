@@ -1,0 +1,144 @@
+//! Limits repeated warnings and errors, per call site and subject.
+
+use std::{
+    collections::HashMap,
+    fmt::{Debug, Write},
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tracing::{Event, Level, Subscriber, field::Field};
+use tracing_subscriber::{
+    Layer,
+    fmt::{
+        format::Writer,
+        time::{FormatTime, SystemTime},
+    },
+    layer::Context,
+};
+
+const BURST: u64 = 5;
+const WINDOW: Duration = Duration::from_secs(30);
+/// Further subjects share one limit per call site.
+const MAX_SUBJECTS: usize = 1_024;
+/// The fields that say what a warning is about.
+const SUBJECT: [&str; 5] = ["endpoint", "peer", "node", "ring", "target"];
+
+/// The layer. It reports suppressed lines before the first event after their window.
+#[derive(Default)]
+pub struct RateLimit(Mutex<Windows>);
+
+#[derive(Default)]
+struct Windows(HashMap<(&'static str, String), Window>);
+
+struct Window {
+    start: Instant,
+    count: u64,
+    message: String,
+}
+
+impl Windows {
+    fn admit(
+        &mut self,
+        site: &'static str,
+        subject: String,
+        message: String,
+        now: Instant,
+    ) -> bool {
+        let mut key = (site, subject);
+        if self.0.len() >= MAX_SUBJECTS && !self.0.contains_key(&key) {
+            key.1.clear();
+        }
+        let window = self.0.entry(key).or_insert(Window {
+            start: now,
+            count: 0,
+            message,
+        });
+        window.count += 1;
+        window.count <= BURST
+    }
+
+    /// Closes the windows that are over, and describes what they suppressed.
+    fn expire(&mut self, now: Instant) -> Vec<String> {
+        self.0
+            .extract_if(|_, window| now.duration_since(window.start) >= WINDOW)
+            .filter(|(_, window)| window.count > BURST)
+            .map(|((_, subject), window)| {
+                format!(
+                    "{}{subject} suppressed={}",
+                    window.message,
+                    window.count - BURST
+                )
+            })
+            .collect()
+    }
+}
+
+impl<S: Subscriber> Layer<S> for RateLimit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let windows = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let summaries = windows().expire(now);
+        for summary in summaries {
+            // tracing does not support events from within a subscriber.
+            let mut time = String::new();
+            let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+            eprintln!(
+                "{time}  WARN repeated: {}",
+                summary.replace(char::is_control, " ")
+            );
+        }
+        if *event.metadata().level() > Level::WARN {
+            return true;
+        }
+        let (mut subject, mut message) = (String::new(), String::new());
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            if field.name() == "message" {
+                message = format!("{value:?}");
+            } else if SUBJECT.contains(&field.name()) {
+                let _ = write!(subject, " {field}={value:?}");
+            }
+        });
+        // An event's name holds its file and line.
+        windows().admit(event.metadata().name(), subject, message, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::layer::SubscriberExt;
+
+    use super::*;
+
+    #[test]
+    fn warnings_are_limited_per_endpoint() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let subscriber = tracing_subscriber::fmt()
+            .with_writer(file.reopen().expect("opened"))
+            .finish();
+        tracing::subscriber::with_default(subscriber.with(RateLimit::default()), || {
+            for attempt in 0..100 {
+                tracing::info!("progress");
+                for endpoint in ["left:1", "right:1"] {
+                    tracing::warn!(endpoint, attempt, "unreachable");
+                }
+            }
+        });
+        let log = std::fs::read_to_string(file.path()).expect("read");
+        assert_eq!(
+            ["left:1", "right:1", "progress"].map(|text| log.matches(text).count()),
+            [5, 5, 100]
+        );
+    }
+
+    #[test]
+    fn the_end_of_a_window_reports_the_count_and_lifts_the_limit() {
+        let (mut windows, now) = (Windows::default(), Instant::now());
+        for _ in 0..BURST + 7 {
+            windows.admit("site", " peer=a".into(), "down".into(), now);
+        }
+        assert!(windows.expire(now + WINDOW / 2).is_empty());
+        assert_eq!(windows.expire(now + WINDOW), ["down peer=a suppressed=7"]);
+        assert!(windows.admit("site", " peer=a".into(), "down".into(), now + WINDOW));
+    }
+}
