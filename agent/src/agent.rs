@@ -5,11 +5,10 @@ use std::sync::Arc;
 use annulus_ring::Slot;
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
-use tokio_util::task::TaskTracker;
 
 use crate::{
     context::Shared,
-    control::{adopt::Adopter, monitor, stream::Link},
+    control::{adopt::Adopter, monitor, stream::Link, tasks::Tasks},
     guard::{EpochGuard, NodeView},
     identity::{IdentityError, IdentityFile},
     peer::{
@@ -42,7 +41,7 @@ pub enum AgentError {
 pub struct Agent {
     shared: Arc<Shared>,
     shadow: Shadow,
-    tasks: TaskTracker,
+    tasks: Tasks,
 }
 
 impl Agent {
@@ -61,26 +60,30 @@ impl Agent {
         let (views, new_views) = watch::channel(None);
         let (directives, new_directives) = watch::channel(None);
         let (orders, new_orders) = mpsc::channel(4);
-        let tasks = TaskTracker::new();
+        let tasks = Tasks::default();
         tasks.spawn(
+            "epoch adoption",
             Adopter::new(shared.clone())
                 .run(new_views, new_directives, new_orders)
                 .boxed(),
         );
         tasks.spawn(
+            "control stream",
             Link::new(shared.clone(), views, directives, orders)
                 .run()
                 .boxed(),
         );
-        tasks.spawn(transfer::tend(shared.clone()).boxed());
-        tasks.spawn(transfer::release(shared.clone()).boxed());
-        tasks.spawn(transfer::weigh(shared.clone()).boxed());
-        tasks.spawn(shared.clone().ease_off().boxed());
-        tasks.spawn(monitor::notice_isolation(shared.clone()).boxed());
-        tasks.spawn(monitor::tell_hits(shared.clone()).boxed());
+        tasks.spawn("repair", transfer::tend(shared.clone()).boxed());
+        tasks.spawn("cleanup", transfer::release(shared.clone()).boxed());
+        tasks.spawn("disk usage", transfer::weigh(shared.clone()).boxed());
+        tasks.spawn("throttle", shared.clone().ease_off().boxed());
+        tasks.spawn(
+            "isolation",
+            monitor::notice_isolation(shared.clone()).boxed(),
+        );
+        tasks.spawn("hit rate", monitor::tell_hits(shared.clone()).boxed());
         let (shadow, reads) = Shadow::new(shared.clone());
-        tasks.spawn(shadow::ask(shared.clone(), reads).boxed());
-        tasks.close();
+        tasks.spawn("shadow read", shadow::ask(shared.clone(), reads).boxed());
         Ok(Self {
             shared,
             shadow,
@@ -130,6 +133,28 @@ impl Agent {
     #[must_use]
     pub fn watch_status(&self) -> watch::Receiver<AgentStatus> {
         self.shared.status.subscribe()
+    }
+
+    /// Resolves with the reason when a background task has died. The agent cannot recover, so the
+    /// process should exit. Never resolves after a clean shutdown.
+    pub fn failed(&self) -> impl Future<Output = String> + Send + use<> {
+        self.tasks.failed()
+    }
+
+    /// The reason, if a background task has died. Use it for liveness checks.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.tasks.failure()
+    }
+
+    /// Whether the agent is running, has not been rejected, and has a view or a leader. A node
+    /// is ready before it joins, and stays ready through a control-plane outage.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let status = self.status();
+        let informed = status.linked_to.is_some() || self.shared.guard.view().lookup.is_some();
+        let running = self.failure().is_none() && !self.shared.stop.is_cancelled();
+        running && informed && status.refused.is_none()
     }
 
     /// Its counters; register them in the process's registry.

@@ -3,4 +3,5 @@
 pub(crate) mod adopt;
 pub(crate) mod monitor;
 pub(crate) mod stream;
+pub(crate) mod tasks;
 mod wire;
