@@ -3,7 +3,11 @@
 //! Nothing of the data path waits for it. Without a control plane the agent goes on obeying the
 //! last view; when a leader is back, it is told everything anew.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use annulus_proto::{
     MAX_MESSAGE_BYTES, convert,
@@ -12,13 +16,13 @@ use annulus_proto::{
 };
 use annulus_ring::{ClusterId, Endpoint, Incarnation, copies::Held};
 use annulus_util::Backoff;
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming, metadata::MetadataValue};
 use tracing::{debug, error, info, warn};
 
 use crate::{
@@ -28,6 +32,7 @@ use crate::{
         wire::{self, View, Viewed, WireError},
     },
     guard::window::Moment,
+    peer::probe::{self, STALL},
     types::{directive::Directive, simulated},
 };
 
@@ -44,6 +49,10 @@ const OVER: Duration = Duration::from_secs(60);
 const ASIDE: Duration = Duration::from_secs(20);
 /// Hints to another server followed in a row without a pause.
 const HOPS: u32 = 3;
+/// Most probes that run at once. The leader asks again for any that are dropped.
+const MAX_PROBES: usize = 64;
+/// Time between warnings about one server.
+const WARN_EVERY: Duration = Duration::from_secs(30);
 
 pub(crate) struct Link {
     shared: Arc<Shared>,
@@ -125,7 +134,7 @@ impl From<Status> for LinkError {
     fn from(status: Status) -> Self {
         Self::Status {
             code: status.code(),
-            message: status.message().to_owned(),
+            message: annulus_client::explain::status(&status),
         }
     }
 }
@@ -160,6 +169,14 @@ impl Link {
         let mut retry = Backoff::new(RETRY.0, RETRY.1);
         let mut refused = Backoff::new(REFUSED.0, REFUSED.1);
         let mut told = false;
+        let mut warned: BTreeMap<Endpoint, Instant> = BTreeMap::new();
+        let mut should_warn = |endpoint: &Endpoint| {
+            warned.retain(|_, at| at.elapsed() < WARN_EVERY);
+            let first = !warned.contains_key(endpoint);
+            warned.entry(endpoint.clone()).or_insert_with(Instant::now);
+            first
+        };
+        let mut linked_at = Instant::now();
         loop {
             let hinted = hint.take();
             let endpoint: Endpoint = hinted.unwrap_or_else(|| {
@@ -170,6 +187,7 @@ impl Link {
             let ended = self.once(&endpoint, &mut welcomed).await;
             self.unlinked();
             if welcomed {
+                linked_at = Instant::now();
                 retry.reset();
                 refused.reset();
                 hops = 0;
@@ -193,7 +211,11 @@ impl Link {
                 }
                 Ok(End::LeaderAt(_)) => {
                     hops = 0;
-                    debug!(%endpoint, %epoch, "server knows no leader");
+                    if linked_at.elapsed() > self.shared.config.silence && should_warn(&endpoint) {
+                        warn!(%endpoint, %epoch, "server knows no leader, retrying");
+                    } else {
+                        debug!(%endpoint, %epoch, "server knows no leader");
+                    }
                     retry.next_delay()
                 }
                 Ok(End::Refused {
@@ -230,6 +252,8 @@ impl Link {
                 Err(error) => {
                     if welcomed {
                         info!(%error, %endpoint, %epoch, "lost the control stream to the leader, reconnecting");
+                    } else if should_warn(&endpoint) {
+                        warn!(%error, %endpoint, %epoch, "cannot open a control stream, retrying");
                     } else {
                         debug!(%error, %endpoint, %epoch, "cannot open a control stream");
                     }
@@ -282,7 +306,11 @@ impl Link {
         let mut client = LinkClient::new(channel.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let open = timeout(silence, client.open(ReceiverStream::new(outgoing))).await;
+        let mut request = Request::new(ReceiverStream::new(outgoing));
+        request
+            .metadata_mut()
+            .insert("annulus-probes", MetadataValue::from_static("1"));
+        let open = timeout(silence, client.open(request)).await;
         let mut incoming = open.map_err(|_| LinkError::Silence(silence))??.into_inner();
         match self.first(&mut incoming).await? {
             First::Welcome(welcome) => {
@@ -394,6 +422,7 @@ impl Link {
         let mut renew = tokio::time::interval(shared.config.renew);
         renew.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut seq = 0;
+        let mut probes = FuturesUnordered::new();
         let mut renewals = Renewals::default();
         let mut heard = Instant::now();
         let mut report_at: Option<Instant> = None;
@@ -411,10 +440,12 @@ impl Link {
                 message = incoming.message() => {
                     heard = Instant::now();
                     let message = message?.ok_or(LinkError::Ended)?;
-                    if let Some(to_agent::Message::RenewAck(ack)) = &message.message
-                        && let Some(sent) = renewals.confirmed(ack.confirmed_seq)
-                    {
-                        shared.guard.renewed(sent);
+                    if let Some(to_agent::Message::RenewAck(ack)) = &message.message {
+                        if let Some(sent) = renewals.confirmed(ack.confirmed_seq) {
+                            shared.guard.renewed(sent);
+                        }
+                        let asked = ack.probes.iter().take(MAX_PROBES - probes.len());
+                        probes.extend(asked.map(|asked| probe::run(&shared, asked.clone())));
                     }
                     if let Some(end) = self.hear(message)? {
                         return Ok(end);
@@ -426,6 +457,11 @@ impl Link {
                     seq += 1;
                     renewals.sent(seq, Moment::now());
                     send(out, from_agent::Message::Renew(v1::Renew { seq })).await?;
+                }
+                Some(result) = probes.next() => {
+                    if let Some(result) = result {
+                        send(out, from_agent::Message::ProbeResult(result)).await?;
+                    }
                 }
                 () = due => {
                     report_at = None;
@@ -440,7 +476,13 @@ impl Link {
                         self.report(out, false).await?;
                     }
                 }
-                () = sleep_until(heard + silence) => return Err(LinkError::Silence(silence)),
+                () = sleep_until(heard + silence) => {
+                    if heard.elapsed() <= silence + STALL {
+                        return Err(LinkError::Silence(silence));
+                    }
+                    warn!(stall = ?heard.elapsed(), "this node was stalled; check its CPU, memory and disk");
+                    return Ok(End::Again);
+                }
             }
         }
     }

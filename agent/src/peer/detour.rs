@@ -166,7 +166,9 @@ impl Shared {
                 message,
             }) => {
                 self.detours.note(source_node, message);
-                warn!(%slot, owner = %source_node, message, "slot owner is unreachable");
+                let view = self.guard.view();
+                let endpoint = view.endpoint(source_node).map(tracing::field::display);
+                warn!(%slot, owner = %source_node, endpoint, message, "slot owner is unreachable");
             }
             // Whatever it says, it was reached; by which way is remembered until it is tried again.
             _ => {

@@ -28,6 +28,7 @@ use crate::{
 
 pub(crate) mod detour;
 pub(crate) mod fetch;
+pub(crate) mod probe;
 pub(crate) mod shadow;
 
 /// Most payload bytes of one chunk, unless a single record is larger.
@@ -358,6 +359,13 @@ impl peer_server::Peer for PeerService {
     type FencedTailStream = Chunks;
     type SiftStream = ReceiverStream<Result<v1::SiftChunk, Status>>;
     type CompareStream = ReceiverStream<Result<v1::CompareChunk, Status>>;
+
+    async fn identify(
+        &self,
+        _request: Request<v1::IdentifyRequest>,
+    ) -> Result<Response<v1::IdentifyResponse>, Status> {
+        Ok(Response::new(probe::identity(&self.shared)))
+    }
 
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<Chunks>, Status> {
         let v1::PullRequest {

@@ -20,6 +20,7 @@ use std::{
 use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, RingState};
 use annulus_proto::{
     convert::{self, EpochRef, Hello},
+    grpc::cause,
     v1::{self, from_agent, to_agent},
 };
 use annulus_publish::Published;
@@ -35,11 +36,12 @@ use super::{
     admin::upgrade::check_agent,
     pass_on::{Call, explain},
     reports,
-    status::{ApiError, cause},
+    status::ApiError,
 };
 use crate::{
     config::ms,
     leader::{
+        STALL,
         confirm::Confirmed,
         greeting::{self, GreetError},
         links::{Link as Entered, LinkError},
@@ -56,8 +58,6 @@ pub(crate) struct Link {
 
 /// How long an agent may take to say Hello, and to take our last word.
 const HELLO: Duration = Duration::from_secs(5);
-/// How long leadership may take to be confirmed.
-const CONFIRM: Duration = Duration::from_secs(2);
 /// How long a new leader may take to open its books.
 const OPENING: Duration = Duration::from_secs(1);
 
@@ -101,8 +101,8 @@ impl End {
     }
 }
 
-async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Out) {
-    let message = match talk(&context, inbound, &out).await {
+async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Out, probes: bool) {
+    let message = match talk(&context, inbound, &out, probes).await {
         End::Gone => return,
         End::Leader => {
             let leader = context.node.standing().leader;
@@ -126,7 +126,12 @@ async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Ou
     let _ = tokio::time::timeout(HELLO, out.send(Ok(last))).await;
 }
 
-async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out: &Out) -> End {
+async fn talk(
+    context: &Arc<Context>,
+    mut inbound: Streaming<v1::FromAgent>,
+    out: &Out,
+    probes: bool,
+) -> End {
     let first = tokio::select! {
         biased;
         () = context.stop.cancelled() => return End::Leader,
@@ -155,7 +160,7 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
         Ok(hello) => hello,
         Err(error) => return End::refused(ApiError::from(error), true),
     };
-    match open(context, &hello).await {
+    match open(context, &hello, probes).await {
         Ok((entered, term, incarnation, discard)) => {
             if context.node.shared().level() != level {
                 return End::Leader;
@@ -182,6 +187,7 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
                 directive_due: true,
                 directed: None,
                 ack_due: None,
+                acked: 0,
                 term,
                 level,
                 unconfirmed: VecDeque::new(),
@@ -197,6 +203,7 @@ async fn talk(context: &Arc<Context>, mut inbound: Streaming<v1::FromAgent>, out
 async fn open(
     context: &Arc<Context>,
     hello: &Hello,
+    probes: bool,
 ) -> Result<(Entered, u64, Incarnation, bool), End> {
     if !context.node.standing().is_leader() {
         return Err(End::Leader);
@@ -204,7 +211,7 @@ async fn open(
     // A greeting is judged by all that was committed, or a fresh leader would register twice.
     context
         .node
-        .linearize(CONFIRM)
+        .linearize(context.node.timing().leader_wait())
         .await
         .map_err(|_| End::Leader)?;
     let (entered, term) = enter(context, hello).await?;
@@ -223,6 +230,8 @@ async fn open(
     let welcome = greeting::greet(context, &hello.ring, &greeted)
         .await
         .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
+    let probed_at = probes.then_some(&hello.endpoint);
+    entered.look(|reports| reports.probes().connected(&hello.node_id, probed_at));
     let now_ms = context.clock.now_ms();
     if !welcome.discard
         && !entered.welcome(
@@ -338,6 +347,8 @@ struct Session {
     /// The last directive sent.
     directed: Option<v1::Directive>,
     ack_due: Option<u64>,
+    /// The last renewal acknowledged.
+    acked: u64,
     /// In which this link was opened.
     term: u64,
     /// The feature level that the agent was told.
@@ -399,8 +410,14 @@ impl Session {
                     Ok(None) | Err(_) => return End::Gone,
                 },
                 () = tokio::time::sleep_until(self.heard + silent) => {
+                    if self.heard.elapsed() > silent + STALL {
+                        // This server was stalled, and heartbeats may be waiting in the socket.
+                        self.heard = Instant::now();
+                        continue;
+                    }
                     tracing::warn!(
                         ring = %self.hello.ring, node = %self.hello.node_id,
+                        endpoint = %self.hello.endpoint,
                         "closing control stream: agent is unresponsive"
                     );
                     return End::Gone;
@@ -411,11 +428,17 @@ impl Session {
 
     /// What is most due, if it still is.
     async fn next_message(&mut self) -> Option<to_agent::Message> {
-        if let Some(seq) = self.ack_due.take() {
+        let node = &self.hello.node_id;
+        let probes = self.entered.look(|reports| reports.probes().take(node));
+        let probes = probes.unwrap_or_default();
+        let repeated = (!probes.is_empty()).then_some(self.acked);
+        if let Some(seq) = self.ack_due.take().or(repeated) {
+            self.acked = seq;
             let confirmed_seq = self.confirmed_seq;
             return Some(to_agent::Message::RenewAck(v1::RenewAck {
                 seq,
                 confirmed_seq,
+                probes: probes.into_iter().map(reports::probe).collect(),
             }));
         }
         if !self.view_due {
@@ -540,6 +563,20 @@ impl Session {
                 }
                 Err(error) => return Some(End::refused(error, true)),
             },
+            Some(from_agent::Message::ProbeResult(result)) => {
+                let (target, result) = match reports::probe_result(result) {
+                    Ok(decoded) => decoded,
+                    Err(error) => return Some(End::refused(error, true)),
+                };
+                let witness = &self.hello.node_id;
+                let verified = self
+                    .entered
+                    .look(|reports| reports.probes().record(witness, &target, result, now_ms));
+                if verified == Some(true) {
+                    self.context.links.heard.notify_one();
+                }
+                verified.is_some()
+            }
             Some(from_agent::Message::Hello(_)) | None => {
                 let reason = "only the first message on a control stream may be Hello";
                 return Some(End::refused(ApiError::field("message", reason), true));
@@ -607,7 +644,13 @@ impl v1::link_server::Link for Link {
         request: Request<Streaming<v1::FromAgent>>,
     ) -> Result<Response<Self::OpenStream>, Status> {
         let (out, messages) = mpsc::channel(2);
-        tokio::spawn(serve(Arc::clone(&self.context), request.into_inner(), out));
+        let probes = request.metadata().contains_key("annulus-probes");
+        tokio::spawn(serve(
+            Arc::clone(&self.context),
+            request.into_inner(),
+            out,
+            probes,
+        ));
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 

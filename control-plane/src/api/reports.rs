@@ -2,9 +2,10 @@
 
 use annulus_membership::{
     Directive, Held, MAX_MEMBERS, MAX_WAVE, Report, RingState, SlotReport, TransitionState, WaveId,
+    reports::{Address, Probe, ProbeFailure},
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
+use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot};
 
 use super::status::ApiError;
 
@@ -190,4 +191,32 @@ pub(super) fn directive(directive: Directive, epoch: Epoch) -> v1::Directive {
             .collect(),
         epoch: epoch.0,
     }
+}
+
+pub(super) fn probe(probe: Probe) -> v1::Probe {
+    let target = |(node, endpoint): Address| v1::ProbeTarget {
+        node_id: node.to_string(),
+        endpoint: endpoint.to_string(),
+    };
+    v1::Probe {
+        target: Some(target(probe.target)),
+        control: probe.control.map(target),
+    }
+}
+
+/// Most characters kept of a probe's error, which may quote an unknown service.
+const MAX_REASON: usize = 200;
+
+pub(super) fn probe_result(
+    message: v1::ProbeResult,
+) -> Result<(Address, Result<(), ProbeFailure>), ApiError> {
+    let target = convert::required("target", message.target)?;
+    let node = convert::node_id("target.node_id", &target.node_id)?;
+    let endpoint = Endpoint::new(target.endpoint)
+        .map_err(|error| ApiError::field("target.endpoint", error.to_string()))?;
+    let failure = message.error.map(|error| ProbeFailure {
+        reason: error.chars().take(MAX_REASON).collect(),
+        confirmed: message.reached_control,
+    });
+    Ok(((node, endpoint), failure.map_or(Ok(()), Err)))
 }

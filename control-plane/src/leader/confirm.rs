@@ -12,8 +12,6 @@ use tokio::{
 
 use crate::server::context::Context;
 
-/// How long a round may take.
-const PATIENCE: Duration = Duration::from_secs(2);
 /// Between two rounds: one serves all renewals that came in before it.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -70,7 +68,8 @@ async fn round(context: &Context) -> Option<Confirmed> {
         standing.is_leader().then_some(standing.term)
     };
     let (term, since) = (led()?, Instant::now());
-    context.node.linearize(PATIENCE).await.ok()?;
+    let timeout = context.node.timing().leader_wait();
+    context.node.linearize(timeout).await.ok()?;
     // As a follower it would be linearized by the leader.
     (led() == Some(term)).then_some(Confirmed { term, since })
 }

@@ -14,12 +14,13 @@ use annulus_membership::{
     Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State, next, starting,
     tick_due,
 };
-use annulus_ring::{Epoch, RingName, Step};
+use annulus_ring::{Epoch, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
 use crate::{
     api,
     config::ms,
+    leader::STALL,
     raft::{self, ProposeError, ReadError},
     server::{clock::whole_ms, context::Context},
 };
@@ -78,6 +79,8 @@ struct Driver {
     /// Until when ring time was counted.
     counted: Instant,
     ticking: bool,
+    /// When the rings were last reconciled in this term.
+    reconciled_ms: Option<u64>,
     /// What runs out at present; see [`running_out`].
     running: BTreeSet<(RingName, Runs)>,
     /// Held by whoever plans, also on behalf of a term that is over: there is one at a time.
@@ -96,6 +99,7 @@ pub(crate) async fn run(context: Arc<Context>) {
         rings: BTreeMap::new(),
         counted: Instant::now(),
         ticking: false,
+        reconciled_ms: None,
         running: BTreeSet::new(),
         planner: Arc::default(),
         tasks: JoinSet::new(),
@@ -162,6 +166,7 @@ impl Driver {
         self.term = term;
         self.ready = false;
         self.rings.clear();
+        self.reconciled_ms = None;
         self.ticking = false;
         self.running.clear();
         self.tasks = JoinSet::new();
@@ -179,9 +184,30 @@ impl Driver {
             .spawn(async move { Done::Ready(term, node.linearize(PROPOSAL).await) });
     }
 
+    /// Heartbeats that this server was too stalled to read must not count against the agents.
+    fn discount_stall(&mut self, now_ms: u64) {
+        let last_ms = self.reconciled_ms.replace(now_ms).unwrap_or(now_ms);
+        let stall_ms = (now_ms - last_ms).saturating_sub(whole_ms(BEAT));
+        if stall_ms < whole_ms(STALL) {
+            return;
+        }
+        tracing::warn!(
+            stall_ms,
+            "this server was stalled; check its CPU, memory and disk"
+        );
+        // Part of each gap still counts, so a leader that is always slow detects dead nodes too.
+        let discount_ms = stall_ms - whole_ms(STALL);
+        for ring in self.rings.keys() {
+            self.context
+                .links
+                .with_reports(ring, |reports| reports.discount_stall(discount_ms, now_ms));
+        }
+    }
+
     fn propose_due(&mut self) {
         let now = Instant::now();
         let now_ms = self.context.clock.now_ms();
+        self.discount_stall(now_ms);
         let interval = ms(self.context.config.limits.epoch_interval_ms);
         let names: Vec<(RingName, Epoch)> = self.context.node.shared().read(|state, _| {
             state
@@ -424,12 +450,16 @@ fn may_wait(command: &RingCommand) -> bool {
 }
 
 /// What is counted in ring time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Runs {
     /// The soak of this transition.
     Soak(u64),
     /// The grace of the copies of this session.
     Grace(u64),
+    /// The cache warm-up of this transition.
+    WarmUp(u64),
+    /// The maintenance of this node, which ends at this ring time.
+    Maintenance(NodeId, u64),
 }
 
 fn running_out(state: &State) -> BTreeSet<(RingName, Runs)> {
@@ -441,6 +471,18 @@ fn running_out(state: &State) -> BTreeSet<(RingName, Runs)> {
             .filter(|one| one.step == Step::Switched)
         {
             running.insert((name.clone(), Runs::Soak(transition.id.0)));
+        }
+        if let Some(transition) = &ring.transition
+            && transition.step == Step::Copying
+            && ring.config.is_cache()
+        {
+            running.insert((name.clone(), Runs::WarmUp(transition.id.0)));
+        }
+        for (node, maintenance) in &ring.maintenance {
+            running.insert((
+                name.clone(),
+                Runs::Maintenance(node.clone(), maintenance.until_ms),
+            ));
         }
         for copies in ring
             .retained

@@ -244,7 +244,9 @@ impl Node {
                 Err((batch, why)) => {
                     link.queue().put_back(batch);
                     if !broken {
-                        tracing::warn!(epoch = %self.epoch(), peer = %link.node, %why,
+                        let view = self.guard.view();
+                        let endpoint = view.endpoint(&link.node).map(tracing::field::display);
+                        tracing::warn!(epoch = %self.epoch(), peer = %link.node, endpoint, %why,
                             "replication to a peer failed, retrying");
                     }
                     broken = true;

@@ -3,5 +3,6 @@
 pub(crate) mod chores;
 pub mod due;
 pub mod greet;
+mod probes;
 pub mod reports;
 pub mod wanted;

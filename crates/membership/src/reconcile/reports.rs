@@ -8,8 +8,11 @@ use std::{
     ops::Bound::{Excluded, Unbounded},
 };
 
-use annulus_ring::{Availability, Epoch, Incarnation, Member, NodeId, Position, SessionId, Slot};
+use annulus_ring::{
+    Availability, Epoch, Incarnation, Member, MemberState, NodeId, Position, SessionId, Slot,
+};
 
+pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 use crate::{
     ChangeId, RingState, State, WaveId,
     chores::Chores,
@@ -54,6 +57,7 @@ pub struct Reports {
     /// What every member had adopted when it was last looked.
     everyone_adopted: Epoch,
     chores: Chores,
+    probes: Probes,
     pub(crate) preferred_owners: crate::strategy::PreferredOwners,
 }
 
@@ -65,7 +69,7 @@ pub enum Word {
     Up,
     /// Silent for [`SUSPECT_MS`].
     Suspect,
-    /// Silent for [`DOWN_MS`].
+    /// Silent, or unreachable by all peers, for [`DOWN_MS`].
     Down,
     /// Heard again, and its hold-down runs.
     Recovering,
@@ -451,6 +455,7 @@ impl Reports {
         for node in maintained.filter(|node| restart::may_stop(ring, node)) {
             self.excused.insert(node.clone(), now_ms);
         }
+        self.schedule_probes(ring, now_ms);
         let mut everyone_adopted = ring.epoch;
         for (node, member) in &ring.members {
             self.watch(member, ring.epoch, now_ms);
@@ -459,6 +464,52 @@ impl Reports {
         }
         self.everyone_adopted = everyone_adopted;
         self.see_chores(state, ring);
+    }
+
+    fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
+        let is_live = |node: &NodeId| {
+            let report = self.nodes.get(node).filter(|report| report.linked);
+            report.is_some_and(|report| now_ms.saturating_sub(report.heard_ms) < SUSPECT_MS)
+        };
+        // Joiners that can reach only each other must not verify each other.
+        let may_witness = |node: &NodeId| {
+            let member = ring.members.get(node);
+            member.map_or(!ring.founded, |member| member.state != MemberState::Joining)
+        };
+        self.probes.schedule(is_live, may_witness, now_ms);
+    }
+
+    /// The reachability probes of this ring.
+    pub fn probes(&mut self) -> &mut Probes {
+        &mut self.probes
+    }
+
+    /// A message with the address and the error, if probes of a connected node are failing.
+    #[must_use]
+    pub fn unreachable(&self, node: &NodeId) -> Option<String> {
+        self.node(node).filter(|report| report.linked)?;
+        self.probes.unreachable(node)
+    }
+
+    /// A message with the address, if a peer must reach the node before it is given slots.
+    #[must_use]
+    pub fn unverified(&self, node: &NodeId) -> Option<String> {
+        self.probes.unverified(node)
+    }
+
+    /// The hold-down left for a recovering member, in ms. Zero means that it is still catching up.
+    #[must_use]
+    pub fn recovering_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
+        let watched = self.watched.get(node)?;
+        Some((watched.back_since_ms? + watched.hold_down_ms).saturating_sub(now_ms))
+    }
+
+    /// The leader did not run for `stall_ms`, so that time does not count as missed heartbeats.
+    pub fn discount_stall(&mut self, stall_ms: u64, now_ms: u64) {
+        let heard = self.nodes.values_mut().map(|report| &mut report.heard_ms);
+        for at_ms in heard.chain(&mut self.office_since_ms) {
+            *at_ms = (*at_ms + stall_ms).min(now_ms);
+        }
     }
 
     pub(crate) fn see_chores(&mut self, state: &State, ring: &RingState) {
@@ -474,7 +525,10 @@ impl Reports {
     }
 
     fn watch(&mut self, member: &Member, epoch: Epoch, now_ms: u64) {
-        let unheard = self.unheard_ms(member, now_ms);
+        let mut unheard = self.unheard_ms(member, now_ms);
+        if self.probes.is_down(&member.node_id) {
+            unheard = unheard.max(DOWN_MS);
+        }
         // Maintenance excuses who is silent; it does not bring back who was down before.
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
         let silent = unheard.min(now_ms.saturating_sub(excused_ms));

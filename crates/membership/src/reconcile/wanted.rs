@@ -10,7 +10,7 @@ use crate::{
     cache::warm_up_left_ms,
     conversion,
     decide::{leaving_owners, soak_left_ms},
-    due::{Missing, auto_remove, current, failover, gather},
+    due::{Missing, auto_remove, current, failover, gather, unverified_joiners},
     evidence::Proof,
     window,
 };
@@ -137,10 +137,14 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         && ring.transition.is_none()
         && let Some(node) = crate::chain::blocker(ring)
     {
-        sentences.push(format!(
-            "the next transition waits for {node}, which is down; restart it, or run \
-             `annulus node remove RING {node} --dead`"
-        ));
+        sentences.push(if is_running(reports, node, now_ms) {
+            format!("the next transition waits for {node} to be marked up")
+        } else {
+            format!(
+                "the next transition waits for {node}, which is down; restart it, or run \
+                 `annulus node remove RING {node} --dead`"
+            )
+        });
     }
     if let Some(brake) = &ring.held {
         sentences.push(format!(
@@ -177,8 +181,18 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
                  its disk or check its log"
             ));
         }
+        sentences.extend(reports.unreachable(node));
+        sentences.extend(recovering(reports, node, now_ms));
+        // The network is a likely cause only while both ends are up.
+        let is_up = |node: &NodeId| {
+            current(ring, reports, node).is_some_and(|report| report.linked)
+                && reports.word(&ring.members[node], now_ms) == Word::Up
+        };
         let unreached = current(ring, reports, node).map(|report| &report.unreached);
         for (owner, why) in unreached.into_iter().flatten() {
+            if !is_up(node) || !is_up(owner) {
+                continue;
+            }
             sentences.push(format!(
                 "{node} cannot reach {owner} and is routing through other members; check the \
                  network between them ({why})"
@@ -218,7 +232,9 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     }
     for node in ring.members.keys() {
         let member = drained(ring, node);
-        if member.is_some_and(|member| member.availability == Availability::Down) {
+        if member.is_some_and(|member| member.availability == Availability::Down)
+            && !is_running(reports, node, now_ms)
+        {
             let kept = ring.retained.iter().filter(|copies| copies.node == *node);
             let ranges: usize = kept.map(|one| one.kept.len() + one.permitted.len()).sum();
             sentences.push(format!(
@@ -231,6 +247,14 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     let Some(transition) = &ring.transition else {
         return sentences;
     };
+    for (node, message) in unverified_joiners(transition, reports) {
+        if !reports.node(node).is_some_and(|report| report.linked) {
+            let heard = heard(reports.node(node), now_ms);
+            sentences.push(format!("waiting for {node} to reconnect, {heard}"));
+        } else if !sentences.contains(&message) {
+            sentences.push(message);
+        }
+    }
     if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
         sentences.extend(leaving(ring, transition, reports, now_ms));
         return sentences;
@@ -266,7 +290,8 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         }
         let down = |member: &Member| member.availability == Availability::Down;
         // It is waited for without end: nothing but its return or an operator's word helps.
-        let gone = if ring.members.get(node).is_some_and(down) {
+        let gone = if ring.members.get(node).is_some_and(down) && !is_running(reports, node, now_ms)
+        {
             format!("; if it is permanently lost, run `annulus node remove RING {node} --dead`")
         } else {
             String::new()
@@ -295,6 +320,19 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         });
     }
     sentences
+}
+
+/// Whether a member that is marked down sends heartbeats, so that removing it is bad advice.
+fn is_running(reports: &Reports, node: &NodeId, now_ms: u64) -> bool {
+    reports.recovering_ms(node, now_ms).is_some() || reports.unreachable(node).is_some()
+}
+
+fn recovering(reports: &Reports, node: &NodeId, now_ms: u64) -> Option<String> {
+    reports.node(node).filter(|report| report.linked)?;
+    Some(match reports.recovering_ms(node, now_ms)?.div_ceil(1000) {
+        0 => format!("{node} is recovering: it will be marked up once it has caught up"),
+        seconds => format!("{node} is recovering: {seconds} s left until it is marked up"),
+    })
 }
 
 /// What ranges wait for that are to begin anew.

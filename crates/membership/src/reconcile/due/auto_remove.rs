@@ -23,6 +23,8 @@ pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
     }
     let members = ring.members.values();
     let missed = members.filter(|member| !ring.maintenance.contains_key(&member.node_id));
+    // An unreachable member that still sends heartbeats is not dead.
+    let missed = missed.filter(|member| reports.unreachable(&member.node_id).is_none());
     let silent = missed.filter_map(|member| {
         let down_ms = reports.down_ms(&member.node_id, now_ms)?;
         (down_ms >= after_ms).then_some((down_ms, member))

@@ -308,12 +308,27 @@ fn transition_due(
     if transition.step == Step::Switched && soak_left_ms(ring, transition, state.ring_time_ms) > 0 {
         return None;
     }
+    if unverified_joiners(transition, reports).next().is_some() {
+        return None;
+    }
     let evidence = gather(state, ring, transition, reports).ok()?;
     Some(RingCommand::Advance {
         transition: transition.id,
         from_step: transition.step,
         evidence,
     })
+}
+
+/// The joiners that a peer must reach before the transition advances, each with a message.
+pub(crate) fn unverified_joiners<'a>(
+    transition: &'a TransitionState,
+    reports: &'a Reports,
+) -> impl Iterator<Item = (&'a NodeId, String)> {
+    let joiners = transition
+        .joining
+        .iter()
+        .filter(|_| transition.step < Step::Switched);
+    joiners.filter_map(|node| Some((node, reports.unverified(node)?)))
 }
 
 /// A member's report, if it speaks in the member's life.
