@@ -23,7 +23,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
     exit::{Failure, Result},
-    input::{Global, key::Notes, values::parse_size_range},
+    input::{
+        Global,
+        key::Notes,
+        values::{parse_size_range, trimmed},
+    },
     output::render::{self, Output},
 };
 
@@ -155,7 +159,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "N")]
     pub zones: Option<usize>,
     /// Node weights, repeated as needed [default: 1, or 100 with --live]
-    #[arg(long, value_name = "W,..", value_delimiter = ',')]
+    #[arg(long, value_name = "W,..", value_delimiter = ',', value_parser = trimmed::<u32>)]
     pub weights: Option<Vec<u32>>,
 }
 
