@@ -1,7 +1,10 @@
 //! What became of a ring from one snapshot to the next: for caches that follow their keys, for logs and
 //! for alarms.
 
-use std::sync::Arc;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 use annulus_ring::{
     Lookup, NodeId, RangeSet, RingName, Slot, SlotTable, Step, TransitionId, placement,
@@ -186,7 +189,8 @@ impl Client {
 
     /// Calls `tell` whenever the reads that `node` serves are others: first with everything that it
     /// serves. For a program that keeps something per range: what is lost may be thrown away. Calls come
-    /// one after the other, on the client's runtime: `tell` must not block.
+    /// one after the other, on the client's runtime: `tell` must not block. If it panics, the
+    /// panic is reported in [`Client::status`] and later changes are still delivered.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -201,7 +205,13 @@ impl Client {
                 let change = changes.next().await;
                 let ranges = change.ranges(&node);
                 if ranges != Ranges::default() {
-                    tell(&change.to.snapshot().ring, ranges);
+                    let ring = &change.to.snapshot().ring;
+                    if catch_unwind(AssertUnwindSafe(|| tell(ring, ranges))).is_err() {
+                        let epoch = change.to.epoch();
+                        let error = format!("the on_ranges callback panicked at epoch {epoch}");
+                        changes.client.board().trouble(&error);
+                        tracing::error!(%ring, %node, "{error}");
+                    }
                 }
             }
         }))

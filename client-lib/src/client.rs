@@ -260,6 +260,10 @@ impl Client {
         }
     }
 
+    pub(crate) fn board(&self) -> &Board {
+        &self.shared.board
+    }
+
     pub(crate) fn chance(&self) -> &Arc<Chance> {
         &self.shared.chance
     }

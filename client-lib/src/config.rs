@@ -142,6 +142,7 @@ impl Builder {
     }
 
     /// Adds servers of the control plane, as `host:port` (with or without `http://`).
+    /// An item may be a comma-separated list.
     pub fn endpoints(mut self, endpoints: impl IntoIterator<Item = impl Display>) -> Self {
         self.endpoints
             .extend(endpoints.into_iter().map(|endpoint| endpoint.to_string()));
@@ -226,10 +227,9 @@ impl Builder {
     /// # Errors
     /// [`ConfigError`], which names what is wrong.
     pub fn build(self) -> Result<Config, ConfigError> {
-        let endpoints = self.endpoints.iter().map(|text| parse_endpoint(text));
         let config = Config {
             ring: RingName::new(&self.ring)?,
-            endpoints: endpoints.collect::<Result<_, _>>()?,
+            endpoints: parse_endpoints(&self.endpoints)?,
             ..self.change
         };
         config.validate()?;
@@ -249,6 +249,18 @@ impl Builder {
     }
 }
 
+/// Parses comma-separated lists, ignoring spaces and empty items.
+pub(crate) fn parse_endpoints(
+    lists: impl IntoIterator<Item = impl Display>,
+) -> Result<Vec<Endpoint>, ConfigError> {
+    let lists: Vec<String> = lists.into_iter().map(|list| list.to_string()).collect();
+    let items = lists.iter().flat_map(|list| list.split(','));
+    items
+        .filter(|item| !item.trim().is_empty())
+        .map(parse_endpoint)
+        .collect()
+}
+
 /// An endpoint as people write it.
 pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, ConfigError> {
     let bare = text.trim();
@@ -259,6 +271,13 @@ pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn endpoint_lists_are_split_and_trimmed() {
+        let builder = Builder::new("cache").endpoints(["a:1, http://b:2/,", " c:3\n"]);
+        let expected = ["a:1", "b:2", "c:3"].map(|text| Endpoint::new(text).unwrap());
+        assert_eq!(builder.build().unwrap().endpoints, expected);
+    }
 
     #[test]
     fn bad_settings_are_named() {

@@ -7,11 +7,12 @@
 //!     -> silence, Bye, refusal, break           pause (full jitter), pick again
 //! ```
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use annulus_proto::{MAX_MESSAGE_BYTES, v1};
 use annulus_ring::{Endpoint, Epoch, Generation};
 use annulus_util::Backoff;
+use futures::FutureExt;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -26,8 +27,10 @@ use crate::{
     status::Board,
 };
 
+mod outage;
 mod report;
 
+use outage::Outage;
 use report::{Reports, message};
 
 /// Most endpoints taken from one Bye.
@@ -101,6 +104,8 @@ fn bye(reason: v1::bye::Reason) -> &'static str {
 #[derive(Debug, Default)]
 struct Worth {
     spoke: bool,
+    /// The server sent an event that did not end the stream.
+    served: bool,
     accepted: bool,
 }
 
@@ -127,9 +132,34 @@ impl Memory {
     }
 }
 
+impl Drop for Watcher {
+    /// Only a client that outlives its runtime can observe this.
+    fn drop(&mut self) {
+        self.board.update(|status| status.endpoint = None);
+        self.board
+            .trouble("the watch has stopped because its tokio runtime shut down");
+    }
+}
+
 impl Watcher {
-    /// Runs for ever.
+    /// Runs forever. It restarts after a panic, which a caller's dialer or log subscriber can
+    /// cause, because lookups would otherwise stay at the last epoch.
     pub(crate) async fn run(mut self) {
+        while AssertUnwindSafe(self.reconnect())
+            .catch_unwind()
+            .await
+            .is_err()
+        {
+            // The panic hook has reported it. Logging here could panic again.
+            self.board.update(|status| status.endpoint = None);
+            self.board
+                .trouble("the watch task panicked and was restarted");
+            sleep(self.config.backoff_cap).await;
+        }
+    }
+
+    async fn reconnect(&mut self) {
+        let mut outage = Outage::default();
         let mut backoff = Backoff::new(self.config.backoff_base, self.config.backoff_cap);
         let (mut queue, mut hints) = (VecDeque::new(), VecDeque::new());
         let mut memory = Memory {
@@ -153,6 +183,16 @@ impl Watcher {
             let mut worth = Worth::default();
             let end = self.follow(&endpoint, &mut worth, &mut memory).await;
             self.note_end(&endpoint, &end);
+            let ring = self.current.ring();
+            if worth.served {
+                outage.clear();
+                let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
+                tracing::info!(%ring, %endpoint, %epoch, why = %end, "watch ended");
+            } else if let Some(errors) = outage.fail(&self.config.endpoints, &endpoint, &end) {
+                tracing::warn!(%ring, %endpoint, errors, "cannot watch the ring on any server");
+            } else {
+                tracing::debug!(%ring, %endpoint, why = %end, "watch failed");
+            }
 
             // A server that answers and sends nothing of use must not be asked ten times a
             // second: only use, or a long life, brings the pauses back to the base.
@@ -206,8 +246,6 @@ impl Watcher {
         if !matches!(end, End::Refused) {
             self.board.trouble(format!("{endpoint} {end}"));
         }
-        let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
-        tracing::info!(ring = %self.current.ring(), %endpoint, %epoch, why = %end, "watch ended");
     }
 
     /// One stream, from dialling to its end.
@@ -301,6 +339,7 @@ impl Watcher {
             if let Some(end) = self.take(event, endpoint, worth, memory) {
                 return end;
             }
+            worth.served = true;
         }
     }
 

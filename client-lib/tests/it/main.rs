@@ -11,6 +11,7 @@ mod changes;
 mod damage;
 mod disk;
 mod own_ring;
+mod panics;
 mod rings;
 mod router;
 mod stalls;
