@@ -18,13 +18,17 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
+use prost::Message as _;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::dial::{Dial, DialError};
 use super::log_store::Name;
+use super::outages::Outages;
+use super::runtime::TIMEOUT_FLOOR;
 use super::types::{Snapshot, TypeConfig, Vote};
-use super::{Shared, stored, wire};
+use super::{Shared, Timing, stored, wire};
 
 /// The metadata field that says whom a call is for, so that a server that took over another's
 /// address does not answer in its name.
@@ -42,9 +46,11 @@ pub(super) const CLUSTER: &str = "annulus-cluster";
 const CHUNK_BYTES: usize = 256 << 10;
 /// An append with entries may wait for a slow disk; the heartbeat's own deadline is shorter.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// A log snapshot must move at least this fast, after a grace.
-const SNAPSHOT_BYTES_PER_SECOND: u64 = 256 << 10;
+/// Appends and log snapshots get extra time for their size, at this rate.
+const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
+/// A timer that fires this late shows that this process was not running.
+const LOCAL_STALL: Duration = Duration::from_millis(500);
 
 /// What a connection is for: bulk must not stand in the way of heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,15 +67,19 @@ pub(super) struct Peers {
     dial: Dial,
     name: Name,
     shared: Arc<Shared>,
+    pub(super) timing: Timing,
+    outages: Arc<Outages>,
     channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
 }
 
 impl Peers {
-    pub(super) fn new(dial: Dial, name: Name, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(dial: Dial, name: Name, shared: Arc<Shared>, timing: Timing) -> Self {
         Self {
             dial,
             name,
             shared,
+            timing,
+            outages: Arc::default(),
             channels: Arc::default(),
         }
     }
@@ -166,6 +176,18 @@ fn failed(status: &Status) -> RpcError {
     }
 }
 
+/// Limits `wanted` to the time after which openraft drops the call, which would hide the failure.
+fn before_cancellation(wanted: Duration, option: &RPCOption) -> Duration {
+    wanted.min(option.soft_ttl().max(TIMEOUT_FLOOR * 9 / 10))
+}
+
+/// The innermost error, which tonic hides behind "transport error".
+fn root_cause(status: &Status) -> String {
+    std::iter::successors(std::error::Error::source(status), |error| error.source())
+        .last()
+        .map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
 impl Peer {
     fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
         let client = self.peers.client(&self.endpoint, lane);
@@ -179,7 +201,31 @@ impl Peer {
         deadline: Duration,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RpcError> {
-        match tokio::time::timeout(deadline, call).await {
+        let started = Instant::now();
+        let result = tokio::time::timeout(deadline, call).await;
+        let (outages, waited) = (&self.peers.outages, started.elapsed());
+        let warn =
+            |problem, cause: &str| outages.failed(self.target, &self.endpoint, problem, cause);
+        match &result {
+            Ok(Ok(_)) => outages.succeeded(self.target, &self.endpoint),
+            _ if waited > deadline + LOCAL_STALL => warn(
+                "this server was paused or short of CPU during a Raft call",
+                &format!("a {deadline:?} timer fired after {waited:.1?}"),
+            ),
+            Ok(Err(status)) if waited < deadline => {
+                // Only statuses that tonic makes from a failed connection have a source.
+                let problem = match std::error::Error::source(status) {
+                    Some(_) => "Raft peer is unreachable",
+                    None => "Raft peer rejected a call",
+                };
+                warn(problem, &root_cause(status));
+            }
+            Ok(Err(_)) | Err(_) => warn(
+                "Raft peer is unreachable or slow",
+                &format!("no response to {action} within {deadline:?}"),
+            ),
+        }
+        match result {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(failed(&status)),
             Err(_elapsed) => Err(RPCError::Timeout(Timeout {
@@ -198,7 +244,7 @@ impl Peer {
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client(Lane::Beat)?;
-        let deadline = option.soft_ttl();
+        let deadline = before_cancellation(self.peers.timing.vote_timeout(), option);
         let request = self
             .peers
             .addressed(self.target, deadline, wire::ask_out(&request));
@@ -223,12 +269,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let mut client = self.client(self.lane)?;
-        let deadline = match self.lane {
-            Lane::Beat => option.soft_ttl(),
-            Lane::Log | Lane::Snapshot | Lane::Request => APPEND_TIMEOUT,
-        };
         let message = wire::append_out(request)
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        let deadline = match self.lane {
+            Lane::Beat => before_cancellation(self.peers.timing.heartbeat_timeout(), &option),
+            Lane::Log | Lane::Snapshot | Lane::Request => {
+                APPEND_TIMEOUT
+                    + Duration::from_secs(message.encoded_len() as u64 / MIN_BYTES_PER_SECOND)
+            }
+        };
         let request = self.peers.addressed(self.target, deadline, message);
         let call = async move { client.append(request).await };
         let response = self.call(RPCTypes::AppendEntries, deadline, call).await?;
@@ -262,7 +311,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let mut client = self.client(Lane::Snapshot)?;
         let bytes = snapshot.snapshot;
         let total = bytes.len() as u64;
-        let deadline = SNAPSHOT_GRACE + Duration::from_secs(total / SNAPSHOT_BYTES_PER_SECOND);
+        let deadline = SNAPSHOT_GRACE + Duration::from_secs(total / MIN_BYTES_PER_SECOND);
         let meta = serde_json::to_vec(&stored::SnapshotMeta::from(&snapshot.meta))
             .map_err(|error| NetworkError::<TypeConfig>::new(&error))?;
         let head = v1::SnapshotMeta {
@@ -291,7 +340,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let mut client = self.client(Lane::Beat)?;
-        let deadline = option.soft_ttl();
+        let deadline = before_cancellation(self.peers.timing.vote_timeout(), &option);
         let request = self
             .peers
             .addressed(self.target, deadline, wire::transfer_out(&request));

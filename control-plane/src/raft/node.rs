@@ -27,12 +27,9 @@ use super::standing::{Role, Voter};
 use super::types::{Raft, TypeConfig};
 use super::{
     Applied, Dial, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError,
-    propose, wire,
+    Timing, propose, wire,
 };
 
-/// A leader unheard for so long is no longer named, and a leader that no majority acknowledged
-/// for so long no longer calls itself one. Three elections.
-const LEADER_SILENCE: Duration = Duration::from_millis(1_800);
 /// How often the standing is looked at when nothing wakes.
 const OBSERVE: Duration = Duration::from_millis(500);
 
@@ -96,6 +93,8 @@ pub struct NodeConfig {
     /// Entries kept in the log behind the newest log snapshot. Default 10,000; a follower that
     /// lags by more gets the log snapshot. Never below 10,000 in production.
     pub keep_log: u64,
+    /// Heartbeat interval and election timeout.
+    pub timing: Timing,
 }
 
 impl NodeConfig {
@@ -109,6 +108,7 @@ impl NodeConfig {
             wall_clock: WallClock::system(),
             snapshot_every: 5_000,
             keep_log: 10_000,
+            timing: Timing::DEFAULT,
         }
     }
 }
@@ -155,6 +155,7 @@ impl Node {
             wall_clock,
             snapshot_every,
             keep_log,
+            timing,
         } = config;
         let bell = FatalBell::new();
         let (loaded, writer, snapshots) = open(server_id, storage, bell.clone()).await?;
@@ -162,12 +163,12 @@ impl Node {
         let log = LogStore::new(loaded, writer);
         let shared = Arc::new(Shared::new());
         let machine = Machine::new(shared.clone(), snapshots, log.clone(), attestation);
-        let peers = Peers::new(dial, log.name().clone(), shared.clone());
+        let peers = Peers::new(dial, log.name().clone(), shared.clone(), timing);
         let network = Network {
             server_id,
             peers: peers.clone(),
         };
-        let config = raft_config(snapshot_every, keep_log)?;
+        let config = raft_config(snapshot_every, keep_log, timing)?;
         let raft = Raft::new(server_id, config, network, log.clone(), machine).await;
         let raft = match raft {
             Ok(raft) => raft,
@@ -207,6 +208,12 @@ impl Node {
     #[must_use]
     pub fn server_id(&self) -> u64 {
         self.inner.server_id
+    }
+
+    /// This server's Raft timers.
+    #[must_use]
+    pub fn timing(&self) -> Timing {
+        self.inner.peers.timing
     }
 
     /// A server without any history belongs to this cluster from now on, durably.
@@ -473,7 +480,7 @@ impl Inner {
         let metrics = metrics.borrow_watched();
         let fresh = self
             .last_heard(&metrics)
-            .is_some_and(|ago| ago < LEADER_SILENCE);
+            .is_some_and(|ago| ago < self.peers.timing.leader_silence());
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let servers = membership.nodes().map(|(id, node)| {
@@ -582,14 +589,13 @@ fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, Star
     Ok((loaded, writer, snapshots))
 }
 
-fn raft_config(snapshot_every: u64, keep_log: u64) -> Result<Arc<openraft::Config>, StartError> {
+fn raft_config(
+    snapshot_every: u64,
+    keep_log: u64,
+    timing: Timing,
+) -> Result<Arc<openraft::Config>, StartError> {
     let config = openraft::Config {
         cluster_name: "annulus".to_owned(),
-        heartbeat_interval: 100,
-        election_timeout_min: 300,
-        election_timeout_max: 600,
-        // At least the leader's lease and one election, each 600 ms at most.
-        quorum_loss_probe_interval: Some(1_500),
         enable_pre_vote: Some(true),
         // A restarted leader asks for votes again: its committed index may not have been synced.
         enable_leader_restore: Some(false),
@@ -598,7 +604,7 @@ fn raft_config(snapshot_every: u64, keep_log: u64) -> Result<Arc<openraft::Confi
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshot_every),
         max_in_snapshot_log_to_keep: keep_log,
         replication_lag_threshold: keep_log.max(snapshot_every) + 1,
-        ..openraft::Config::default()
+        ..timing.openraft()
     };
     let config = config.validate();
     config.map(Arc::new).map_err(|error| StartError::Raft {

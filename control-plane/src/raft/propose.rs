@@ -24,10 +24,6 @@ pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
 /// Between two tries, unless something changes before.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a request waits for somebody to lead: the longest election with lost rounds. After it
-/// nobody does, which the caller should hear before its own deadline.
-const ELECTION: Duration = Duration::from_secs(3);
-
 /// What became of one try.
 pub(super) enum Attempt {
     Done(Outcome),
@@ -76,9 +72,10 @@ pub(super) async fn propose(
     deadline: Duration,
 ) -> Result<Outcome, ProposeError> {
     let until = Instant::now() + deadline;
+    let leader_wait = node.timing().leader_wait();
     // The leader may be too old to read the command, so the level is checked here first.
     if request.command.level() > node.shared().level()
-        && node.linearize(deadline.min(ELECTION)).await.is_ok()
+        && node.linearize(deadline.min(leader_wait)).await.is_ok()
         && let Err(rejection) = node
             .shared()
             .read(|state, _| state.check_level(&request.command))
@@ -122,7 +119,7 @@ pub(super) async fn propose(
         }
         let nobody_leads = matches!(route(&node.standing()), Ok(Route::Nobody));
         nobody_since = nobody_leads.then(|| nobody_since.unwrap_or_else(Instant::now));
-        let in_vain = nobody_since.is_some_and(|since| since.elapsed() >= ELECTION);
+        let in_vain = nobody_since.is_some_and(|since| since.elapsed() >= leader_wait);
         if left(until).is_zero() || (in_vain && perhaps.is_none()) {
             break;
         }

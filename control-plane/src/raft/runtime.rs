@@ -1,8 +1,8 @@
 //! tokio, with a generator that can be seeded.
 //!
 //! openraft draws election timeouts from its runtime's generator; with tokio's that is the
-//! thread's, which nobody can seed, and a simulation could never be replayed. Everything else
-//! is passed to [`TokioRuntime`] unchanged.
+//! thread's, which nobody can seed, and a simulation could never be replayed. Apart from that and
+//! [`TIMEOUT_FLOOR`], everything is passed to [`TokioRuntime`] unchanged.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -16,6 +16,12 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use tokio::task::{JoinError, JoinHandle};
 
+/// openraft cancels a heartbeat after one heartbeat interval and a vote after the shortest election
+/// timeout, and has no setting for either. A longer round trip would then fail every call. Raising
+/// its timeouts to this floor lets the deadlines in `network` decide. Election timers and leases
+/// compare instants and are not affected.
+pub(super) const TIMEOUT_FLOOR: Duration = Duration::from_secs(1);
+
 thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
@@ -26,7 +32,7 @@ pub fn seed_this_thread(seed: u64) {
 }
 
 /// A generator for this thread: forked from the seeded one, or seeded by the system.
-pub(super) fn generator() -> SmallRng {
+pub(crate) fn generator() -> SmallRng {
     SEEDED.with(|cell| match &mut *cell.borrow_mut() {
         Some(parent) => SmallRng::from_rng(parent),
         None => SmallRng::from_rng(&mut rand::rng()),
@@ -99,7 +105,7 @@ impl AsyncRuntime for SeededTokio {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(TIMEOUT_FLOOR), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -10,6 +10,8 @@ use std::{
 use annulus_ring::{Endpoint, NameError};
 use serde::{Deserialize, Serialize};
 
+use crate::raft::Timing;
+
 /// Settings of one control-plane server, as a TOML file holds them.
 ///
 /// Only `server_id`, `listen` and `data_dir` have no default:
@@ -55,6 +57,29 @@ pub struct Config {
     /// Bounds on what callers may cost.
     #[serde(default)]
     pub limits: LimitConfig,
+    /// Raft's timers.
+    #[serde(default)]
+    pub raft: RaftConfig,
+}
+
+/// Raft's timers. Use the same values on every server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RaftConfig {
+    /// Time between the leader's heartbeats, in ms; default 100, at least 10.
+    pub heartbeat_ms: NonZeroU32,
+    /// The shortest election timeout, in ms; default 300. At least two heartbeat intervals and
+    /// two round trips between servers. Failover time grows in proportion.
+    pub election_timeout_ms: NonZeroU32,
+}
+
+impl RaftConfig {
+    pub(crate) fn timing(&self) -> Timing {
+        Timing {
+            heartbeat_ms: self.heartbeat_ms.get(),
+            election_timeout_ms: self.election_timeout_ms.get(),
+        }
+    }
 }
 
 /// Settings of the log.
@@ -120,6 +145,14 @@ const fn nz64(value: u64) -> NonZeroU64 {
     NonZeroU64::new(value).expect("defaults are not zero")
 }
 
+impl Default for RaftConfig {
+    fn default() -> Self {
+        Self {
+            heartbeat_ms: nz32(Timing::DEFAULT.heartbeat_ms),
+            election_timeout_ms: nz32(Timing::DEFAULT.election_timeout_ms),
+        }
+    }
+}
 impl Default for LogConfig {
     fn default() -> Self {
         Self {
@@ -159,6 +192,8 @@ impl Default for LimitConfig {
 
 /// Below this the leader may purge entries that it is about to apply or send.
 const MIN_KEEP_ENTRIES: u64 = 10_000;
+/// Raft ticks about five times per heartbeat, and timers have a resolution of 1 ms.
+const MIN_HEARTBEAT_MS: u32 = 10;
 /// The longest election, and room for a lost round.
 const MIN_BEHIND_MS: u32 = 1_200;
 /// Readers call a stream dead after 15 s of silence.
@@ -188,6 +223,9 @@ pub const KEYS: &[&str] = &[
     "limits.streams_per_connection",
     "limits.call_ms",
     "limits.epoch_interval_ms",
+    "raft",
+    "raft.heartbeat_ms",
+    "raft.election_timeout_ms",
 ];
 
 /// Why a configuration was refused.
@@ -249,6 +287,7 @@ impl Config {
             watch: WatchConfig::default(),
             link: LinkConfig::default(),
             limits: LimitConfig::default(),
+            raft: RaftConfig::default(),
         }
     }
 
@@ -312,7 +351,36 @@ impl Config {
                 ),
             });
         }
-        Ok(())
+        self.validate_timing()
+    }
+
+    fn validate_timing(&self) -> Result<(), ConfigError> {
+        let Timing {
+            heartbeat_ms,
+            election_timeout_ms,
+        } = self.raft.timing();
+        if heartbeat_ms < MIN_HEARTBEAT_MS {
+            return Err(ConfigError::OutOfBounds {
+                field: "raft.heartbeat_ms",
+                value: heartbeat_ms.to_string(),
+                rule: format!("must be at least {MIN_HEARTBEAT_MS}"),
+            });
+        }
+        at_least(
+            ("raft.election_timeout_ms", election_timeout_ms),
+            ("raft.heartbeat_ms", heartbeat_ms.saturating_mul(2)),
+            "the election timeout must be at least two heartbeat intervals",
+            heartbeat_ms,
+        )?;
+        at_least(
+            ("watch.behind_ms", self.watch.behind_ms.get()),
+            (
+                "raft.election_timeout_ms",
+                election_timeout_ms.saturating_mul(4),
+            ),
+            "watchers must be kept for at least four election timeouts, the length of a failover",
+            election_timeout_ms,
+        )
     }
 
     fn validate_addresses(&self) -> Result<(), ConfigError> {
@@ -485,6 +553,21 @@ mod tests {
     fn impossible_sets_are_refused_by_both_names() {
         for (lines, first, second) in [
             ("[link]\nsilent_ms = 10", "link.silent_ms", "link.fresh_ms"),
+            (
+                "[raft]\nheartbeat_ms = 1",
+                "raft.heartbeat_ms",
+                "at least 10",
+            ),
+            (
+                "[raft]\nheartbeat_ms = 200",
+                "raft.heartbeat_ms",
+                "raft.election_timeout_ms",
+            ),
+            (
+                "[raft]\nelection_timeout_ms = 2000",
+                "watch.behind_ms",
+                "raft.election_timeout_ms",
+            ),
             (
                 "metrics_listen = '127.0.0.1:7101'",
                 "metrics_listen",

@@ -157,7 +157,9 @@ pub fn endpoint(host: &str) -> annulus_ring::Endpoint {
     annulus_ring::Endpoint::new(format!("{host}:{PORT}")).expect("hosts have plain names")
 }
 
-fn connect(address: &Endpoint) -> Channel {
+/// A channel over the simulated network.
+#[must_use]
+pub fn connect(address: &Endpoint) -> Channel {
     address.connect_with_connector_lazy(tower::service_fn(|uri: http::Uri| async move {
         let host = uri.host().unwrap_or_default().to_owned();
         let stream = TcpStream::connect((host.as_str(), PORT)).await?;

@@ -19,6 +19,7 @@ mod sled_store;
 mod store;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 mod writer;
 
 use std::collections::BTreeMap;

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::MemoryStorage;
 use super::in_place::InPlace;
 use super::store::{Change, Store, StoreError};
+use super::watchdog::Watchdog;
 use crate::raft::fatal::FatalBell;
 use crate::raft::types::TypeConfig;
 
@@ -69,10 +70,17 @@ impl Writer {
     /// Starts the thread. A store that fails rings `bell`, once, and is never asked again.
     pub(in crate::raft) fn spawn(store: impl Store, bell: FatalBell) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(QUEUE);
+        let watchdog = Watchdog::spawn(|waited| {
+            tracing::warn!(
+                ?waited,
+                "this server's disk is slow or stalled: a Raft log write has not finished"
+            );
+        })?;
         std::thread::Builder::new()
             .name("annulus-log".into())
             .spawn(move || {
-                let died = catch_unwind(AssertUnwindSafe(|| run(store, receiver, &bell)));
+                let died =
+                    catch_unwind(AssertUnwindSafe(|| run(store, receiver, &bell, &watchdog)));
                 if let Err(panic) = died {
                     bell.ring(format!("the log store panicked: {}", bell_text(&*panic)));
                 }
@@ -135,7 +143,12 @@ fn bell_text(panic: &(dyn std::any::Any + Send)) -> String {
         .unwrap_or_else(|| "no message".into())
 }
 
-fn run(mut store: impl Store, mut queue: mpsc::Receiver<Op_>, bell: &FatalBell) {
+fn run(
+    mut store: impl Store,
+    mut queue: mpsc::Receiver<Op_>,
+    bell: &FatalBell,
+    watchdog: &Watchdog,
+) {
     // Left-overs of a purge before the last stop are swept too.
     let mut sweeping = true;
     loop {
@@ -152,7 +165,7 @@ fn run(mut store: impl Store, mut queue: mpsc::Receiver<Op_>, bell: &FatalBell) 
             }
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
-        let result = commit(&mut store, group.changes, group.done);
+        let result = watchdog.watch(|| commit(&mut store, group.changes, group.done));
         if let Err(error) = result {
             bell.ring(format!("the log could not be written: {error}"));
             return;
@@ -165,7 +178,7 @@ fn run(mut store: impl Store, mut queue: mpsc::Receiver<Op_>, bell: &FatalBell) 
         }
         sweeping |= group.purges;
         if sweeping {
-            match store.sweep(SWEEP) {
+            match watchdog.watch(|| store.sweep(SWEEP)) {
                 Ok(more) => sweeping = more,
                 Err(error) => {
                     bell.ring(format!("the log could not be purged: {error}"));

@@ -1,0 +1,60 @@
+//! Raft's timers, all derived from two settings.
+
+use std::time::Duration;
+
+/// The heartbeat interval and election timeout of one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// Time between the leader's heartbeats, in ms. May be shorter than a round trip.
+    pub heartbeat_ms: u32,
+    /// The shortest election timeout, in ms. Needs to be at least two round trips.
+    pub election_timeout_ms: u32,
+}
+
+impl Timing {
+    /// Suits round trips of up to 150 ms.
+    pub const DEFAULT: Self = Self {
+        heartbeat_ms: 100,
+        election_timeout_ms: 300,
+    };
+
+    fn elections(self, count: u32) -> Duration {
+        Duration::from_millis(self.election_timeout_ms.into()) * count
+    }
+
+    /// Short enough that the next heartbeat still arrives within the leader's lease.
+    pub(super) fn heartbeat_timeout(self) -> Duration {
+        self.elections(1)
+    }
+
+    /// Time for a new connection, one round trip and a disk sync.
+    #[must_use]
+    pub fn vote_timeout(self) -> Duration {
+        self.elections(2)
+    }
+
+    /// After this long without contact, a server reports that it has no leader.
+    pub(super) fn leader_silence(self) -> Duration {
+        self.elections(6)
+    }
+
+    /// How long a request waits for a leader: one failover, including split votes.
+    #[must_use]
+    pub fn leader_wait(self) -> Duration {
+        self.elections(10)
+    }
+
+    /// openraft's defaults with these timers.
+    pub(super) fn openraft(self) -> openraft::Config {
+        let election = u64::from(self.election_timeout_ms);
+        openraft::Config {
+            heartbeat_interval: self.heartbeat_ms.into(),
+            election_timeout_min: election,
+            // Also the leader's lease. A follower's election timeout starts when the lease ends.
+            election_timeout_max: 2 * election,
+            // Must cover the lease and one election.
+            quorum_loss_probe_interval: Some(5 * election),
+            ..openraft::Config::default()
+        }
+    }
+}

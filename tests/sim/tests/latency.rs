@@ -1,0 +1,171 @@
+//! Raft between distant servers, in simulated time.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
+
+use std::{collections::BTreeMap, time::Duration};
+
+use annulus_control_plane::raft::{
+    self, MemoryStorage, Node, NodeConfig, Storage, Timing, testing,
+};
+use annulus_sim::net;
+use futures::{FutureExt, future::LocalBoxFuture};
+use tokio::sync::{mpsc, oneshot};
+use tonic::transport::Server;
+
+const SERVERS: [u64; 3] = [1, 2, 3];
+const DEADLINE: Duration = Duration::from_secs(30);
+
+type Job = Box<dyn FnOnce(Node) -> LocalBoxFuture<'static, ()>>;
+
+fn host(id: u64) -> String {
+    format!("server-{id}")
+}
+
+struct Cluster {
+    sim: turmoil::Sim<'static>,
+    jobs: BTreeMap<u64, mpsc::Sender<Job>>,
+}
+
+impl Cluster {
+    fn start(seed: u64, round_trip_ms: u64, timing: Timing) -> Self {
+        raft::seed_this_thread(seed);
+        let one_way = Duration::from_millis(round_trip_ms / 2);
+        let mut sim = turmoil::Builder::new()
+            .simulation_duration(Duration::MAX)
+            .min_message_latency(one_way)
+            .max_message_latency(one_way * 11 / 10)
+            .tick_duration(Duration::from_millis(5))
+            .tcp_capacity(4_096)
+            .rng_seed(seed)
+            .build();
+        let mut jobs = BTreeMap::new();
+        for id in SERVERS {
+            let disk = MemoryStorage::default();
+            disk.set_sync(Duration::from_millis(5));
+            let config = NodeConfig {
+                dial: raft::Dial::new(|address| Ok(net::connect(&raft::dial::endpoint(address)?))),
+                snapshot_every: 20,
+                keep_log: 20,
+                timing,
+                ..NodeConfig::new(id, Storage::Memory(disk))
+            };
+            let (sender, queue) = mpsc::channel::<Job>(1);
+            jobs.insert(id, sender);
+            let queue = std::rc::Rc::new(tokio::sync::Mutex::new(queue));
+            sim.host(host(id), move || {
+                let (config, queue) = (config.clone(), queue.clone());
+                async move {
+                    let node = Node::start(config).await?;
+                    let server = Server::builder().add_service(node.service());
+                    tokio::spawn(server.serve_with_incoming(net::listen().await?));
+                    while let Some(job) = queue.lock().await.recv().await {
+                        job(node.clone()).await;
+                    }
+                    Ok(())
+                }
+            });
+        }
+        let mut cluster = Self { sim, jobs };
+        let servers = SERVERS.map(|id| (id, net::endpoint(&host(id)).to_string()));
+        cluster.idle(1, 1);
+        cluster
+            .on(1, async |node| node.init(servers.into(), DEADLINE).await)
+            .unwrap();
+        cluster
+    }
+
+    /// Runs `job` on a server's own host, with that host's clock and network.
+    fn on<T: 'static>(&mut self, id: u64, job: impl AsyncFnOnce(Node) -> T + 'static) -> T {
+        let (sender, mut result) = oneshot::channel();
+        let job: Job = Box::new(|node| async { drop(sender.send(job(node).await)) }.boxed_local());
+        self.jobs[&id].try_send(job).unwrap();
+        let limit = self.sim.elapsed() + DEADLINE * 2;
+        loop {
+            self.sim.step().unwrap();
+            if let Ok(result) = result.try_recv() {
+                return result;
+            }
+            assert!(self.sim.elapsed() < limit, "server {id} did not finish");
+        }
+    }
+
+    fn idle(&mut self, id: u64, seconds: u64) {
+        self.on(id, async move |_| {
+            tokio::time::sleep(Duration::from_secs(seconds)).await
+        });
+    }
+
+    /// The leader and term after a linearizable read at `id`.
+    fn read(&mut self, id: u64) -> (u64, u64) {
+        self.on(id, async |node| {
+            node.linearize(DEADLINE).await.unwrap();
+            let standing = node.standing();
+            (standing.leader.unwrap().id, standing.term)
+        })
+    }
+
+    /// Writes are not retried, so a lapse of the leader's lease fails too.
+    fn assert_stable(&mut self) {
+        let (leader, term) = self.read(1);
+        for bytes in [1, 1, 1, 7 << 20, 1] {
+            self.idle(leader, 3);
+            self.on(leader, async move |node| {
+                testing::write_bytes(&node, bytes).await
+            })
+            .unwrap();
+            for id in SERVERS {
+                assert_eq!(self.read(id), (leader, term));
+            }
+        }
+    }
+
+    /// Kills the leader. Returns it, its successor and the time until a read succeeded.
+    fn fail_over(&mut self) -> (u64, u64, Duration) {
+        self.idle(1, 1);
+        let (old, _) = self.read(1);
+        let killed = self.sim.elapsed();
+        net::ending(|| self.sim.crash(host(old)));
+        let (new, _) = self.read(old % 3 + 1);
+        (old, new, self.sim.elapsed() - killed)
+    }
+}
+
+#[test]
+fn the_defaults_keep_one_leader_at_150_ms() {
+    Cluster::start(1, 150, Timing::DEFAULT).assert_stable();
+}
+
+#[test]
+fn a_longer_election_timeout_keeps_one_leader_at_500_ms() {
+    let timing = Timing {
+        election_timeout_ms: 1_000,
+        ..Timing::DEFAULT
+    };
+    Cluster::start(1, 500, timing).assert_stable();
+}
+
+#[test]
+fn a_killed_leader_is_replaced_and_catches_up_by_snapshot_at_150_ms() {
+    for seed in 1..=3 {
+        let mut cluster = Cluster::start(seed, 150, Timing::DEFAULT);
+        let (old, new, took) = cluster.fail_over();
+        assert!(took < Duration::from_secs(5), "seed {seed}: {took:?}");
+        let before = cluster.on(new, async |node| node.standing());
+        cluster
+            .on(new, async |node| testing::write_ticks(&node, 80).await)
+            .unwrap();
+        cluster.idle(new, 3);
+        let after = cluster.on(new, async |node| node.standing());
+        assert!(after.purged_index > before.last_log_index, "{after:?}");
+        net::ending(|| cluster.sim.bounce(host(old)));
+        assert_eq!(cluster.read(old), (new, before.term));
+    }
+}
+
+#[test]
+fn failover_on_a_fast_network_takes_one_lease_and_one_election() {
+    let mut times =
+        [1, 2, 3, 4, 5].map(|seed| Cluster::start(seed, 2, Timing::DEFAULT).fail_over().2);
+    times.sort();
+    assert!(times[2] < Duration::from_millis(1_300), "{times:?}");
+}
