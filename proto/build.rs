@@ -1,5 +1,7 @@
 //! Compiles the .proto files without `protoc`: protox parses, tonic-prost-build generates.
 
+use protox::prost_reflect::prost::Message as _;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "common", "status", "plan", "explain", "admin", "watch", "agent", "raft", "upgrade",
@@ -7,6 +9,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     .map(|name| format!("annulus/v1/{name}.proto"));
     println!("cargo::rerun-if-changed=annulus");
     let descriptors = protox::compile(files, ["."])?;
+    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("annulus.descriptors"), descriptors.encode_to_vec())?;
     let grpc = std::env::var_os("CARGO_FEATURE_GRPC").is_some();
     tonic_prost_build::configure()
         .bytes(".")

@@ -32,12 +32,13 @@ use tonic::{Request, Response, transport::Channel};
 
 use crate::{
     chance::Chance,
-    config::parse_endpoint,
+    config::parse_endpoints,
     dial::{Dial, DialError},
     endpoints::Endpoints,
     error::ConfigError,
 };
 
+mod changes;
 mod error;
 mod failover;
 mod plans;
@@ -151,10 +152,7 @@ impl AdminClient {
     /// # Errors
     /// [`ConfigError`], which names what is wrong.
     pub fn new(endpoints: impl IntoIterator<Item = impl Display>) -> Result<Self, ConfigError> {
-        let parsed = endpoints
-            .into_iter()
-            .map(|text| parse_endpoint(&text.to_string()));
-        Self::start(AdminConfig::new(parsed.collect::<Result<_, _>>()?))
+        Self::start(AdminConfig::new(parse_endpoints(endpoints)?))
     }
 
     /// A client from settings. Contacts nobody yet.
@@ -671,6 +669,9 @@ mod wire {
         unpin_ranges: UnpinRequest -> MutationResponse,
         maintain_node: MaintainRequest -> MutationResponse,
         ok_to_restart: OkToRestartRequest -> OkToRestartResponse,
+        get_slots_at_risk: SlotsAtRiskRequest -> SlotsAtRisk,
+        list_changes: ListChangesRequest -> ListChangesResponse,
+        wait_change: WaitChangeRequest -> ChangeStatus,
         abort_change: AbortChangeRequest -> MutationResponse,
         settle_transition: SettleRequest -> MutationResponse,
         pause_ring: BrakeRequest -> MutationResponse,

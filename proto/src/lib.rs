@@ -18,6 +18,8 @@
 
 pub mod convert;
 pub mod delta;
+#[cfg(feature = "grpc")]
+pub mod grpc;
 pub mod shelf;
 pub mod snapshot;
 

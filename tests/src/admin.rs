@@ -180,6 +180,7 @@ impl Admin {
                     request_id,
                     ring,
                     change_id,
+                    accept: true,
                 };
                 self.client.abort_change(request).await
             }

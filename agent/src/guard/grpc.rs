@@ -22,6 +22,7 @@
 //! stamped anew: a client that hears late of a change has one hop more instead of a refusal.
 
 use std::{
+    collections::HashMap,
     convert::Infallible,
     fmt,
     sync::Arc,
@@ -33,7 +34,7 @@ use annulus_client::{
     CallError, Channels, Dial,
     grpc::{Held, MAX_HOPS, headers},
 };
-use annulus_proto::convert::grpc_timeout;
+use annulus_proto::{convert::grpc_timeout, grpc};
 use annulus_ring::{Epoch, Generation, admission::Reason};
 use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -265,8 +266,10 @@ fn refused(reason: Reason, epoch: Epoch, text: impl Into<String>) -> Status {
     let mut headers = HeaderMap::new();
     headers.insert(headers::REFUSED, HeaderValue::from_static(reason.as_str()));
     headers.insert(headers::EPOCH, HeaderValue::from(epoch.0));
-    let metadata = MetadataMap::from_headers(headers);
-    Status::with_metadata(Code::Unavailable, text, metadata)
+    let info = HashMap::from([("epoch".to_owned(), epoch.0.to_string())]);
+    let mut status = grpc::error(Code::Unavailable, reason.as_str(), &text.into(), info);
+    *status.metadata_mut() = MetadataMap::from_headers(headers);
+    status
 }
 
 fn status(refusal: &Refusal) -> Status {

@@ -1,8 +1,7 @@
 //! What an operator's call came to, by what one would do about it.
 
-use annulus_proto::v1;
+use annulus_proto::{grpc, v1};
 use annulus_ring::Endpoint;
-use prost::Message as _;
 use tonic::{Code, Status};
 
 use crate::explain;
@@ -73,6 +72,11 @@ const UNSUPPORTED: &str =
     "does not support this call (an older version, or not a control-plane server)";
 
 impl AdminError {
+    /// Whether some endpoint lacks the call, so that an older call may still work.
+    pub(super) fn met_old_server(&self) -> bool {
+        matches!(self, Self::Unavailable { tried } if tried.iter().any(|(_, reason)| reason == UNSUPPORTED))
+    }
+
     /// Whether every endpoint answered that it does not implement the call.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
@@ -90,6 +94,8 @@ pub(super) enum Verdict {
     Final(AdminError),
     /// This server did nothing; another may.
     NotDone(String),
+    /// This server is running but did nothing, for example during an election.
+    NotNow(String),
     /// This server did nothing, as it belongs to no founded cluster, or does not know yet.
     NotInitialised(String),
     /// This server may have done it.
@@ -111,15 +117,14 @@ pub(super) fn judge(status: &Status) -> Verdict {
         };
     }
     let message = status.message().to_owned();
-    let cause = v1::Refused::decode(status.details())
-        .ok()
-        .filter(|cause| !cause.name.is_empty());
+    let cause = grpc::cause(status);
     match (status.code(), cause) {
         (Code::Unavailable, Some(cause)) if cause.name == NOT_INITIALISED => {
             Verdict::NotInitialised(cause.message)
         }
         // By the servers' own table: no leader, no quorum, stopping. Nothing was appended.
-        (Code::Unavailable, _) | (Code::ResourceExhausted, None) => {
+        (Code::Unavailable, Some(_)) => Verdict::NotNow(explain::status(status)),
+        (Code::Unavailable, None) | (Code::ResourceExhausted, None) => {
             Verdict::NotDone(explain::status(status))
         }
         (Code::DeadlineExceeded, _) => Verdict::MayBeDone(explain::status(status)),
@@ -156,6 +161,8 @@ pub(super) fn judge(status: &Status) -> Verdict {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
 
     fn with_details(code: Code) -> Status {
@@ -200,7 +207,7 @@ mod tests {
         // Even with details: a server without a leader has refused nothing.
         assert!(matches!(
             judge(&with_details(Code::Unavailable)),
-            Verdict::NotDone(_)
+            Verdict::NotNow(_)
         ));
         assert!(matches!(
             judge(&Status::unimplemented("")),

@@ -6,13 +6,14 @@ use std::{
     time::Duration,
 };
 
+use annulus_proto::grpc::STANDARD_ERRORS;
 use annulus_ring::Endpoint;
 use annulus_util::Backoff;
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use super::{
     AdminClient, AdminError, Wire,
@@ -29,7 +30,7 @@ type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync 
 /// How a call may be spread and repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Manner {
-    /// Changes nothing: over all servers, a few rounds.
+    /// Changes nothing: over all servers, until the deadline if one of them is running.
     Read,
     /// Has a request id: over all servers, again and again until the deadline.
     Mutation,
@@ -39,10 +40,10 @@ pub(super) enum Manner {
 
 impl Manner {
     /// How often every server is asked. A read against a dead cluster should say so soon.
-    fn rounds(self) -> usize {
+    fn rounds(self, tried: &Tried) -> usize {
         match self {
-            Self::Read => 3,
-            Self::Mutation => usize::MAX,
+            Self::Read if !tried.running => 3,
+            Self::Read | Self::Mutation => usize::MAX,
             Self::Once => 1,
         }
     }
@@ -56,6 +57,8 @@ const AFTER_OURS: Duration = Duration::from_millis(50);
 struct Tried {
     last: BTreeMap<Endpoint, String>,
     may_be_done: bool,
+    /// A server responded that it cannot serve the call yet.
+    running: bool,
     /// Those whose last word was that the cluster is not initialised.
     not_initialised: BTreeSet<Endpoint>,
 }
@@ -65,6 +68,10 @@ impl Tried {
         self.not_initialised.remove(&endpoint);
         let why = match verdict {
             Verdict::NotDone(why) => why,
+            Verdict::NotNow(why) => {
+                self.running = true;
+                why
+            }
             Verdict::MayBeDone(why) => {
                 self.may_be_done = true;
                 why
@@ -142,7 +149,11 @@ impl AdminClient {
                         Err(Verdict::Final(error)) => return Err(error),
                         Err(verdict) => verdict,
                     };
-                    tried.note(endpoint, verdict);
+                    // A read that the deadline cut short says less than the previous response.
+                    let cut_short = manner == Manner::Read && deadline.left().is_zero();
+                    if !(cut_short && tried.last.contains_key(&endpoint)) {
+                        tried.note(endpoint, verdict);
+                    }
                     if manner == Manner::Once && tried.may_be_done {
                         return Err(tried.into_error(manner));
                     }
@@ -153,7 +164,7 @@ impl AdminClient {
                     }
                     if !queue.is_empty() {
                         next_at = Some(Instant::now());
-                    } else if next_at.is_none() && rounds < manner.rounds() {
+                    } else if next_at.is_none() && rounds < manner.rounds(&tried) {
                         next_at = Some(Instant::now() + self.chance.up_to(backoff.next_ceiling()));
                     } else if next_at.is_none() && under_way.is_empty() {
                         return Err(tried.into_error(manner));
@@ -163,12 +174,17 @@ impl AdminClient {
                     // A repeated try that may not even connect in time would only blur what is
                     // known about the outcome.
                     let connect = self.config.dial.settings().connect_timeout;
-                    if (rounds > 1 || queue.is_empty()) && deadline.left() <= 2 * connect {
+                    let reserve = match manner {
+                        _ if !tried.running => 2 * connect,
+                        Manner::Read => Duration::ZERO,
+                        _ => (2 * connect).min(self.config.deadline / 4),
+                    };
+                    if (rounds > 1 || queue.is_empty()) && deadline.left() <= reserve {
                         if under_way.is_empty() {
                             return Err(tried.into_error(manner));
                         }
                         queue.clear();
-                        (rounds, next_at) = (manner.rounds(), None);
+                        (rounds, next_at) = (usize::MAX, None);
                         continue;
                     }
                     if queue.is_empty() {
@@ -189,7 +205,9 @@ impl AdminClient {
                     for endpoint in busy {
                         let why = format!("no answer within {:?}", self.config.deadline);
                         self.give_up_on(&endpoint);
-                        tried.note(endpoint, Verdict::MayBeDone(why));
+                        if manner != Manner::Read || !tried.last.contains_key(&endpoint) {
+                            tried.note(endpoint, Verdict::MayBeDone(why));
+                        }
                     }
                     return Err(tried.into_error(manner));
                 }
@@ -212,6 +230,9 @@ impl AdminClient {
         // The server ends what it does in time to say what it knows: an answer that comes after we
         // stopped listening is an unknown outcome.
         let mut request = Request::new(());
+        request
+            .metadata_mut()
+            .insert(STANDARD_ERRORS, MetadataValue::from_static("1"));
         request.set_timeout(until.saturating_duration_since(Instant::now()) + AFTER_OURS);
         let made = match timeout_at(until, call(wire, request)).await {
             Ok(Ok(answer)) => {
@@ -222,7 +243,10 @@ impl AdminClient {
                 let verdict = judge(&status);
                 match verdict {
                     Verdict::Final(_) => self.endpoints.note_good(&endpoint),
-                    Verdict::NotDone(_) | Verdict::NotInitialised(_) | Verdict::MayBeDone(_) => {
+                    Verdict::NotDone(_)
+                    | Verdict::NotNow(_)
+                    | Verdict::NotInitialised(_)
+                    | Verdict::MayBeDone(_) => {
                         self.give_up_on(&endpoint);
                     }
                 }

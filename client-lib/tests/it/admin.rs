@@ -118,6 +118,21 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::VerifyStateResponse> {
         Err(Status::unimplemented(""))
     }
+    async fn get_slots_at_risk(
+        &self,
+        _: Request<v1::SlotsAtRiskRequest>,
+    ) -> Answer<v1::SlotsAtRisk> {
+        Err(Status::unimplemented(""))
+    }
+    async fn list_changes(
+        &self,
+        _: Request<v1::ListChangesRequest>,
+    ) -> Answer<v1::ListChangesResponse> {
+        Err(Status::unimplemented(""))
+    }
+    async fn wait_change(&self, _: Request<v1::WaitChangeRequest>) -> Answer<v1::ChangeStatus> {
+        Err(Status::unimplemented(""))
+    }
     async fn create_ring(
         &self,
         request: Request<v1::CreateRingRequest>,
@@ -131,6 +146,7 @@ impl v1::admin_server::Admin for Admin {
         self.mutate(request.into_inner().request_id)
     }
     async fn list_rings(&self, _: Request<v1::ListRingsRequest>) -> Answer<v1::ListRingsResponse> {
+        self.mutate(bytes::Bytes::new())?;
         Ok(Response::new(v1::ListRingsResponse::default()))
     }
     async fn get_ring(&self, request: Request<v1::GetRingRequest>) -> Answer<v1::RingStatus> {
@@ -270,7 +286,15 @@ impl v1::admin_server::Admin for Admin {
         &self,
         _: Request<v1::ExplainChangeRequest>,
     ) -> Answer<v1::ExplainChangeResponse> {
-        Ok(Response::new(v1::ExplainChangeResponse::default()))
+        let mut change = v1::ChangeStatus::default();
+        change.set_state(match self.calls.fetch_add(1, Ordering::Relaxed) {
+            0 => v1::ChangeState::Running,
+            _ => v1::ChangeState::Done,
+        });
+        Ok(Response::new(v1::ExplainChangeResponse {
+            change: Some(change),
+            ..Default::default()
+        }))
     }
     async fn why_kept(&self, _: Request<v1::WhyKeptRequest>) -> Answer<v1::WhyKeptResponse> {
         Ok(Response::new(v1::WhyKeptResponse::default()))
@@ -650,4 +674,32 @@ async fn a_layout_is_not_sent_until_the_feature_level_is_confirmed() {
     assert_eq!(admin.calls(), 0);
     client.create_ring(request("slots")).await.unwrap();
     assert_eq!(admin.calls(), 1);
+}
+
+#[tokio::test]
+async fn a_read_retries_through_an_election() {
+    let electing = annulus_proto::grpc::error(Code::Unavailable, "NoLeader", "wait", [].into());
+    let respond = move |call| {
+        if call < 8 {
+            Err(electing.clone())
+        } else {
+            done(call)
+        }
+    };
+    let (admin, address, _server) = Admin::start(respond).await;
+    let client = client(&[&address], 0).with_deadline(Duration::from_secs(60));
+    client.rings(Read::Linearizable).await.unwrap();
+    assert!(admin.calls() > 8);
+}
+
+#[tokio::test]
+async fn changes_are_listed_and_awaited_on_a_server_without_those_calls() {
+    let (_, address, _server) = Admin::start(done).await;
+    let (client, ring) = (client(&[&address], 0), RingName::new(RING).unwrap());
+    assert_eq!(
+        client.changes(&ring, Read::Local).await.unwrap().changes,
+        []
+    );
+    let change = client.wait_change(&ring, 1).await.unwrap();
+    assert_eq!(change.state(), v1::ChangeState::Done);
 }

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, future::Future, time::Duration};
 
 use annulus_proto::{
-    MAX_MESSAGE_BYTES, convert,
+    MAX_MESSAGE_BYTES, convert, grpc,
     v1::{self, admin_client::AdminClient},
 };
 use bytes::Bytes;
@@ -14,23 +14,21 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status, metadata::MetadataMap, transport::Channel};
 
-use super::status::{ApiError, cause};
+use super::status::ApiError;
 use crate::{config::ms, raft::Leader, server::context::Context};
 
 /// Set on a call that was passed on: it goes no further.
 const PASSED_ON: &str = "annulus-passed-on";
-/// How long a server may take to show that it lives.
-const PROBE: Duration = Duration::from_millis(500);
-/// How long a call waits for an election, at most.
-const ELECTION: Duration = Duration::from_secs(3);
-/// Left of a caller's deadline for the way back of our answer.
-const WAY_BACK: Duration = Duration::from_millis(200);
 
 /// One call's deadline and whether it came from another server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call {
     deadline: Instant,
     passed_on: bool,
+    /// How long another server may take to respond to a probe.
+    probe: Duration,
+    /// The longest wait for an election.
+    election: Duration,
 }
 
 /// Where a call is to be answered.
@@ -53,10 +51,12 @@ impl Call {
         let own = ms(context.config.limits.call_ms);
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| convert::grpc_timeout(asked.to_str().ok()?));
-        let time = asked.map_or(own, |asked| asked.saturating_sub(WAY_BACK).min(own));
+        let time = asked.map_or(own, |asked| grpc::working_time(asked).min(own));
         Self {
             deadline: Instant::now() + time,
             passed_on: metadata.contains_key(PASSED_ON),
+            probe: context.node.timing().vote_timeout(),
+            election: context.node.timing().leader_wait(),
         }
     }
 
@@ -68,12 +68,15 @@ impl Call {
     /// The same, with time left to find out afterwards who does not answer.
     pub(crate) fn work(&self) -> Duration {
         let left = self.left();
-        left.saturating_sub(PROBE).max(left / 2)
+        // A short deadline has no room for a probe, so the work gets all of it.
+        left.saturating_sub(self.probe)
+            .max(left / 2)
+            .max(left.min(self.probe / 2))
     }
 
     /// The same, as long as an election may take at most.
     pub(crate) fn patience(&self) -> Duration {
-        self.work().min(ELECTION)
+        self.work().min(self.election)
     }
 
     /// Finds the leader, and confirms it when that is this server.
@@ -168,7 +171,7 @@ pub(crate) async fn passed<T>(
 }
 
 fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError {
-    if cause(&status).is_some() {
+    if grpc::cause(&status).is_some() {
         return ApiError::Passed(Box::new(status));
     }
     let leader = leader.endpoint.clone();
@@ -310,11 +313,12 @@ pub(crate) async fn probe(context: &Context, endpoint: &str) -> Result<v1::Clust
     let mut request = Request::new(v1::ClusterStatusRequest {
         mode: v1::ReadMode::Local.into(),
     });
-    request.set_timeout(PROBE);
-    match tokio::time::timeout(PROBE, client.get_cluster_status(request)).await {
+    let limit = context.node.timing().vote_timeout();
+    request.set_timeout(limit);
+    match tokio::time::timeout(limit, client.get_cluster_status(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {} ms", PROBE.as_millis())),
+        Err(_) => Err(format!("no response within {} ms", limit.as_millis())),
     }
 }
 

@@ -246,6 +246,8 @@ fn nodes(
             node.heard_ms_ago = report.map(|report| now_ms.saturating_sub(report.heard_ms));
             node.adopted_epoch = report.map(|report| report.adopted.0);
             let member = id.as_ref().and_then(|id| ring.members.get(id));
+            node.recovering_left_ms =
+                member.and_then(|member| reports.recovering_ms(&member.node_id, now_ms));
             node.word = member.map(|member| {
                 let word = reports.word(member, now_ms).as_str();
                 let maintained = ring.maintenance.contains_key(&member.node_id);

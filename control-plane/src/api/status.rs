@@ -9,15 +9,18 @@
 //! | unknown outcome | `DEADLINE_EXCEEDED` | asks again with the same request id |
 //!
 //! Every one carries a [`v1::Refused`] in its details, so that callers tell the causes apart
-//! by name and need not read the text.
+//! by name and need not read the text. `annulus_proto::grpc::standard` converts it for each caller.
 
 use annulus_membership::Rejection;
-use annulus_proto::{convert::ConvertError, v1};
+use annulus_proto::{convert::ConvertError, grpc::ERROR_METADATA, v1};
 use annulus_publish::TooManyStreams;
 use annulus_ring::{Epoch, FeatureLevel, NameError, RingName, hash::UnknownHash};
 use bytes::Bytes;
 use prost::Message;
-use tonic::{Code, Status};
+use tonic::{
+    Code, Status,
+    metadata::{AsciiMetadataKey, MetadataMap},
+};
 
 use super::hints;
 use crate::raft::{Divergence, InitError, ProposeError, ReadError};
@@ -129,7 +132,9 @@ pub(crate) enum ApiError {
     )]
     NotInitialised,
     /// It may have been done.
-    #[error("the outcome is unknown: {0}; retry with the same request id")]
+    #[error(
+        "the outcome is unknown: {0}; retry with the same request id, or check the status first"
+    )]
     Unknown(String),
     /// Too many at once.
     #[error(transparent)]
@@ -150,6 +155,9 @@ pub(crate) enum ApiError {
         level: FeatureLevel,
         supported: FeatureLevel,
     },
+    /// No peer has reached an initial member at its advertised address.
+    #[error("{0}")]
+    NodeUnreachable(String),
     /// This server ends.
     #[error("this server is shutting down: {0}; use another server")]
     Stopping(String),
@@ -181,7 +189,12 @@ impl ApiError {
             name: self.name(),
             message: message.clone(),
         };
-        Status::with_details(self.code(), message, Bytes::from(refused.encode_to_vec()))
+        let metadata = match &self {
+            Self::Rejected(rejection) => subjects(rejection),
+            _ => MetadataMap::new(),
+        };
+        let details = Bytes::from(refused.encode_to_vec());
+        Status::with_details_and_metadata(self.code(), message, details, metadata)
     }
 
     fn code(&self) -> Code {
@@ -200,6 +213,7 @@ impl ApiError {
             | Self::Forgotten { .. }
             | Self::LeaderTooOld(_)
             | Self::UpgradeBlocked(_)
+            | Self::NodeUnreachable(_)
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
             Self::UnknownEpoch { .. } => Code::NotFound,
             Self::NoQuorum { .. }
@@ -252,10 +266,29 @@ impl ApiError {
             Self::Diverged(_) => "Diverged",
             Self::UpgradeBlocked(_) => "UpgradeBlocked",
             Self::AgentTooOld { .. } => "AgentTooOld",
+            Self::NodeUnreachable(_) => "NodeUnreachable",
             Self::Passed(_) => "Passed",
         };
         name.to_owned()
     }
+}
+
+/// The objects that a rejection names. Its serialized field names are stored, so they are stable.
+fn subjects(rejection: &Rejection) -> MetadataMap {
+    let serialized = serde_json::to_value(rejection).unwrap_or_default();
+    let fields = &serialized[rejection.name()];
+    let mut metadata = MetadataMap::new();
+    for name in ["ring", "node", "change", "plan"] {
+        let value = match &fields[name] {
+            serde_json::Value::String(text) => text.parse().ok(),
+            other => other.as_u64().map(Into::into),
+        };
+        let key = format!("{ERROR_METADATA}{name}").parse::<AsciiMetadataKey>();
+        if let (Ok(key), Some(value)) = (key, value) {
+            metadata.insert(key, value);
+        }
+    }
+    metadata
 }
 
 /// The table of rejections. No wildcard: a new one asks here which kind it is.
@@ -306,6 +339,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::SingleReplica
         | Rejection::NotFounded { .. }
         | Rejection::NotLinked { .. }
+        | Rejection::RestoresDeadNode { .. }
         | Rejection::NoFounders
         | Rejection::FounderChanged { .. }
         | Rejection::TooFewNodes { .. }
@@ -428,19 +462,9 @@ impl From<ReadError> for ApiError {
     }
 }
 
-/// What a status says of its cause; none where it was not made here (a broken connection).
-pub(crate) fn cause(status: &Status) -> Option<v1::Refused> {
-    if status.details().is_empty() {
-        return None;
-    }
-    v1::Refused::decode(status.details())
-        .ok()
-        .filter(|refused| !refused.name.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
-    use annulus_proto::convert::node_id;
+    use annulus_proto::{convert::node_id, grpc::cause};
 
     use super::*;
 

@@ -427,8 +427,8 @@ async fn bad_calls(admin: &mut Admin) -> Vec<BadCall> {
         InvalidArgument
     );
     bad!(
-        "no mode",
-        admin.get_ring(get("r", 0)),
+        "unknown mode",
+        admin.get_ring(get("r", 9)),
         "BadField",
         InvalidArgument
     );

@@ -266,6 +266,7 @@ async fn everybody_is_told_what_all_have_adopted_while_a_ring_rests() {
         request_id: fresh_id(),
         ring: "r".to_owned(),
         change_id,
+        accept: true,
     };
     let aborted = within("abort", cluster.admin(2).abort_change(abort)).await;
     let epoch = aborted.expect("withdrawn").into_inner().epoch;

@@ -10,6 +10,7 @@ mod c24_old_voters;
 mod c39_largest;
 mod changes;
 mod cluster;
+mod conventions;
 mod damage;
 mod deltas;
 mod divergence;

@@ -42,6 +42,7 @@ pub fn abort(change_id: u64) -> v1::AbortChangeRequest {
         request_id: support::fresh_id(),
         ring: RING.to_owned(),
         change_id,
+        accept: true,
     }
 }
 

@@ -158,9 +158,9 @@ async fn wait_to_be_told(admin: &Admin, call: &Call, member: u64) -> Result<(), 
 pub(super) async fn status(
     admin: &Admin,
     call: Call,
-    request: v1::ClusterStatusRequest,
+    mut request: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatus, ApiError> {
-    match admin.place(call, request.mode).await? {
+    match admin.place(call, &mut request.mode).await? {
         (Place::Here, freshness) => {
             // Whoever asks so asks with a local read: that one asks nobody else.
             let troubles = if freshness.linearizable {

@@ -2,6 +2,7 @@
 //!
 //! [`service`] maps each RPC to its handler. This file has what the handlers share.
 
+mod change;
 mod cluster;
 mod explain;
 mod node;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use annulus_membership::{Change, Command, Outcome, Request as Proposal, RequestId, RingCommand};
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, RingName};
+use rand::RngExt as _;
 
 use super::{
     hints,
@@ -99,9 +101,11 @@ impl Admin {
     }
 
     /// For reads that show what only the leader knows: where they are to be answered.
-    async fn place(&self, call: Call, mode: i32) -> Result<(Place, v1::Freshness), ApiError> {
-        let linearizable = linearizable(mode)?;
+    async fn place(&self, call: Call, mode: &mut i32) -> Result<(Place, v1::Freshness), ApiError> {
+        let linearizable = linearizable(*mode)?;
         let place = if linearizable {
+            // A 0.1.0 leader requires an explicit mode.
+            *mode = v1::ReadMode::Linearizable.into();
             call.place(&self.context).await?
         } else {
             Place::Here
@@ -144,15 +148,19 @@ fn unknown_ring(ring: &RingName) -> ApiError {
     annulus_membership::Rejection::UnknownRing { ring: ring.clone() }.into()
 }
 
+/// A request without an ID gets a random one, which makes this server's own retries safe.
 fn request_id_of(bytes: &[u8]) -> Result<RequestId, ApiError> {
+    if bytes.is_empty() {
+        return Ok(RequestId(crate::raft::generator().random()));
+    }
     Ok(RequestId(convert::id128("request_id", bytes)?))
 }
 
 fn linearizable(mode: i32) -> Result<bool, ApiError> {
     match v1::ReadMode::try_from(mode) {
-        Ok(v1::ReadMode::Linearizable) => Ok(true),
+        Ok(v1::ReadMode::Linearizable | v1::ReadMode::Unspecified) => Ok(true),
         Ok(v1::ReadMode::Local) => Ok(false),
-        Ok(v1::ReadMode::Unspecified) | Err(_) => Err(ApiError::field(
+        Err(_) => Err(ApiError::field(
             "mode",
             format!("found {mode}, expected 1 (linearizable) or 2 (local)"),
         )),

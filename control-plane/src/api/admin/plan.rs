@@ -27,7 +27,7 @@ const SETTLED: u32 = 8;
 pub(super) async fn make(
     admin: &Admin,
     call: Call,
-    request: v1::MakePlanRequest,
+    mut request: v1::MakePlanRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
     let ring = convert::ring_name("ring", &request.ring)?;
@@ -39,6 +39,8 @@ pub(super) async fn make(
         .collect::<Result<_, _>>()?;
     // The leader has applied everything: what it plans on is what it commits on.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
+        // A 0.1.0 leader requires an ID.
+        request.request_id = convert::id128_bytes(request_id.0);
         return forward!(
             &admin.context,
             call,
@@ -94,10 +96,10 @@ pub(super) async fn list(
 pub(super) async fn get(
     admin: &Admin,
     call: Call,
-    request: v1::GetPlanRequest,
+    mut request: v1::GetPlanRequest,
 ) -> Result<v1::GetPlanResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
-    let (place, freshness) = admin.place(call, request.mode).await?;
+    let (place, freshness) = admin.place(call, &mut request.mode).await?;
     if let Place::Leader(leader) = place {
         return forward!(
             &admin.context,

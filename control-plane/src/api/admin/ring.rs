@@ -103,7 +103,7 @@ pub(super) fn discard_retained(request: &v1::DiscardRetainedRequest) -> Decoded 
 pub(super) async fn bootstrap(
     admin: &Admin,
     call: Call,
-    request: v1::FoundRingRequest,
+    mut request: v1::FoundRingRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
     let ring = convert::ring_name("ring", &request.ring)?;
@@ -121,6 +121,8 @@ pub(super) async fn bootstrap(
         .collect::<Result<_, _>>()?;
     // The evidence is what the leader's links say, so the leader makes the command.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
+        // A 0.1.0 leader requires an ID.
+        request.request_id = convert::id128_bytes(request_id.0);
         return forward!(
             &admin.context,
             call,
@@ -145,7 +147,19 @@ pub(super) async fn bootstrap(
             Ok(Ok((state.rings[&ring].clone(), founders)))
         });
         match found {
-            Ok(Ok(found)) => break found,
+            Ok(Ok((state, founders))) => {
+                let unverified = admin.context.links.with_reports(&ring, |reports| {
+                    founders
+                        .iter()
+                        .find_map(|founder| reports.unverified(&founder.node))
+                });
+                let Some(reason) = unverified else {
+                    break (state, founders);
+                };
+                if !matches!(timeout_at(patience, looks.changed()).await, Ok(Ok(()))) {
+                    return Err(ApiError::NodeUnreachable(reason));
+                }
+            }
             Ok(Err(answer)) => return answer,
             Err(Rejection::NotLinked {
                 silent_ms: None, ..
@@ -160,9 +174,9 @@ pub(super) async fn bootstrap(
 pub(super) async fn list(
     admin: &Admin,
     call: Call,
-    request: v1::ListRingsRequest,
+    mut request: v1::ListRingsRequest,
 ) -> Result<v1::ListRingsResponse, ApiError> {
-    match admin.place(call, request.mode).await? {
+    match admin.place(call, &mut request.mode).await? {
         (Place::Here, freshness) => Ok(v1::ListRingsResponse {
             rings: show_rings(admin, freshness),
             freshness: Some(freshness),
@@ -181,10 +195,10 @@ pub(super) async fn list(
 pub(super) async fn get(
     admin: &Admin,
     call: Call,
-    request: v1::GetRingRequest,
+    mut request: v1::GetRingRequest,
 ) -> Result<v1::RingStatus, ApiError> {
     let ring = convert::ring_name("ring", &request.ring)?;
-    match admin.place(call, request.mode).await? {
+    match admin.place(call, &mut request.mode).await? {
         (Place::Here, freshness) => show_ring(admin, &ring, freshness),
         (Place::Leader(leader), _) => {
             forward!(

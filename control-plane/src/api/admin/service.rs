@@ -3,7 +3,7 @@
 use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::{Admin, cluster, explain, node, plan, ring, upgrade, verify};
+use super::{Admin, change, cluster, explain, node, plan, ring, upgrade, verify};
 use crate::api::pass_on::Call;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -65,6 +65,10 @@ service! {
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
+        get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = node::slots_at_risk;
+        list_changes(ListChangesRequest) -> ListChangesResponse = change::list;
+        wait_change(WaitChangeRequest) -> ChangeStatus = change::wait;
+        abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
         make_plan(MakePlanRequest) -> MutationResponse = plan::make;
         list_plans(ListPlansRequest) -> ListPlansResponse = plan::list;
         get_plan(GetPlanRequest) -> GetPlanResponse = plan::get;
@@ -90,7 +94,6 @@ service! {
         set_zone(SetZoneRequest) = node::set_zone;
         drain_zone(DrainZoneRequest) = node::drain_zone;
         maintain_node(MaintainRequest) = node::maintain;
-        abort_change(AbortChangeRequest) = node::abort;
         settle_transition(SettleRequest) = node::settle;
         commit_plan(PlanRequest) = plan::commit;
         drop_plan(PlanRequest) = plan::discard;

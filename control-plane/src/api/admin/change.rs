@@ -1,0 +1,116 @@
+//! Listing, awaiting and aborting accepted changes.
+
+use std::time::Duration;
+
+use annulus_membership::{ChangeId, Rejection, RingCommand, Word, check_abort};
+use annulus_proto::{convert, v1};
+use annulus_ring::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::{Admin, request_id_of, unknown_ring};
+use crate::api::{
+    pass_on::{Call, Place, forward},
+    show,
+    status::ApiError,
+};
+
+/// A waiting server that applies nothing for this long checks that it still has a leader.
+const RECHECK: Duration = Duration::from_secs(5);
+
+pub(super) async fn list(
+    admin: &Admin,
+    call: Call,
+    request: v1::ListChangesRequest,
+) -> Result<v1::ListChangesResponse, ApiError> {
+    let name = convert::ring_name("ring", &request.ring)?;
+    let freshness = Some(admin.freshness(call, request.mode).await?);
+    admin.context.node.shared().read(|state, _| {
+        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+        let records = ring.changes.iter();
+        let changes = records
+            .map(|(id, record)| show::change(id.0, record))
+            .collect();
+        Ok(v1::ListChangesResponse { freshness, changes })
+    })
+}
+
+pub(super) async fn wait(
+    admin: &Admin,
+    call: Call,
+    request: v1::WaitChangeRequest,
+) -> Result<v1::ChangeStatus, ApiError> {
+    let context = &admin.context;
+    let name = convert::ring_name("ring", &request.ring)?;
+    let change = ChangeId(request.change_id);
+    let limit = request
+        .timeout_ms
+        .map_or(Duration::MAX, Duration::from_millis);
+    let start = Instant::now();
+    let linearizable = v1::ReadMode::Linearizable.into();
+    // Another server may have accepted the change a moment ago.
+    admin.freshness(call, linearizable).await?;
+    let mut applied = context.node.applied();
+    loop {
+        let left = limit.saturating_sub(start.elapsed());
+        let status = context.node.shared().read(|state, _| {
+            let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
+            let record = ring
+                .changes
+                .get(&change)
+                .ok_or(Rejection::UnknownChange { change })?;
+            let finished = record.phase.ended() || left.is_zero();
+            Ok::<_, ApiError>(finished.then(|| show::change(change.0, record)))
+        })?;
+        if let Some(status) = status {
+            return Ok(status);
+        }
+        tokio::select! {
+            biased;
+            () = context.stop.cancelled() => {
+                return Err(ApiError::Stopping("the change continues".to_owned()));
+            }
+            Ok(()) = applied.changed() => {}
+            () = sleep(left.min(RECHECK)) => if left > RECHECK {
+                let call = Call::by(context, &Default::default());
+                admin.freshness(call, linearizable).await?;
+            }
+        }
+    }
+}
+
+pub(super) async fn abort(
+    admin: &Admin,
+    call: Call,
+    mut request: v1::AbortChangeRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let context = &admin.context;
+    let request_id = request_id_of(&request.request_id)?;
+    let name = convert::ring_name("ring", &request.ring)?;
+    let change = ChangeId(request.change_id);
+    if !request.accept {
+        // Only the leader receives heartbeats.
+        if let Place::Leader(leader) = call.place(context).await? {
+            request.request_id = convert::id128_bytes(request_id.0);
+            return forward!(context, call, leader.abort_change(request), mutates = true);
+        }
+        let now_ms = context.clock.now_ms();
+        context.node.shared().read(|state, _| {
+            // The proposal answers a retry, and rejects an unknown ring.
+            let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
+                return Ok(());
+            };
+            context.links.with_reports(&name, |reports| {
+                check_abort(ring, change, |node: &NodeId| {
+                    let liveness = ring
+                        .members
+                        .get(node)
+                        .map(|member| reports.word(member, now_ms));
+                    matches!(liveness, Some(Word::Suspect | Word::Down))
+                })
+            })
+        })?;
+    }
+    admin
+        .propose(call, request_id, name, RingCommand::Abort { change })
+        .await
+}

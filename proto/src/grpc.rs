@@ -1,0 +1,111 @@
+//! The gRPC conventions that every daemon follows: error details, deadlines and reflection.
+
+use std::{collections::HashMap, time::Duration};
+
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::v1;
+
+#[cfg(feature = "server")]
+mod server;
+#[cfg(feature = "server")]
+pub use server::standard;
+
+/// With this request header, a tonic client gets `google.rpc.Status` details as other clients do.
+pub const STANDARD_ERRORS: &str = "annulus-standard-errors";
+/// Response headers with this prefix become the `metadata` of the `ErrorInfo`.
+pub const ERROR_METADATA: &str = "annulus-error-";
+/// The `domain` of every `google.rpc.ErrorInfo`.
+pub const ERROR_DOMAIN: &str = "annulus";
+
+/// A message is sent twice, percent-encoded and in Base64. The C and Java libraries allow 8 KiB.
+const MAX_MESSAGE: usize = 1_536;
+
+/// An error with a `google.rpc.ErrorInfo`. A message over 1,536 bytes is shortened.
+#[must_use]
+pub fn error(code: Code, reason: &str, message: &str, metadata: HashMap<String, String>) -> Status {
+    let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
+    Status::with_error_details(code, shorten(message), details)
+}
+
+/// The reason name and message of an error, from either form of details.
+#[must_use]
+pub fn cause(status: &Status) -> Option<v1::Refused> {
+    legacy_cause(status).or_else(|| {
+        let info = status.get_details_error_info()?;
+        (info.domain == ERROR_DOMAIN).then(|| v1::Refused {
+            name: info.reason,
+            message: status.message().to_owned(),
+        })
+    })
+}
+
+/// The forms cannot be confused: field 1 is a string here and an integer in `google.rpc.Status`.
+fn legacy_cause(status: &Status) -> Option<v1::Refused> {
+    let cause = v1::Refused::decode(status.details()).ok()?;
+    (!cause.name.is_empty()).then_some(cause)
+}
+
+/// How much of a caller's timeout a server may use. The rest is for the response to arrive.
+#[must_use]
+pub fn working_time(timeout: Duration) -> Duration {
+    timeout - (timeout / 4).min(Duration::from_millis(200))
+}
+
+/// A short name for a slot list such as `3,5-7`. Empty for an empty list.
+#[must_use]
+pub fn slots_digest(list: &str) -> String {
+    if list.is_empty() {
+        return String::new();
+    }
+    format!("sha256:{}", hex::encode(&Sha256::digest(list)[..6]))
+}
+
+/// Splits off the `(slots LIST)` that ends a rejection.
+fn split_slots(message: &str) -> Option<(&str, &str)> {
+    message.strip_suffix(')')?.rsplit_once("(slots ")
+}
+
+/// Replaces the slot list of a long message by its digest. Any other long message loses its
+/// middle, because the next step is at the end.
+fn shorten(message: &str) -> String {
+    const GAP: &str = " [...] ";
+    const KEPT: usize = (MAX_MESSAGE - GAP.len()) / 2;
+    if message.len() <= MAX_MESSAGE {
+        return message.to_owned();
+    }
+    if let Some((text, list)) = split_slots(message)
+        && list.starts_with(|first: char| first.is_ascii_digit())
+    {
+        return shorten(&format!("{text}(slots {})", slots_digest(list)));
+    }
+    let head = (0..=KEPT).rev().find_map(|end| message.get(..end));
+    let tail = (message.len() - KEPT..message.len()).find_map(|start| message.get(start..));
+    [head.unwrap_or_default(), tail.unwrap_or_default()].join(GAP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_deadline_leaves_time_to_work() {
+        for (timeout, work) in [(0, 0), (20, 15), (200, 150), (5_000, 4_800)] {
+            assert_eq!(
+                working_time(Duration::from_millis(timeout)).as_millis(),
+                work
+            );
+        }
+    }
+
+    #[test]
+    fn a_long_slot_list_becomes_its_digest() {
+        assert_eq!(shorten("lost (slots 3,5-7)"), "lost (slots 3,5-7)");
+        let list = ["1234"; 5_000].join(",");
+        let expected = format!("lost (slots {})", slots_digest(&list));
+        assert_eq!(shorten(&format!("lost (slots {list})")), expected);
+    }
+}
