@@ -791,7 +791,7 @@ pub enum Rejection {
         found: Step,
     },
     /// Unknown change.
-    #[error("change {change} is unknown; `annulus ring show RING` lists the changes")]
+    #[error("change {change} is unknown; `annulus change list RING` lists the changes")]
     UnknownChange {
         /// Which.
         change: ChangeId,
@@ -963,6 +963,19 @@ pub enum Rejection {
     /// The assigner found no table.
     #[error("{0}")]
     Assign(String),
+    /// An abort would give replicas back to a dead node. Only the proposer returns this.
+    #[error(
+        "node {node} is unresponsive, and aborting change {change} would give {ranges} replica(s) \
+         back to it; restart the node, or let the change finish"
+    )]
+    RestoresDeadNode {
+        /// The dead node.
+        node: NodeId,
+        /// The change to abort.
+        change: ChangeId,
+        /// The number of slots that would return to the node.
+        ranges: usize,
+    },
 }
 
 fn last_heard(silent_ms: Option<u64>) -> String {

@@ -1,0 +1,67 @@
+//! Risks that an operator must confirm before a command is proposed.
+
+use annulus_ring::{Availability, NodeId, Step};
+
+use crate::{ChangeId, ChangePhase, Rejection, RingState, Spans, burial};
+
+/// What a forced removal of `node` puts at risk: the slots that may lose acknowledged writes, and
+/// the slots without a live replica. Both are empty for a cache ring. O(slots x rf).
+///
+/// # Errors
+/// The node is not a member, or is not down.
+pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), Rejection> {
+    let member = ring
+        .members
+        .get(node)
+        .ok_or_else(|| Rejection::NotMember { node: node.clone() })?;
+    burial::is_down(ring, member)?;
+    if ring.config.is_cache() {
+        return Ok(Default::default());
+    }
+    let doubt = burial::Doubt::about(ring, member);
+    Ok((Spans::of(doubt.too_few), Spans::of(doubt.nobody)))
+}
+
+/// Checks that aborting `change` gives no replicas back to a node that is down or `unresponsive`.
+///
+/// After the switch, every outgoing replica counts. Before it, only a node that was alive when it
+/// began to leave counts, so an abort remains the way out of a join that has lost its source.
+/// The leader checks this before it proposes the abort, so it applies at every feature level.
+///
+/// # Errors
+/// [`Rejection::RestoresDeadNode`].
+pub fn check_abort(
+    ring: &RingState,
+    change: ChangeId,
+    unresponsive: impl Fn(&NodeId) -> bool,
+) -> Result<(), Rejection> {
+    let (Some(record), Some(transition)) = (ring.changes.get(&change), &ring.transition) else {
+        return Ok(());
+    };
+    if !matches!(record.phase, ChangePhase::Running(_)) || transition.step == Step::FlippingBack {
+        return Ok(());
+    }
+    for member in ring.members.values() {
+        let node = &member.node_id;
+        let dead = member.availability == Availability::Down || unresponsive(node);
+        let leaves = transition.draining.contains(node) || record.change.vacates() == Some(node);
+        if !dead || !(transition.step == Step::Switched || leaves && !ring.buried(node)) {
+            continue;
+        }
+        let ranges = transition
+            .target
+            .iter()
+            .filter(|(slot, new)| {
+                ring.slots.list(**slot).contains(&member.handle) && !new.contains(&member.handle)
+            })
+            .count();
+        if ranges > 0 {
+            return Err(Rejection::RestoresDeadNode {
+                node: node.clone(),
+                change,
+                ranges,
+            });
+        }
+    }
+    Ok(())
+}
