@@ -4,6 +4,8 @@ use std::{fmt, process::ExitCode, sync::Arc};
 
 use annulus_client::AdminError;
 
+use crate::output::hints;
+
 /// Exit code of a command that did what was asked.
 pub const OK: u8 = 0;
 /// Something failed, or data was wrong.
@@ -70,6 +72,8 @@ pub struct Failure {
     kind: Kind,
     message: String,
     next: String,
+    /// The control plane's name for the rejection, such as `NotMember`.
+    pub(crate) reason: Option<String>,
     /// The error of an admin call that no server answered, kept for diagnosis.
     pub(crate) unanswered: Option<Arc<AdminError>>,
 }
@@ -81,6 +85,7 @@ impl Failure {
             kind,
             message: message.to_string(),
             next: next.to_string(),
+            reason: None,
             unanswered: None,
         }
     }
@@ -98,6 +103,25 @@ impl Failure {
     /// [`Kind::Refused`].
     pub fn refused(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Refused, message, next)
+    }
+
+    /// A rejection by the control plane, under its reason name.
+    pub(crate) fn rejected(reason: &str, message: &str, next: &str) -> Self {
+        Self {
+            reason: Some(reason.to_owned()),
+            ..Self::refused(format!("{message} ({reason})"), next)
+        }
+    }
+
+    /// The machine-readable form, with `ring` filled into hinted commands.
+    pub(crate) fn json(&self, ring: &str) -> serde_json::Value {
+        serde_json::json!({"error": {
+            "kind": self.kind.word(),
+            "exit_code": self.kind.code(),
+            "reason": self.reason,
+            "message": hints::fill(&self.message, ring),
+            "next": hints::fill(&self.next, ring),
+        }})
     }
 
     /// [`Kind::Unavailable`].

@@ -13,7 +13,7 @@ impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
             AdminError::Refused { name, message } => {
-                return Self::refused(format!("{message} ({name})"), next_step(name, message));
+                return Self::rejected(name, message, &next_step(name, message));
             }
             AdminError::Invalid { message } => {
                 return Self::usage(message, "correct the command; --help shows its usage");
@@ -37,21 +37,31 @@ impl From<AdminError> for Failure {
 
 /// The flag or command that resolves a rejection. Empty where the message already names a step.
 fn next_step(reason: &str, message: &str) -> String {
-    // The API carries only a reason name and a message, so values come from the message.
+    // `AdminError` carries only a reason name and a message, so values come from the message.
     let slots = message
         .rsplit_once("(slots ")
         .and_then(|(_, rest)| rest.split_once(')'))
         .map(|(slots, _)| slots);
     let node = message
         .strip_prefix("node ")
-        .and_then(|rest| rest.split(' ').next())
+        .or_else(|| {
+            ["slot(s) of ", "slots of ", "is not on "]
+                .iter()
+                .find_map(|lead| Some(message.split_once(lead)?.1))
+        })
+        .and_then(|rest| rest.split([' ', ';']).next())
         .unwrap_or("NODE");
     let quoted = slots.unwrap_or("SLOTS");
+    let review = if quoted.starts_with("sha256:") {
+        format!("list the slots with `annulus node at-risk RING {node}`; ")
+    } else {
+        String::new()
+    };
     match reason {
-        "MayLose" => return format!("to accept the loss, retry with `--lost {quoted}`"),
+        "MayLose" => return format!("{review}to accept the loss, retry with `--lost {quoted}`"),
         "Survivors" if slots.is_none() => "retry without `--begin-empty`",
         "NoSurvivor" | "Survivors" => {
-            return format!("to give up the data, retry with `--begin-empty {quoted}`");
+            return format!("{review}to give up the data, retry with `--begin-empty {quoted}`");
         }
         "NotStopped" => "stop the process, then retry with `--stopped \"who checked, and how\"`",
         "NodeDown" | "EmptiedDirectory" => {
@@ -75,7 +85,9 @@ fn next_step(reason: &str, message: &str) -> String {
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
         "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",
-        "CarriesAll" | "ZoneLost" | "TooManyAway" => "to proceed anyway, retry with --accept",
+        "CarriesAll" | "ZoneLost" | "TooManyAway" | "RestoresDeadNode" => {
+            "to proceed anyway, retry with --accept"
+        }
         "EndpointTaken" => "restart the node with a different --advertise",
         "NotRegistered" => {
             "`annulus kv serve --help` shows how to start a node; `annulus node list RING` lists \
@@ -88,7 +100,7 @@ fn next_step(reason: &str, message: &str) -> String {
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",
         "FlipsBack" => "wait for the rollback; `annulus status RING` shows its progress",
-        "ChangeEnded" => "`annulus ring show RING` lists the changes",
+        "ChangeEnded" => "`annulus change list RING` lists the changes",
         _ => "",
     }
     .to_owned()
@@ -103,6 +115,11 @@ mod tests {
         for (reason, message, expected) in [
             ("MayLose", "accept the loss (slots 3,5-7)", "`--lost 3,5-7`"),
             ("Survivors", "name those (slots 4)", "`--begin-empty 4`"),
+            (
+                "MayLose",
+                "9 slot(s) of n1 have (slots sha256:ab)",
+                "at-risk RING n1`",
+            ),
             ("Survivors", "no slot", "without `--begin-empty`"),
             ("NodeDown", "node n3 is down", "remove RING n3 --dead`"),
         ] {

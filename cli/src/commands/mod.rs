@@ -1,5 +1,6 @@
 //! The top-level commands. Each module owns its arguments, its API call and its view.
 
+pub mod change;
 pub mod cluster;
 pub mod explain;
 pub mod follow;
@@ -7,6 +8,7 @@ pub mod kv;
 pub mod lookup;
 pub mod node;
 pub mod plan;
+pub mod repeat;
 pub mod ring;
 pub mod simulate;
 pub mod status;
@@ -76,6 +78,9 @@ pub enum Command {
     /// Drain a whole zone
     #[command(subcommand)]
     Zone(zone::ZoneCommand),
+    /// List, show and wait for changes
+    #[command(subcommand)]
+    Change(change::ChangeCommand),
     /// Preview, compare and commit membership changes
     #[command(subcommand)]
     Plan(plan::PlanCommand),
@@ -120,7 +125,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Manage a cluster",
-        &["cluster", "ring", "node", "zone", "plan"],
+        &["cluster", "ring", "node", "zone", "change", "plan"],
     ),
     (
         "Inspect a cluster",
@@ -134,7 +139,7 @@ const GROUPS: &[(&str, &[&str])] = &[
 /// The complete `annulus` command, as users get it.
 #[must_use]
 pub fn command() -> clap::Command {
-    let command = <Cli as clap::CommandFactory>::command();
+    let command = <Cli as clap::CommandFactory>::command().mut_subcommands(repeat::add_flag);
     let styles = command.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     // clap has no headings for subcommands, so the template lists them.
@@ -163,6 +168,7 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Ring(command) => ring::run(global, command).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Zone(command) => zone::run(global, command).await,
+        Command::Change(command) => change::run(global, command).await,
         Command::Plan(command) => plan::run(global, command).await,
         Command::Explain(command) => explain::run(global, command).await,
         Command::WhyKept(args) => why_kept::run(global, &args).await,

@@ -16,7 +16,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
-        slots::{self, Spans},
+        slots::{self, Confirmed},
         values::{millis, parse_duration},
     },
     output::{
@@ -25,6 +25,7 @@ use crate::{
     },
 };
 
+mod at_risk;
 mod restart;
 
 /// `annulus node ..`.
@@ -100,6 +101,13 @@ pub enum NodeCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Show the slots that may lose data if a dead node is removed
+    AtRisk {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+    },
     /// Change a node's weight and rebalance slots
     #[command(after_help = "Example:\n  annulus node weight users n2 200 --ramp 4")]
     Weight {
@@ -163,11 +171,14 @@ pub enum NodeCommand {
     Abort {
         /// Ring name
         ring: RingName,
-        /// Change ID, as listed by `ring show`
+        /// Change ID, as listed by `change list`
         change: u64,
         /// Do not wait for the change that reverses a chain
         #[arg(long)]
         detach: bool,
+        /// Allow replicas to return to a node that is down
+        #[arg(long)]
+        accept: bool,
     },
     /// End the soak period now: outgoing replicas stop receiving writes
     Settle {
@@ -197,14 +208,14 @@ pub enum NodeCommand {
 /// What an operator says of a member that will not come back.
 #[derive(Clone, Debug, Args)]
 pub struct BurialArgs {
-    /// Accept the possible loss of acknowledged writes in these slots of the dead node (the
-    /// rejection lists them)
-    #[arg(long, value_name = "SLOTS", value_parser = slots::parse, requires = "dead")]
-    pub lost: Option<Spans>,
-    /// Give up all data in these slots, which have no live replica (the rejection lists them). They
-    /// are recreated empty once all their replicas are removed this way
-    #[arg(long, value_name = "SLOTS", value_parser = slots::parse, requires = "dead")]
-    pub begin_empty: Option<Spans>,
+    /// Accept the possible loss of acknowledged writes in these slots of the dead node (a list or
+    /// digest from `node at-risk`)
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse_confirmed, requires = "dead")]
+    pub lost: Option<Confirmed>,
+    /// Give up all data in these slots, which have no live replica (a list or digest from
+    /// `node at-risk`). They are recreated empty once all their replicas are removed this way
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse_confirmed, requires = "dead")]
+    pub begin_empty: Option<Confirmed>,
     /// Confirm that the node's process is stopped; the text records who checked and how
     #[arg(long, value_name = "REASON", requires = "dead")]
     pub stopped: Option<String>,
@@ -263,7 +274,11 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             burial,
             change,
         } => {
-            let burial = dead.then(|| said(burial));
+            let burial = if dead {
+                Some(burial.resolve(&admin, &ring, &node).await?)
+            } else {
+                None
+            };
             let request = v1::ReplaceNodeRequest {
                 request_id: admin.request_id(),
                 ring: ring.to_string(),
@@ -301,7 +316,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
                 request_id: admin.request_id(),
                 ring: ring.to_string(),
                 node: node.to_string(),
-                burial: Some(said(burial)),
+                burial: Some(burial.resolve(&admin, &ring, &node).await?),
                 expected_layout_epoch: change.expect_layout,
             };
             let accepted = admin.remove_node(request).await?;
@@ -378,6 +393,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             };
             render::print(global.output, &Done::new(&ring, what, &answer))
         }
+        NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
         NodeCommand::OkToRestart { ring, nodes } => {
             restart::run(global, &admin, &ring, &nodes).await
         }
@@ -385,11 +401,13 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             ring,
             change,
             detach,
+            accept,
         } => {
             let request = v1::AbortChangeRequest {
                 request_id: admin.request_id(),
                 ring: ring.to_string(),
                 change_id: change,
+                accept,
             };
             let aborted = admin.abort_change(request).await?;
             if aborted.change_id != 0 {
@@ -450,13 +468,5 @@ impl Render for NodeList {
 impl Render for NodeView {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         write_nodes(out, std::slice::from_ref(self))
-    }
-}
-
-fn said(burial: BurialArgs) -> v1::Burial {
-    v1::Burial {
-        lost: burial.lost.unwrap_or_default().0,
-        empty: burial.begin_empty.unwrap_or_default().0,
-        stopped: burial.stopped,
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
-        slots::{self, Spans},
+        slots::{self, Confirmed},
         values::{from_one, parse_nonzero_rate},
     },
     output::{
@@ -146,10 +146,10 @@ pub struct SaidArgs {
     /// Allow zone, drain-zone and replication changes that reduce zone spread or use unsafe quorums
     #[arg(long)]
     pub accept: bool,
-    /// Accept the possible loss of acknowledged writes in these slots of the dead node (the
-    /// rejection lists them)
-    #[arg(long, value_name = "SLOTS", value_parser = slots::parse)]
-    pub lost: Option<Spans>,
+    /// Accept the possible loss of acknowledged writes in these slots of the dead node (a list or
+    /// digest from `node at-risk`)
+    #[arg(long, value_name = "SLOTS", value_parser = slots::parse_confirmed)]
+    pub lost: Option<Confirmed>,
     /// Confirm that the dead node's process is stopped; the text records who checked and how
     #[arg(long, value_name = "REASON")]
     pub stopped: Option<String>,
@@ -174,7 +174,8 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
             said,
             look,
         } => {
-            let changes = words::parse(&changes, &said)?;
+            let mut changes = words::parse(&changes, &said)?;
+            confirm_loss(&admin, &ring, &mut changes, &said).await?;
             let request = v1::MakePlanRequest {
                 request_id: admin.request_id(),
                 ring: ring.to_string(),
@@ -255,8 +256,34 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
     }
 }
 
+/// Adds the slots of `--lost` to the plan's forced removal.
+async fn confirm_loss(
+    admin: &AdminClient,
+    ring: &RingName,
+    changes: &mut [v1::PlannedChange],
+    said: &SaidArgs,
+) -> Result {
+    use v1::planned_change::Change;
+    for change in changes {
+        let (node, burial) = match &mut change.change {
+            Some(Change::Remove(remove)) => (&remove.node, &mut remove.burial),
+            Some(Change::Replace(replace)) => (&replace.node, &mut replace.burial),
+            _ => continue,
+        };
+        if let (Ok(node), Some(burial)) = (node.parse(), burial) {
+            let args = super::node::BurialArgs {
+                lost: said.lost.clone(),
+                begin_empty: None,
+                stopped: burial.stopped.take(),
+            };
+            *burial = args.resolve(admin, ring, &node).await?;
+        }
+    }
+    Ok(())
+}
+
 /// One saved plan, with its replica sets if `lists` is set.
-async fn fetch(
+pub(super) async fn fetch(
     admin: &AdminClient,
     ring: &RingName,
     plan_id: u64,

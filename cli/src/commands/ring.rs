@@ -21,7 +21,7 @@ use crate::{
     input::{
         Global,
         slots::{self, Spans},
-        values::{from_one, millis, parse_duration, token_count},
+        values::{from_one, millis, parse_duration, token_count, trimmed},
     },
     output::{
         hints,
@@ -247,7 +247,8 @@ pub struct CreateArgs {
         long = "bootstrap-with",
         visible_alias = "found-with",
         value_name = "NODE,..",
-        value_delimiter = ','
+        value_delimiter = ',',
+        value_parser = trimmed::<NodeId>
     )]
     pub found_with: Vec<NodeId>,
     /// Allow quorums that risk lost writes or split brain, or fewer initial nodes or zones than rf
@@ -548,6 +549,15 @@ async fn create(global: &Global, admin: &AdminClient, args: &CreateArgs) -> Resu
     if args.found_with.is_empty() {
         return print_done(global, &args.ring, "created", &created);
     }
+    bootstrap_created(global, admin, args).await
+}
+
+/// The second step of `ring create --bootstrap-with`.
+pub(super) async fn bootstrap_created(
+    global: &Global,
+    admin: &AdminClient,
+    args: &CreateArgs,
+) -> Result {
     let founded = admin
         .found_ring(bootstrap_request(&args.ring, &args.found_with, args.accept))
         .await?;

@@ -159,7 +159,7 @@ impl Render for Seen {
     }
 }
 
-/// Runs `annulus watch`, until Ctrl-C or `--count`.
+/// Runs `annulus watch`, until Ctrl-C, `--count` or the exit of its reader.
 pub async fn run(global: &Global, args: &WatchArgs) -> Result {
     let client = Client::builder(&args.ring)
         .endpoints(&global.endpoints)
@@ -170,6 +170,7 @@ pub async fn run(global: &Global, args: &WatchArgs) -> Result {
     first_snapshot(&admin, &client, global.timeout).await?;
     tokio::select! {
         ended = follow(&client, global.output, args.count) => ended,
+        () = render::stdout_closed() => Ok(()),
         interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
     }
 }

@@ -65,6 +65,29 @@ pub fn parse(text: &str) -> Result<Spans, String> {
     Ok(Spans::of(spans))
 }
 
+/// Slots whose loss an operator confirms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Confirmed {
+    /// An explicit list.
+    Slots(Spans),
+    /// The server's digest of a list, such as `sha256:0123456789ab`.
+    Digest(String),
+}
+
+/// Reads a slot list or its digest.
+///
+/// # Errors
+/// A message that says what is malformed.
+pub fn parse_confirmed(text: &str) -> Result<Confirmed, String> {
+    match text.strip_prefix("sha256:") {
+        None => parse(text).map(Confirmed::Slots),
+        Some(digits) if !digits.is_empty() && hex::decode(digits).is_ok() => {
+            Ok(Confirmed::Digest(text.to_ascii_lowercase()))
+        }
+        Some(_) => Err("malformed digest; copy it from the output of `node at-risk`".to_owned()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -48,8 +48,8 @@ pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
         format!(" --endpoints {endpoints}")
     };
     format!(
-        "follow it with `annulus status{with}`, or abort it with `annulus node abort \
-         {ring} {change}{with}`"
+        "follow it with `annulus change wait {ring} {change}{with}`, or abort it with \
+         `annulus node abort {ring} {change}{with}`"
     )
 }
 
@@ -109,7 +109,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
         let Some(view) = status.change(change) else {
             return Err(Failure::failed(
                 format!("change {change} of ring {ring} is no longer listed"),
-                format!("`annulus ring show {ring}` lists recent changes"),
+                format!("`annulus change list {ring}` lists recent changes"),
             ));
         };
         if let Some(end) = ended(view, ring) {
@@ -119,7 +119,8 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
     }
 }
 
-fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
+/// The result of a change that has ended.
+pub fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
     let ChangeView {
         id, state, reason, ..
     } = change;

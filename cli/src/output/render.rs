@@ -7,12 +7,14 @@
 use std::{
     fmt,
     io::{self, Write},
+    os::fd::AsFd,
 };
 
 pub use annulus_simulate::text::grouped;
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::{Serialize, Serializer};
+use tokio::{io::Interest, net::unix::pipe};
 
 use crate::exit::{Failure, Result};
 
@@ -114,6 +116,22 @@ pub fn write_all(bytes: &[u8]) -> Result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => Ok(written?),
     }
+}
+
+/// Resolves when the reader of standard output has gone, even if nothing is being written.
+pub async fn stdout_closed() {
+    let copy = io::stdout().as_fd().try_clone_to_owned();
+    // The unchecked form leaves the descriptor blocking. It fails for a file, which has no reader.
+    if let Ok(stdout) = copy.and_then(pipe::Sender::from_owned_fd_unchecked) {
+        while let Ok(ready) = stdout.ready(Interest::WRITABLE).await {
+            if ready.is_write_closed() {
+                return;
+            }
+            // Clears the readiness, so that the next round sleeps.
+            let _ = stdout.try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+        }
+    }
+    std::future::pending().await
 }
 
 /// A table without lines: readable, and easy for `awk`.

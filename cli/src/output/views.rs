@@ -204,6 +204,8 @@ pub struct NodeView {
     pub maintenance_left_ms: Option<Wide>,
     /// "up", "suspect", "down", "recovering" or "maintenance", for members; only the leader knows.
     pub word: Option<String>,
+    /// While it is recovering: the least time until it counts as up, in ms.
+    pub recovering_left_ms: Option<Wide>,
     /// Ranges it is a replica of.
     pub replica_ranges: u32,
     /// Ranges it owns.
@@ -217,6 +219,14 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// What a recovering node still waits for.
+    fn recovery(&self) -> Option<String> {
+        self.recovering_left_ms.map(|left| match left.0 {
+            0 => "catching up".to_owned(),
+            ms => format!("{} left", span(ms)),
+        })
+    }
+
     /// When the leader last heard it, in words.
     #[must_use]
     pub fn heard(&self) -> String {
@@ -509,10 +519,12 @@ impl RingView {
                 node.word.is_none() && (node.down || node.linked == Some(false))
             }))
         {
-            let heard = node.heard();
+            let detail = node
+                .recovery()
+                .unwrap_or_else(|| format!("last heartbeat {}", node.heard()));
             writeln!(
                 out,
-                "  {:<10}  {} at {}, last heartbeat {heard}",
+                "  {:<10}  {} at {}, {detail}",
                 node.word.as_deref().unwrap_or("offline"),
                 node.node,
                 node.endpoint
@@ -629,24 +641,29 @@ impl Render for RingView {
         }
         if !self.changes.is_empty() {
             writeln!(out)?;
-            let header = ["CHANGE", "KIND", "NODE", "DETAILS", "STATE", "REASON"];
-            let mut table = render::columns(&header);
-            for change in &self.changes {
-                let ChangeView {
-                    id,
-                    kind,
-                    node,
-                    about,
-                    state,
-                    reason,
-                } = change;
-                table.add_row([&id.to_string(), kind, node, about, *state, reason]);
-            }
-            render::write_table(out, &table)?;
+            write_changes(out, &self.changes)?;
         }
         writeln!(out)?;
         write_nodes(out, &self.nodes)
     }
+}
+
+/// A table of changes.
+pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::Result<()> {
+    let header = ["CHANGE", "KIND", "NODE", "DETAILS", "STATE", "REASON"];
+    let mut table = render::columns(&header);
+    for change in changes {
+        let ChangeView {
+            id,
+            kind,
+            node,
+            about,
+            state,
+            reason,
+        } = change;
+        table.add_row([&id.to_string(), kind, node, about, *state, reason]);
+    }
+    render::write_table(out, &table)
 }
 
 /// All nodes of a ring.
@@ -670,7 +687,10 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let state = match (node.word.as_deref(), node.down) {
             (Some("up"), false) | (None, false) => node.state.clone(),
-            (Some(word), _) => format!("{} ({word})", node.state),
+            (Some(word), _) => match node.recovery() {
+                Some(left) => format!("{} ({word}, {left})", node.state),
+                None => format!("{} ({word})", node.state),
+            },
             (None, true) => format!("{} (down)", node.state),
         };
         table.add_row([

@@ -100,7 +100,8 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
             .0)
     };
     let burial = || v1::Burial {
-        lost: said.lost.clone().unwrap_or_default().0,
+        // Filled in by `confirm_loss`, which may need a server.
+        lost: Vec::new(),
         stopped: said.stopped.clone(),
         // Such ranges begin anew before anything moves: no plan can tell what comes after.
         empty: Vec::new(),

@@ -1,0 +1,162 @@
+//! `annulus change`: list, show and wait for a ring's changes.
+
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_ring::RingName;
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::{
+    admin::read_mode,
+    exit::{Failure, Result},
+    input::{Global, values::parse_duration},
+    output::{
+        hints, progress,
+        render::{self, Render},
+        views::{ChangeView, RingView, TransitionView, write_changes},
+    },
+};
+
+/// `annulus change ..`.
+#[derive(Debug, Subcommand)]
+pub enum ChangeCommand {
+    /// List queued, running and recently ended changes
+    List {
+        /// Ring name
+        ring: RingName,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show a change's state and progress
+    Show {
+        /// Ring name
+        ring: RingName,
+        /// Change ID
+        id: u64,
+        /// Read the contacted server's local state, which may be stale
+        #[arg(long)]
+        local: bool,
+    },
+    /// Wait for a change to end (exit code 0: completed, 1: aborted, 3: refused or unknown)
+    #[command(after_help = "Example:\n  annulus change wait users 5 --max-wait 1h")]
+    Wait {
+        /// Ring name
+        ring: RingName,
+        /// Change ID
+        id: u64,
+        /// Exit with code 5 after this long; the change continues [default: no limit]
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        max_wait: Option<Duration>,
+    },
+}
+
+/// Runs `annulus change ..`.
+pub async fn run(global: &Global, command: ChangeCommand) -> Result {
+    let admin = global.admin()?;
+    match command {
+        ChangeCommand::List { ring, local } => {
+            let mut changes = admin.changes(&ring, read_mode(local)).await?.changes;
+            hints::fill_all(
+                changes.iter_mut().map(|change| &mut change.reason),
+                ring.as_str(),
+            );
+            let changes = changes.into_iter().map(ChangeView::from).collect();
+            render::print(global.output, &List { ring, changes })
+        }
+        ChangeCommand::Show { ring, id, local } => render::print(
+            global.output,
+            &fetch(&admin, &ring, id, read_mode(local)).await?,
+        ),
+        ChangeCommand::Wait { ring, id, max_wait } => {
+            // A wrong ring, ID or endpoint must fail here, because the wait outlasts outages.
+            let mut shown = fetch(&admin, &ring, id, Read::Linearizable).await?;
+            if let Some(outcome) = progress::ended(&shown.change, &ring) {
+                outcome?;
+            } else {
+                let waiting = progress::wait(global, &admin, &ring, id);
+                tokio::time::timeout(max_wait.unwrap_or(Duration::MAX), waiting)
+                    .await
+                    .map_err(|_| {
+                        Failure::unknown(
+                            format!("change {id} of ring {ring} did not end within --max-wait"),
+                            progress::how_to_go_on(global, &ring, id),
+                        )
+                    })??;
+                shown.change.state = "done";
+                shown.transition = None;
+            }
+            render::print(global.output, &shown)
+        }
+    }
+}
+
+async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Result<Shown> {
+    let view = RingView::from(admin.ring(ring, read).await?);
+    let change = view
+        .change(id)
+        .cloned()
+        .ok_or_else(|| AdminError::Refused {
+            name: "UnknownChange".to_owned(),
+            message: format!(
+                "change {id} is unknown; `annulus change list {ring}` lists the changes"
+            ),
+        })?;
+    let transition = view.transition.filter(|_| change.state == "running");
+    Ok(Shown {
+        ring: view.ring,
+        change,
+        transition,
+    })
+}
+
+#[derive(Serialize)]
+struct List {
+    ring: RingName,
+    changes: Vec<ChangeView>,
+}
+
+impl Render for List {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        write_changes(out, &self.changes)
+    }
+}
+
+#[derive(Serialize)]
+struct Shown {
+    ring: String,
+    #[serde(flatten)]
+    change: ChangeView,
+    transition: Option<TransitionView>,
+}
+
+impl Render for Shown {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Self {
+            ring,
+            change,
+            transition,
+        } = self;
+        writeln!(
+            out,
+            "ring {ring}: change {}, {}, is {}",
+            change.id,
+            change.sentence(),
+            change.state
+        )?;
+        if !change.reason.is_empty() {
+            writeln!(out, "  reason      {}", change.reason)?;
+        }
+        if let Some(transition) = transition {
+            writeln!(out, "  transition  {}", transition.sentence())?;
+            for sentence in &transition.waiting_for {
+                writeln!(out, "  waits for   {sentence}")?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! Shows and confirms the slots that a forced removal puts at risk.
+
+use std::io::{self, Write};
+
+use annulus_client::AdminClient;
+use annulus_proto::v1;
+use annulus_ring::{NodeId, RingName};
+use serde::Serialize;
+
+use super::BurialArgs;
+use crate::{
+    exit::{Failure, Result},
+    input::{
+        Global,
+        slots::{self, Confirmed},
+    },
+    output::render::{self, Render},
+};
+
+/// Runs `annulus node at-risk`.
+pub(super) async fn run(
+    global: &Global,
+    admin: &AdminClient,
+    ring: &RingName,
+    node: &NodeId,
+) -> Result {
+    let risk = admin.slots_at_risk(ring, node).await?;
+    let set = |spans: &[v1::SlotSpan], digest| SlotSet {
+        count: spans
+            .iter()
+            .map(|span| (span.first..=span.last).count())
+            .sum(),
+        slots: slots::told(spans),
+        digest,
+    };
+    let view = AtRisk {
+        lost: set(&risk.lost, risk.lost_digest),
+        begin_empty: set(&risk.empty, risk.empty_digest),
+    };
+    render::print(global.output, &view)
+}
+
+impl BurialArgs {
+    /// The confirmations to send, with each digest replaced by the slots that it stands for.
+    pub(crate) async fn resolve(
+        self,
+        admin: &AdminClient,
+        ring: &RingName,
+        node: &NodeId,
+    ) -> Result<v1::Burial> {
+        let has_digest = [&self.lost, &self.begin_empty]
+            .iter()
+            .any(|given| matches!(given, Some(Confirmed::Digest(_))));
+        let risk = if has_digest {
+            admin.slots_at_risk(ring, node).await?
+        } else {
+            v1::SlotsAtRisk::default()
+        };
+        let spans = |flag, given, current: String, at_risk| match given {
+            None => Ok(Vec::new()),
+            Some(Confirmed::Slots(spans)) => Ok(spans.0),
+            Some(Confirmed::Digest(digest)) if digest == current => Ok(at_risk),
+            Some(Confirmed::Digest(digest)) => Err(Failure::rejected(
+                "StaleDigest",
+                &format!("{flag} {digest} does not match the slots that are now at risk"),
+                &format!("review them with `annulus node at-risk {ring} {node}`"),
+            )),
+        };
+        Ok(v1::Burial {
+            lost: spans("--lost", self.lost, risk.lost_digest, risk.lost)?,
+            empty: spans(
+                "--begin-empty",
+                self.begin_empty,
+                risk.empty_digest,
+                risk.empty,
+            )?,
+            stopped: self.stopped,
+        })
+    }
+}
+
+#[derive(Serialize)]
+struct AtRisk {
+    lost: SlotSet,
+    begin_empty: SlotSet,
+}
+
+#[derive(Serialize)]
+struct SlotSet {
+    count: usize,
+    slots: String,
+    digest: String,
+}
+
+impl Render for AtRisk {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        for (set, risk, flag) in [
+            (&self.lost, "may lose acknowledged writes", "--lost"),
+            (&self.begin_empty, "have no live replica", "--begin-empty"),
+        ] {
+            writeln!(out, "{} slot(s) {risk}", set.count)?;
+            if set.count > 0 {
+                writeln!(
+                    out,
+                    "  {}\n  confirm with `{flag} {}`",
+                    set.slots, set.digest
+                )?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Repeated mutations: the "already ..." messages and `--if-needed`.
+//!
+//! The mutation is always sent first. Only after a rejection is the request compared with the ring.
+
+mod compare;
+
+use std::io::{self, Write};
+
+use annulus_client::admin::Read;
+use annulus_proto::v1::MutationResponse;
+use annulus_ring::RingName;
+use clap::{Arg, ArgAction, ArgMatches, FromArgMatches};
+use serde::Serialize;
+
+use self::compare::Repeat;
+use super::{
+    Cli, Command,
+    follow::Done,
+    plan::{self, PlanCommand},
+    ring::{self, RingCommand},
+};
+use crate::{
+    exit::{Failure, Result},
+    input::Global,
+    output::{
+        progress,
+        render::{self, Render},
+        views::RingView,
+    },
+};
+
+const FLAG: &str = "if-needed";
+
+/// The commands whose repetition is rejected.
+const COMMANDS: &[(&str, &[&str])] = &[
+    (
+        "ring",
+        &[
+            "create",
+            "bootstrap",
+            "replication",
+            "convert",
+            "pin",
+            "unpin",
+            "resume",
+            "unhold",
+            "discard-retained",
+        ],
+    ),
+    (
+        "node",
+        &[
+            "join", "drain", "replace", "remove", "weight", "zone", "maintain", "abort", "settle",
+        ],
+    ),
+    ("zone", &["drain"]),
+    ("plan", &["commit", "drop"]),
+];
+
+/// Adds `--if-needed` to the subcommands of `group` that take it.
+pub(super) fn add_flag(group: clap::Command) -> clap::Command {
+    let Some((_, names)) = COMMANDS.iter().find(|(name, _)| *name == group.get_name()) else {
+        return group;
+    };
+    let flag = Arg::new(FLAG)
+        .long(FLAG)
+        .action(ArgAction::SetTrue)
+        .help("Succeed if this has already been done");
+    group.mut_subcommands(|command| match command.get_name() {
+        // Doubling has no target to compare with: a repeat would double again.
+        "convert" => command.arg(flag.clone().conflicts_with("double")),
+        name if names.contains(&name) => command.arg(flag.clone()),
+        _ => command,
+    })
+}
+
+/// Explains a rejected repeat, or completes it under `--if-needed`. Other failures pass through.
+pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) -> Result {
+    let mut leaf = matches;
+    while let Some((_, inner)) = leaf.subcommand() {
+        leaf = inner;
+    }
+    let flag = |name| leaf.try_get_one::<bool>(name).ok().flatten().copied();
+    let (Some(reason), Some(if_needed), Ok(Some(ring)), Ok(Cli { command, .. })) = (
+        failure.reason.as_deref(),
+        flag(FLAG),
+        leaf.try_get_one::<RingName>("ring"),
+        Cli::from_arg_matches(matches),
+    ) else {
+        return Err(failure);
+    };
+    let admin = global.admin()?;
+    let view = match admin.ring(ring, Read::Linearizable).await {
+        Ok(status) => RingView::from(status),
+        Err(error) if if_needed && error.is_retryable() => return Err(error.into()),
+        Err(_) => return Err(failure),
+    };
+    let (what, change) = match compare::compare(&command, reason, &view) {
+        None => return Err(failure),
+        Some(Repeat::Differs(what)) => {
+            return Err(Failure::rejected(
+                reason,
+                &what,
+                "`annulus ring show RING` shows the current state",
+            ));
+        }
+        Some(Repeat::Same(what, _)) if !if_needed => {
+            return Err(Failure::rejected(
+                reason,
+                &what,
+                "pass --if-needed to treat this as success",
+            ));
+        }
+        Some(Repeat::Same(what, change)) => (what, change),
+    };
+    let changes = match &command {
+        // The first run created the ring but failed to bootstrap it.
+        Command::Ring(RingCommand::Create(args))
+            if !view.founded && !args.found_with.is_empty() =>
+        {
+            return ring::bootstrap_created(global, &admin, args).await;
+        }
+        Command::Plan(PlanCommand::Commit { plan, .. }) => {
+            plan::fetch(&admin, ring, *plan, None, false, Read::Linearizable)
+                .await?
+                .committed
+        }
+        _ => Vec::from_iter(change),
+    };
+    let mut response = MutationResponse {
+        epoch: view.epoch.0,
+        change_id: changes.first().copied().unwrap_or(0),
+        ..Default::default()
+    };
+    if view.founded && flag("detach") == Some(false) && !changes.is_empty() {
+        for change in changes {
+            progress::wait(global, &admin, ring, change).await?;
+        }
+        if let Ok(status) = admin.ring(ring, Read::Linearizable).await {
+            response.epoch = status.epoch;
+        }
+    }
+    render::print(
+        global.output,
+        &Already {
+            done: Done::new(ring, what, &response),
+            already: true,
+        },
+    )
+}
+
+#[derive(Serialize)]
+struct Already {
+    #[serde(flatten)]
+    done: Done,
+    already: bool,
+}
+
+impl Render for Already {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.done.table(out)
+    }
+}

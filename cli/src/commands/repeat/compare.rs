@@ -1,0 +1,325 @@
+//! Compares a rejected command with the ring's state.
+
+use std::time::Duration;
+
+use annulus_ring::NodeId;
+
+use crate::{
+    commands::{
+        Command,
+        node::NodeCommand,
+        plan::PlanCommand,
+        ring::{CreateArgs, RingCommand, create_request},
+        zone::ZoneCommand,
+    },
+    output::views::{ChangeView, NodeView, RingView},
+};
+
+/// How a rejected command relates to an earlier one.
+pub(super) enum Repeat {
+    /// The request is already met, or will be when this change completes.
+    Same(String, Option<u64>),
+    /// The object exists, but not as requested.
+    Differs(String),
+}
+
+/// Kinds of change that take a node out of the ring.
+const LEAVES: &[&str] = &["drain", "remove", "replace"];
+
+/// Returns `None` if the command is not a repeat, such as one with a mistyped name.
+pub(super) fn compare(command: &Command, reason: &str, view: &RingView) -> Option<Repeat> {
+    match (command, reason) {
+        (Command::Ring(command), _) => ring(command, reason, view),
+        (Command::Node(command), _) => node(command, reason, view),
+        (Command::Zone(ZoneCommand::Drain { zone, .. }), "UnknownZone") => {
+            let change = changes(view)
+                .find(|change| change.kind == "drain zone" && change.about == zone.as_str())?;
+            same(format!("zone {zone} is already drained"), Some(change))
+        }
+        (Command::Plan(PlanCommand::Commit { plan, .. }), "PlanCommitted") => {
+            same(format!("plan {plan} was already committed"), None)
+        }
+        (Command::Plan(PlanCommand::Drop { plan, .. }), "UnknownPlan") => same(
+            format!("plan {plan} does not exist, or was already dropped"),
+            None,
+        ),
+        _ => None,
+    }
+}
+
+fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> {
+    let name = &view.ring;
+    match (command, reason) {
+        (RingCommand::Create(args), "RingExists") => {
+            let mut differences = settings(args, view);
+            differences.extend(non_members(view, &args.found_with));
+            unless(&differences, format!("ring {name} already exists"), None)
+        }
+        (RingCommand::Found { nodes, .. }, "AlreadyFounded") => unless(
+            &non_members(view, nodes),
+            format!("ring {name} is already bootstrapped"),
+            None,
+        ),
+        (RingCommand::Replication { args, .. }, "SameReplication") => same(
+            format!(
+                "the ring already has rf {} w {} r {}",
+                args.rf,
+                args.w(),
+                args.r()
+            ),
+            latest(view, &["replication"], ""),
+        ),
+        (RingCommand::Convert(_), "SameCoordinates") => same(
+            "the ring already has this hash and layout",
+            latest(view, &["layout"], ""),
+        ),
+        (RingCommand::Pin { node, .. }, "SamePins") => same(
+            format!("the slots are already pinned to {node}"),
+            latest(view, &["pin"], node.as_str()),
+        ),
+        (RingCommand::Unpin { node, .. }, "NotPinned") => {
+            known(view, node)?;
+            same(
+                format!("the slots are already unpinned from {node}"),
+                latest(view, &["unpin"], node.as_str()),
+            )
+        }
+        (RingCommand::Resume { .. }, "NotPaused") => {
+            same("already resumed: movement is not paused", None)
+        }
+        (RingCommand::Unhold { .. }, "NotHeld") => {
+            same("already released: the ring has no deletion hold", None)
+        }
+        (RingCommand::DiscardRetained { node, .. }, "NothingRetained") => {
+            if let Some(node) = node
+                && known(view, node).is_none()
+            {
+                latest(view, LEAVES, node.as_str())?;
+            }
+            same("there are no retained replicas to discard", None)
+        }
+        _ => None,
+    }
+}
+
+fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> {
+    match (command, reason) {
+        (
+            NodeCommand::Join {
+                node, zone, weight, ..
+            },
+            "AlreadyMember",
+        ) => {
+            let found = known(view, node)?;
+            let leaving = found.state == "draining"
+                || changes(view).any(|change| is_open(change) && removes(change, found));
+            let differences = [
+                leaving.then(|| "it is leaving the ring".to_owned()),
+                zone.as_ref()
+                    .and_then(|zone| differs("--zone", &found.zone, zone)),
+                weight.and_then(|weight| differs("--weight", found.weight, weight)),
+            ];
+            let change = changes(view).find(|change| {
+                change.kind == "join" && change.node == found.node || replaces_with(change, node)
+            });
+            unless(
+                &Vec::from_iter(differences.into_iter().flatten()),
+                format!("node {node} is already a member"),
+                change,
+            )
+        }
+        (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }, "AlreadyDraining") => {
+            let found = known(view, node);
+            let change =
+                changes(view).find(|change| found.is_some_and(|found| removes(change, found)));
+            let state = if change.is_some_and(is_open) {
+                "draining"
+            } else {
+                "drained"
+            };
+            same(format!("node {node} is already {state}"), change)
+        }
+        (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }, "NotMember") => {
+            let change = latest(view, LEAVES, node.as_str())?;
+            let state = if change.kind == "drain" {
+                "drained"
+            } else {
+                "removed"
+            };
+            same(
+                format!("node {node} is already {state} and is not a member"),
+                Some(change),
+            )
+        }
+        // A running removal changes the slots at risk, so its own digest goes stale.
+        (NodeCommand::Remove { node, .. }, "StaleDigest") => {
+            let change =
+                latest(view, &["remove"], node.as_str()).filter(|change| is_open(change))?;
+            same(
+                format!("node {node} is already being removed"),
+                Some(change),
+            )
+        }
+        (
+            NodeCommand::Replace { node, by, .. },
+            "AlreadyDraining" | "NotMember" | "StaleDigest",
+        ) => {
+            let change = latest(view, &["replace"], node.as_str())
+                .filter(|change| reason != "StaleDigest" || is_open(change))?;
+            let other = (!replaces_with(change, by)).then(|| format!("not by {by}"));
+            unless(
+                other.as_slice(),
+                format!("node {node} is already replaced {}", change.about),
+                Some(change),
+            )
+        }
+        (NodeCommand::Weight { node, weight, .. }, "SameWeight") => same(
+            format!("{node} already has weight {weight}"),
+            latest(view, &["weight"], node.as_str()),
+        ),
+        (NodeCommand::Zone { node, zone, .. }, "SameZone") => same(
+            format!("{node} is already in zone {zone}"),
+            latest(view, &["zone"], node.as_str()),
+        ),
+        (NodeCommand::Maintain { node, .. }, "NotMaintained") => {
+            same(format!("already ended: {node} is not in maintenance"), None)
+        }
+        (NodeCommand::Settle { .. }, "NothingToSettle")
+            if view.transition.is_none() && !changes(view).any(is_open) =>
+        {
+            same("nothing to settle: every change has already ended", None)
+        }
+        (NodeCommand::Abort { change, .. }, "ChangeEnded") => match view.change(*change)?.state {
+            "done" => Some(Repeat::Differs(format!(
+                "change {change} has already ended: it completed, so only a new change can reverse it"
+            ))),
+            state => same(
+                format!("change {change} has already ended: it was {state}"),
+                None,
+            ),
+        },
+        _ => None,
+    }
+}
+
+/// The settings of an existing ring that differ from those that `args` would give a new one.
+fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
+    let asked = create_request(args);
+    let time = |flag, found: Option<u64>, asked: Option<u64>| {
+        let text = |ms: Option<u64>| {
+            ms.map_or("unset".to_owned(), |ms| {
+                humantime::format_duration(Duration::from_millis(ms)).to_string()
+            })
+        };
+        differs(flag, text(found), text(asked))
+    };
+    let warm_up = view.warm_up.clone().unwrap_or_default();
+    let asked_warm_up = asked.warm_up.unwrap_or_default();
+    [
+        differs("--slot-bits", view.slot_bits, asked.slot_bits),
+        differs("--layout", &view.strategy, &asked.layout),
+        differs("--rf", view.rf, asked.rf),
+        differs("--w", view.w, asked.w),
+        differs("--r", view.r, asked.r),
+        differs("--hash", &view.hash, &asked.hash),
+        differs("--seed", view.seed, asked.seed),
+        differs("--kind", &view.kind, &asked.kind),
+        time(
+            "--warm-up",
+            Some(warm_up.limit_ms.0),
+            Some(asked_warm_up.limit_ms),
+        ),
+        differs(
+            "--hit-ratio",
+            warm_up.hit_ratio_permille,
+            asked_warm_up.hit_ratio_permille,
+        ),
+        differs(
+            "--stop-when-isolated",
+            !view.serve_when_isolated,
+            args.stop_when_isolated,
+        ),
+        time(
+            "--safety-window",
+            view.safety_window_ms.map(|ms| ms.0),
+            asked.safety_window_ms,
+        ),
+        // The server chooses the defaults of these three, so they count only when given.
+        asked
+            .tokens
+            .and_then(|count| differs("--tokens", view.tokens.unwrap_or(0), count)),
+        asked
+            .soak_ms
+            .and(time("--soak", Some(view.soak_ms.0), asked.soak_ms)),
+        asked
+            .grace_ms
+            .and(time("--grace", Some(view.grace_ms.0), asked.grace_ms)),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+fn differs(flag: &str, found: impl ToString, asked: impl ToString) -> Option<String> {
+    let (found, asked) = (found.to_string(), asked.to_string());
+    (found != asked).then(|| format!("{flag} is {found}, not {asked}"))
+}
+
+fn non_members(view: &RingView, nodes: &[NodeId]) -> Vec<String> {
+    nodes
+        .iter()
+        .filter(|node| view.founded && !known(view, node).is_some_and(|node| node.member))
+        .map(|node| format!("{node} is not a member"))
+        .collect()
+}
+
+fn same(what: impl Into<String>, change: Option<&ChangeView>) -> Option<Repeat> {
+    unless(&[], what.into(), change)
+}
+
+fn unless(differences: &[String], mut what: String, change: Option<&ChangeView>) -> Option<Repeat> {
+    if !differences.is_empty() {
+        return Some(Repeat::Differs(format!(
+            "{what}, but {}",
+            differences.join("; ")
+        )));
+    }
+    if let Some(change) = change.filter(|change| is_open(change)) {
+        what += &format!(
+            ", through change {}, which was still {}",
+            change.id, change.state
+        );
+    }
+    Some(Repeat::Same(what, change.map(|change| change.id.0)))
+}
+
+fn known<'a>(view: &'a RingView, node: &NodeId) -> Option<&'a NodeView> {
+    view.nodes.iter().find(|known| known.node == node.as_str())
+}
+
+/// Open and completed changes, newest first.
+fn changes(view: &RingView) -> impl Iterator<Item = &ChangeView> {
+    view.changes
+        .iter()
+        .rev()
+        .filter(|change| is_open(change) || change.state == "done")
+}
+
+fn latest<'a>(view: &'a RingView, kinds: &[&str], node: &str) -> Option<&'a ChangeView> {
+    changes(view).find(|change| kinds.contains(&change.kind.as_str()) && change.node == node)
+}
+
+fn is_open(change: &ChangeView) -> bool {
+    matches!(change.state, "queued" | "running")
+}
+
+fn removes(change: &ChangeView, node: &NodeView) -> bool {
+    match change.kind.as_str() {
+        "drain zone" => change.about == node.zone,
+        kind => LEAVES.contains(&kind) && change.node == node.node,
+    }
+}
+
+fn replaces_with(change: &ChangeView, node: &NodeId) -> bool {
+    change.kind == "replace" && change.about.strip_prefix("by ") == Some(node.as_str())
+}
