@@ -34,6 +34,8 @@ pub fn standard(routes: Routes, services: &[&str], extra_descriptors: &[&'static
     let reflection = || {
         let built_in = [
             DESCRIPTORS,
+            // Reflection clients need this to display `ErrorInfo`.
+            tonic_types::pb::FILE_DESCRIPTOR_SET,
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             pb::v1::FILE_DESCRIPTOR_SET,
         ];

@@ -96,7 +96,11 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             {
                 latest(view, LEAVES, node.as_str())?;
             }
-            same("there are no retained replicas to discard", None)
+            let holder = node.as_ref().map_or("the ring", |node| node.as_str());
+            same(
+                format!("{holder} has no retained replicas to discard"),
+                None,
+            )
         }
         _ => None,
     }
