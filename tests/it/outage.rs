@@ -62,7 +62,7 @@ async fn while_all_servers_are_gone_no_lookup_fails() {
         let client = program(&cluster.endpoints, dir.clone());
         until(SOON, "a file of the newest epoch", || async {
             // Another one that knows no server has what is in the file, and nothing else.
-            let reader = program(&["127.0.0.1:9".to_owned()], dir.clone());
+            let reader = program(&[annulus_tests::ports::free_endpoint()], dir.clone());
             let held = reader.ready(PAUSE * 10).await.ok().and(reader.held());
             match held {
                 Some(held) if held.epoch.0 >= epoch => Ok(()),

@@ -74,19 +74,25 @@ pub async fn run(global: &Global, command: ChangeCommand) -> Result {
         ),
         ChangeCommand::Wait { ring, id, max_wait } => {
             // A wrong ring, ID or endpoint must fail here, because the wait outlasts outages.
-            let mut shown = fetch(&admin, &ring, id, Read::Linearizable).await?;
+            let (limit, start) = (max_wait.unwrap_or(Duration::MAX), std::time::Instant::now());
+            let expired = |_| {
+                Failure::unknown(
+                    format!("change {id} of ring {ring} was not seen to end within --max-wait"),
+                    progress::how_to_go_on(global, &ring, id),
+                )
+            };
+            // The first request gets at least a second, so that a very short wait works as a poll.
+            let first = fetch(&admin, &ring, id, Read::Linearizable);
+            let mut shown = tokio::time::timeout(limit.max(Duration::from_secs(1)), first)
+                .await
+                .map_err(expired)??;
             if let Some(outcome) = progress::ended(&shown.change, &ring) {
                 outcome?;
             } else {
                 let waiting = progress::wait(global, &admin, &ring, id);
-                tokio::time::timeout(max_wait.unwrap_or(Duration::MAX), waiting)
+                tokio::time::timeout(limit.saturating_sub(start.elapsed()), waiting)
                     .await
-                    .map_err(|_| {
-                        Failure::unknown(
-                            format!("change {id} of ring {ring} did not end within --max-wait"),
-                            progress::how_to_go_on(global, &ring, id),
-                        )
-                    })??;
+                    .map_err(expired)??;
                 shown.change.state = "done";
                 shown.transition = None;
             }

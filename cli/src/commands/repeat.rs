@@ -97,6 +97,8 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
     };
     let (what, change) = match compare::compare(&command, reason, &view) {
         None => return Err(failure),
+        // The server's message also names the plan's change.
+        Some(_) if reason == "PlanCommitted" && !if_needed => return Err(failure),
         Some(Repeat::Differs(what)) => {
             return Err(Failure::rejected(
                 reason,

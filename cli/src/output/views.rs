@@ -231,7 +231,7 @@ impl NodeView {
     #[must_use]
     pub fn heard(&self) -> String {
         self.heard_ms_ago
-            .map_or("never".to_owned(), |ms| format!("{} ago", span(ms.0)))
+            .map_or("unknown".to_owned(), |ms| format!("{} ago", span(ms.0)))
     }
 }
 

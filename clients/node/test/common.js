@@ -1,6 +1,8 @@
 import assert from 'node:assert/strict';
 import { mkdtemp, readFile, rm } from 'node:fs/promises';
 import { readFileSync } from 'node:fs';
+import { once } from 'node:events';
+import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -76,5 +78,8 @@ export async function until(holds, seconds = 60) {
   }
 }
 
-// Port 9 is "discard", which no machine serves any more.
-export const NOBODY = ['127.0.0.1:9'];
+// A port that was free a moment ago.
+const closed = createServer().listen(0, '127.0.0.1');
+await once(closed, 'listening');
+export const NOBODY = [`127.0.0.1:${closed.address().port}`];
+closed.close();

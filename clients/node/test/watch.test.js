@@ -9,7 +9,7 @@ import { difference } from '../src/client.js';
 import { Client } from '../src/index.js';
 import * as messages from '../src/messages.js';
 import { pack } from '../src/packing.js';
-import { asWire, bent, fixture, folderOf, opened, until, withSection } from './common.js';
+import { NOBODY, asWire, bent, fixture, folderOf, opened, until, withSection } from './common.js';
 
 const asIs = (bytes) => bytes;
 const SERVICE = {
@@ -98,7 +98,7 @@ test('a delta is applied, reported and kept', async (t) => {
   assert.equal(client.status().endpoint, server.endpoint);
   await client.close();
   // Closed, it has finished what it was writing.
-  const later = clientOf(t, '127.0.0.1:9', { directory });
+  const later = clientOf(t, NOBODY[0], { directory });
   assert.deepEqual([later.status().source, later.table().place], ['disk', client.table().place]);
 });
 

@@ -1,9 +1,15 @@
 import json
+import socket
 from pathlib import Path
 
 from annulus import Refused, Table, messages
 from annulus.keep import read
 from annulus.snapshot import Expect, checksum
+
+# Bound but not listening, so connections are refused.
+_RESERVED = socket.socket()
+_RESERVED.bind(("127.0.0.1", 0))
+NOBODY = [f"127.0.0.1:{_RESERVED.getsockname()[1]}"]
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -7,10 +7,8 @@ from pathlib import Path
 from annulus import Client, NoSnapshot, Refused, Stale
 from annulus.keep import Keep
 
-from .common import bent, fixture, opened
+from .common import NOBODY, bent, fixture, opened
 
-# Nobody listens there: port 9 is "discard", which no machine serves any more.
-NOBODY = ["127.0.0.1:9"]
 
 
 class Kept(unittest.TestCase):

@@ -7,7 +7,7 @@ from pathlib import Path
 from annulus import REASONS, Client, NoOwner, Refused, delta, hashes, messages, packing
 from annulus.wire import Malformed
 
-from .common import cases, opened
+from .common import NOBODY, cases, opened
 
 
 class Vectors(unittest.TestCase):
@@ -138,7 +138,7 @@ class Refusals(unittest.TestCase):
         key = case["ring"], case["cluster"], case["held"]
         if key not in self.clients:
             # Port 9 is "discard", which no machine serves any more: without a file somebody must be named.
-            file, endpoints = None, ["127.0.0.1:9"]
+            file, endpoints = None, NOBODY
             if case["held"] is not None:
                 file, endpoints = self.folder / str(len(self.clients)), []
                 file.write_bytes(messages.SNAPSHOT_BYTES.encode(sent(self.snapshots[case["held"]])))

@@ -48,6 +48,14 @@ impl BurialArgs {
         ring: &RingName,
         node: &NodeId,
     ) -> Result<v1::Burial> {
+        let status = admin
+            .ring(ring, annulus_client::admin::Read::Linearizable)
+            .await?;
+        let recovering =
+            |one: &v1::NodeStatus| one.node_id == node.as_str() && one.recovering_left_ms.is_some();
+        if status.nodes.iter().any(recovering) {
+            eprintln!("warning: {node} is running and recovering; to keep it, abort this change");
+        }
         let has_digest = [&self.lost, &self.begin_empty]
             .iter()
             .any(|given| matches!(given, Some(Confirmed::Digest(_))));

@@ -289,10 +289,7 @@ fn unless(differences: &[String], mut what: String, change: Option<&ChangeView>)
         )));
     }
     if let Some(change) = change.filter(|change| is_open(change)) {
-        what += &format!(
-            ", through change {}, which was still {}",
-            change.id, change.state
-        );
+        what += &format!(", through change {} ({})", change.id, change.kind);
     }
     Some(Repeat::Same(what, change.map(|change| change.id.0)))
 }

@@ -42,6 +42,9 @@ pub(super) async fn wait(
     let context = &admin.context;
     let name = convert::ring_name("ring", &request.ring)?;
     let change = ChangeId(request.change_id);
+    if request.change_id == 0 {
+        return Err(ApiError::field("change_id", "is required; IDs start at 1"));
+    }
     let limit = request
         .timeout_ms
         .map_or(Duration::MAX, Duration::from_millis);
@@ -105,7 +108,9 @@ pub(super) async fn abort(
                         .members
                         .get(node)
                         .map(|member| reports.word(member, now_ms));
-                    matches!(liveness, Some(Word::Suspect | Word::Down))
+                    // A killed node's stream closes seconds before the node becomes suspect.
+                    reports.node(node).is_some_and(|report| !report.linked)
+                        || matches!(liveness, Some(Word::Suspect | Word::Down))
                 })
             })
         })?;

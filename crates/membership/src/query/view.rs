@@ -165,11 +165,12 @@ impl RingState {
             let slots = self.slots.slots();
             let lame = slots.filter(|slot| self.slots.list(*slot).iter().any(lies));
             let names: Vec<_> = down.iter().map(|member| member.node_id.as_str()).collect();
-            warnings.push(format!(
-                "{} slot(s) have a replica on a node that is down ({})",
-                lame.count(),
-                names.join(", ")
-            ));
+            let (count, names) = (lame.count(), names.join(", "));
+            if count > 0 {
+                warnings.push(format!(
+                    "{count} slot(s) have a replica on a node that is down ({names})"
+                ));
+            }
         }
         let pinned: BTreeSet<&NodeId> = self.pins.iter().map(|(_, node, _)| node).collect();
         for node in pinned {

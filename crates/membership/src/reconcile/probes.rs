@@ -156,7 +156,10 @@ impl Probes {
             return false;
         }
         let outage = target.outage.get_or_insert_default();
-        outage.reason = format!("{witness}: {}", failure.reason);
+        // Keep the message stable while the witnesses take turns.
+        if outage.reason.is_empty() || !outage.reason.ends_with(&failure.reason) {
+            outage.reason = format!("{witness}: {}", failure.reason);
+        }
         if failure.confirmed {
             // An isolated failure long ago does not count toward the down time.
             let recent = |(_, latest): &(u64, u64)| now_ms.saturating_sub(*latest) < DOWN_MS;

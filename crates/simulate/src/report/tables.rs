@@ -60,7 +60,7 @@ impl Simulation {
         }
         if totals.empty_lines > 0 {
             table.note(format!(
-                "{} empty lines were skipped",
+                "{} empty line(s) skipped",
                 grouped(totals.empty_lines)
             ));
         }

@@ -157,8 +157,10 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
 }
 
 /// Whose tails the successor should store: all that refuse, once they are enough for every range.
+/// A node that reaches the leader, but that no peer can reach, cannot serve its tail.
 pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<Vec<NodeId>> {
-    let fenced = fenced(ring, reports, wave);
+    let mut fenced = fenced(ring, reports, wave);
+    fenced.retain(|one| reports.down_ms(&one.node, 0).is_none());
     let handle = |node: &NodeId| ring.members.get(node).map(|member| member.handle);
     let handles: Vec<Handle> = fenced.iter().filter_map(|one| handle(&one.node)).collect();
     let w = ring.replication().w;
