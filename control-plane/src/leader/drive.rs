@@ -27,6 +27,8 @@ use crate::{
 
 /// Looks at least this often.
 const BEAT: Duration = Duration::from_millis(100);
+/// Looks this often while batches run, because finished ones wait only briefly for the others.
+const BATCH_BEAT: Duration = Duration::from_millis(5);
 /// Rests between two looks so many times as long as the last look took: many reports are one look.
 const REST: u32 = 4;
 /// A shorter rest than this is none: ranges that are being handed over wait for it, and the timer
@@ -65,6 +67,7 @@ struct Pace {
     since: Instant,
     in_flight: bool,
     planning: bool,
+    has_batches: bool,
     /// What planning came to, until it is proposed or of no use any more.
     planned: Option<Planned>,
     not_before: Instant,
@@ -118,6 +121,7 @@ pub(crate) async fn run(context: Arc<Context>) {
             }
         }
         let idle = driver.tasks.is_empty();
+        let beat = driver.beat();
         news = tokio::select! {
             biased;
             () = stop.cancelled() => break,
@@ -135,7 +139,7 @@ pub(crate) async fn run(context: Arc<Context>) {
             },
             () = context.links.heard.notified() => true,
             // Time alone makes a step due, but never changes what a node should do.
-            () = tokio::time::sleep(BEAT) => false,
+            () = tokio::time::sleep(beat) => false,
         };
     }
     context.links.lead(None);
@@ -143,6 +147,19 @@ pub(crate) async fn run(context: Arc<Context>) {
 }
 
 impl Driver {
+    /// The time until a step may become due without any message.
+    fn beat(&self) -> Duration {
+        let now = Instant::now();
+        let waits = self
+            .rings
+            .values()
+            .filter_map(|pace| match pace.has_batches {
+                true => Some(BATCH_BEAT),
+                false => (pace.not_before > now).then(|| pace.not_before - now),
+            });
+        waits.fold(BEAT, Duration::min)
+    }
+
     /// `news`: something was said or applied, so links look too.
     fn look(&mut self, news: bool) {
         let standing = self.context.node.standing();
@@ -222,6 +239,7 @@ impl Driver {
                 since: now - interval,
                 in_flight: false,
                 planning: false,
+                has_batches: false,
                 planned: None,
                 not_before: now,
             });
@@ -233,6 +251,7 @@ impl Driver {
             let rests = pace.in_flight || now < pace.not_before;
             let due = self.context.node.shared().read(|state, _| {
                 let ring = state.rings.get(&name)?;
+                pace.has_batches = !ring.waves.is_empty();
                 self.context.links.with_reports(&name, |reports| {
                     if rests {
                         // Links tell their nodes what follows from this look.
@@ -244,7 +263,10 @@ impl Driver {
             });
             match due {
                 Some((Next::Propose(command), _)) if paced && may_wait(&command) => {
-                    pace.not_before = pace.since + interval;
+                    // Running batches keep slots sealed, so their commits must not wait with it.
+                    if !pace.has_batches {
+                        pace.not_before = pace.since + interval;
+                    }
                 }
                 Some((Next::Propose(command), _)) => self.propose(name, command),
                 // Not planned before it may begin: what is asked for until then goes along.
@@ -416,6 +438,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Advance { .. }
         | RingCommand::Availability { .. }
         | RingCommand::HandOver(HandOver::Begin { .. }) => true,
+        RingCommand::HandOvers(steps) => matches!(steps[..], [HandOver::Begin { .. }, ..]),
         RingCommand::HandOver(
             HandOver::Commit { .. }
             | HandOver::Abort { .. }
@@ -433,6 +456,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::AbortConversion { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle
+        | RingCommand::SetLiveness { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Maintain { .. }
         | RingCommand::Pause { .. }

@@ -11,7 +11,7 @@ use crate::{
     ANSWER_AGE_MS, Afterwards, Applied, Brake, ChangeId, ChangePhase, ChangeRecord, Command,
     Conversion, Event, KnownBirth, MAX_ANSWERS, MAX_BIRTHS, MAX_ENDED_CHANGES, MAX_FORMER,
     Maintenance, Members, Outcome, Pins, Plan, PlanId, Registered, RequestId, RetainedCopies,
-    RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId,
+    RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId, Waves,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
@@ -116,7 +116,7 @@ impl RingState {
             next_change: ChangeId(1),
             transition: None,
             last_transition: TransitionId(0),
-            wave: None,
+            waves: Waves::default(),
             last_wave: WaveId(0),
             retained: Vec::new(),
             paused: None,
@@ -226,19 +226,22 @@ impl RingState {
             Event::TransitionAborted { change } => self.abort(*change),
             Event::WaveBegun { wave } => {
                 self.last_wave = wave.id;
-                self.wave = Some(wave.clone());
+                self.waves.0.insert(wave.id, wave.clone());
             }
             Event::FailoverBegun { wave } => {
                 for slot in &wave.slots {
                     self.last_changes[slot.index()] = self.epoch;
                 }
                 self.last_wave = wave.id;
-                self.wave = Some(Wave {
-                    intent: Some(self.epoch),
-                    ..wave.clone()
-                });
+                self.waves.0.insert(
+                    wave.id,
+                    Wave {
+                        intent: Some(self.epoch),
+                        ..wave.clone()
+                    },
+                );
             }
-            Event::WaveCommitted { lists } => {
+            Event::WaveCommitted { wave, lists } => {
                 for (slot, list) in lists {
                     self.slots.set(*slot, list);
                     // The owner of O is the owner of N where it stays: the rule of the target.
@@ -252,9 +255,12 @@ impl RingState {
                     self.last_changes[slot.index()] = self.epoch;
                 }
                 self.layout_epoch = self.epoch;
-                self.wave = None;
+                self.waves.0.remove(wave);
             }
-            Event::WaveAborted { .. } => self.wave = None,
+            Event::WaveAborted { wave } => {
+                self.waves.0.remove(wave);
+            }
+            Event::LivenessSet(liveness) => self.config.liveness = *liveness,
             Event::RetainedDiscarded { node } => {
                 let of_it = |copies: &&mut RetainedCopies| {
                     node.as_ref().is_none_or(|node| copies.node == *node)

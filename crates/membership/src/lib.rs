@@ -37,7 +37,7 @@ pub use reconcile::{due, greet, reports, wanted};
 pub use rules::{burial, conversion, evidence, expected, fold, restart};
 
 use model::{members, packed};
-use reconcile::chores;
+use reconcile::{batches, chores};
 use rules::{cache, chain, preflight, strategy, window};
 
 pub use cache::WarmUp;
@@ -49,6 +49,7 @@ pub use event::Event;
 pub use greet::{Greeting, Hello, greet};
 pub use kept::{Kept, Lack, why_kept};
 pub use members::Members;
+pub use model::waves::Waves;
 pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
@@ -56,17 +57,22 @@ pub use query::risk::{check_abort, slots_at_risk};
 pub use rejection::{EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault, WaveFault};
 pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
 pub use restart::{Blocked, Restart};
+pub use rules::liveness::{LIVENESS_MS, Liveness};
 pub use spans::Spans;
 pub use state::{
     Afterwards, Answers, Brake, ChangePhase, ChangeRecord, KnownBirth, Maintenance, Registered,
     Requorum, RetainedCopies, RingState, RosterEntry, State, TransitionState, Wave,
 };
 pub use told::{Moved, change_waits, moved};
-pub use wanted::{Directive, directive, waiting_for};
+pub use wanted::{Directive, WaveOrder, directive, waiting_for};
 pub use window::SAFETY_WINDOW_MS;
 
 /// Most ranges of one hand-over wave.
 pub const MAX_WAVE: usize = 64;
+/// Most slots of a durable ring that planned handovers seal at a time.
+pub const MAX_SEALED: usize = 1_024;
+/// Most batches that run at a time in one ring.
+pub const MAX_WAVES: usize = 8_192;
 /// Most ranges of one failover: nothing is sealed for it that was not silent already.
 pub const MAX_FAILOVER: usize = 1_024;
 /// Members are not removed by themselves sooner than this after they went down, in ms.

@@ -17,10 +17,7 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
         (ChangePhase::Running(_), Some(transition)) if transition.step < Step::Switched => {
-            let mut events = Vec::new();
-            if let Some(wave) = &ring.wave {
-                events.push(Event::WaveAborted { wave: wave.id });
-            }
+            let mut events = super::hand_over::abort_all(ring);
             events.push(Event::TransitionAborted { change: Some(id) });
             let others: Vec<String> = transition
                 .changes
@@ -71,11 +68,7 @@ fn walk_back(ring: &RingState, id: ChangeId, undo: &Change) -> Result<Decision, 
         None | Some(Step::FlippingBack) => {}
         Some(Step::Switched) => events.push(Event::FlipBackBegun { change: id }),
         Some(_) => {
-            events.extend(
-                ring.wave
-                    .iter()
-                    .map(|wave| Event::WaveAborted { wave: wave.id }),
-            );
+            events.extend(super::hand_over::abort_all(ring));
             events.push(Event::TransitionAborted { change: None });
         }
     }

@@ -32,7 +32,7 @@ pub(super) fn decide(
     if from_step != Step::FlippingBack {
         super::brake::moves(ring)?;
     }
-    if let Some(wave) = &ring.wave {
+    if let Some(wave) = ring.waves.first() {
         return Err(Rejection::WaveRuns { wave: wave.id });
     }
     if from_step == Step::Prepared {

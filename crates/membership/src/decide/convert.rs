@@ -96,7 +96,7 @@ pub(super) fn begin(
 fn at_rest(ring: &RingState) -> Result<(), Rejection> {
     let what = if let Some(transition) = &ring.transition {
         format!("transition {} is running", transition.id)
-    } else if let Some(wave) = &ring.wave {
+    } else if let Some(wave) = ring.waves.first() {
         format!("handover batch {} is running", wave.id)
     } else if ring.chain.is_some() {
         "a chain of transitions is unfinished".to_owned()

@@ -45,9 +45,6 @@ pub(super) fn intend(
     successor: &NodeId,
     slots: &[Slot],
 ) -> Result<Decision, Rejection> {
-    if let Some(wave) = &ring.wave {
-        return Err(Rejection::WaveRuns { wave: wave.id });
-    }
     let (old, new) = (handle(ring, owner)?, handle(ring, successor)?);
     in_order(ring, slots, MAX_FAILOVER)?;
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
@@ -137,7 +134,11 @@ pub(super) fn succeed(
         }
         lists.push(reordered(ring, *slot, successor));
     }
-    Ok(vec![Event::WaveCommitted { lists }].into())
+    Ok(vec![Event::WaveCommitted {
+        wave: wave.id,
+        lists,
+    }]
+    .into())
 }
 
 fn quorum(found: usize, needed: usize) -> WaveFault {

@@ -1,17 +1,81 @@
 //! Hand-over: a change of order inside one list and nothing else; it moves no data.
 
-use annulus_ring::{Handle, Incarnation, List, NodeId, Position, Slot, Step};
+use std::collections::BTreeSet;
+
+use annulus_ring::{Availability, Handle, Incarnation, List, NodeId, Position, Slot, Step};
 
 use super::{Decision, failover};
-use crate::{Event, HandOver, MAX_WAVE, Rejection, RingState, Wave, WaveFault};
+use crate::{
+    Event, HandOver, MAX_SEALED, MAX_WAVE, MAX_WAVES, Rejection, RingState, Wave, WaveFault, WaveId,
+};
 
+/// One step of a batch that runs alone.
 pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision, Rejection> {
+    if matches!(hand_over, HandOver::Begin { .. }) {
+        super::brake::moves(ring)?;
+    }
+    if let (HandOver::Begin { .. } | HandOver::Intend { .. }, Some(wave)) =
+        (hand_over, ring.waves.first())
+    {
+        return Err(Rejection::WaveRuns { wave: wave.id });
+    }
+    step(ring, hand_over, false)
+}
+
+/// Steps of concurrent batches. Their slots are disjoint, so each is decided against the same state.
+pub(super) fn decide_all(ring: &RingState, steps: &[HandOver]) -> Result<Decision, Rejection> {
+    let mut busy: BTreeSet<Slot> = ring
+        .waves
+        .values()
+        .flat_map(|wave| &wave.slots)
+        .copied()
+        .collect();
+    let (mut running, mut sealed) = (ring.waves.len(), ring.waves.sealed_slots());
+    let (mut last, mut ended, mut events) = (ring.last_wave, BTreeSet::new(), Vec::new());
+    for hand_over in steps {
+        events.extend(step(ring, hand_over, true)?.events);
+    }
+    for event in &mut events {
+        let seals = matches!(event, Event::WaveBegun { .. }) && !ring.config.is_cache();
+        match event {
+            Event::WaveBegun { wave } | Event::FailoverBegun { wave } => {
+                let fault = |slot, reason| Err(Rejection::BadWave { slot, reason });
+                if let Some(slot) = wave.slots.iter().find(|slot| !busy.insert(**slot)) {
+                    return fault(*slot, WaveFault::Busy);
+                }
+                running += 1;
+                sealed += if seals { wave.slots.len() } else { 0 };
+                if running > MAX_WAVES || (seals && sealed > MAX_SEALED) {
+                    return fault(wave.slots[0], WaveFault::TooMany);
+                }
+                last = WaveId(last.0 + 1);
+                wave.id = last;
+            }
+            Event::WaveCommitted { wave, .. } | Event::WaveAborted { wave }
+                if !ended.insert(*wave) =>
+            {
+                return Err(Rejection::NoWave { wave: *wave });
+            }
+            _ => {}
+        }
+    }
+    Ok(events.into())
+}
+
+pub(super) fn abort_all(ring: &RingState) -> Vec<Event> {
+    ring.waves
+        .keys()
+        .map(|wave| Event::WaveAborted { wave: *wave })
+        .collect()
+}
+
+fn step(ring: &RingState, hand_over: &HandOver, concurrent: bool) -> Result<Decision, Rejection> {
     match hand_over {
         HandOver::Begin {
             owner,
             successor,
             slots,
-        } => begin(ring, owner, successor, slots),
+        } => begin(ring, owner, successor, slots, concurrent),
         HandOver::Commit {
             wave,
             sealed,
@@ -46,11 +110,8 @@ pub(crate) fn passes(ring: &RingState, hand_over: &HandOver) -> bool {
     decide(ring, hand_over).is_ok()
 }
 
-fn running(ring: &RingState, wave: crate::WaveId) -> Result<&Wave, Rejection> {
-    match &ring.wave {
-        Some(running) if running.id == wave => Ok(running),
-        _ => Err(Rejection::NoWave { wave }),
-    }
+fn running(ring: &RingState, wave: WaveId) -> Result<&Wave, Rejection> {
+    ring.waves.get(&wave).ok_or(Rejection::NoWave { wave })
 }
 
 fn begin(
@@ -58,10 +119,16 @@ fn begin(
     owner: &NodeId,
     successor: &NodeId,
     slots: &[Slot],
+    concurrent: bool,
 ) -> Result<Decision, Rejection> {
-    super::brake::moves(ring)?;
-    if let Some(wave) = &ring.wave {
-        return Err(Rejection::WaveRuns { wave: wave.id });
+    // A cache fails over by a plain handover, which must not wait for a pause or a transition.
+    let is_down = ring
+        .members
+        .get(owner)
+        .is_some_and(|one| one.availability == Availability::Down);
+    let fails_over = concurrent && ring.config.is_cache() && is_down;
+    if !fails_over {
+        super::brake::moves(ring)?;
     }
     let (old, new) = (handle(ring, owner)?, handle(ring, successor)?);
     in_order(ring, slots, MAX_WAVE)?;
@@ -81,13 +148,14 @@ fn begin(
         }
         match sets.step {
             None => {}
+            Some(_) if fails_over && sets.new.contains(&new) => {}
             Some(Step::Prepared) if sets.new.first() == Some(&new) => {}
             Some(Step::Prepared) => return fault(WaveFault::NotInTarget),
             Some(_) => return fault(WaveFault::Moving),
         }
     }
     let wave = Wave {
-        id: crate::WaveId(ring.last_wave.0 + 1),
+        id: WaveId(ring.last_wave.0 + 1),
         owner: owner.clone(),
         successor: successor.clone(),
         slots: slots.to_vec(),
@@ -119,7 +187,7 @@ pub(super) fn in_order(ring: &RingState, slots: &[Slot], most: usize) -> Result<
 }
 
 /// The list of a slot with its new owner first.
-pub(super) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, List) {
+pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, List) {
     let old = ring.slots.list(slot);
     let mut list = List::from_slice(&[owner]);
     list.extend(old.iter().copied().filter(|handle| *handle != owner));
@@ -155,7 +223,11 @@ fn commit(
     let successor = ring.members[&wave.successor].handle;
     let reorder = |slot: &Slot| reordered(ring, *slot, successor);
     let lists = wave.slots.iter().map(reorder).collect();
-    let done = Ok(vec![Event::WaveCommitted { lists }].into());
+    let done = Ok(vec![Event::WaveCommitted {
+        wave: wave.id,
+        lists,
+    }]
+    .into());
     if ring.config.is_cache() {
         // Nothing is sealed, so there is no F: a change of order is all of it.
         return done;

@@ -24,7 +24,7 @@ pub(crate) use brake::checked_reason;
 pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
-pub(crate) use hand_over::passes as hand_over_passes;
+pub(crate) use hand_over::{passes as hand_over_passes, reordered};
 pub(crate) use permit::Room;
 pub(crate) use start::may_be as may_be_target;
 pub(crate) use target::Whole;
@@ -171,6 +171,7 @@ impl State {
         crate::cache::check(config)?;
         crate::strategy::check(config, std::iter::empty())?;
         window::check(config)?;
+        config.liveness.checked()?;
         // A cache that splits or loses an entry has a miss, or an old entry for its lifetime.
         let accept = accept || config.is_cache();
         window::quorums(config.safety_window_ms, config.replication, accept)?;
@@ -238,6 +239,14 @@ fn decide_ring(
             evidence,
         } => advance::decide(state, ring, *transition, *from_step, evidence),
         RingCommand::HandOver(hand_over) => hand_over::decide(ring, hand_over),
+        RingCommand::HandOvers(steps) => hand_over::decide_all(ring, steps),
+        RingCommand::SetLiveness {
+            suspect_ms,
+            down_ms,
+        } => {
+            let liveness = ring.config.liveness.with(*suspect_ms, *down_ms).checked()?;
+            Ok(vec![Event::LivenessSet(liveness)].into())
+        }
         RingCommand::Abort { change } => abort::decide(ring, *change),
         RingCommand::Replan {
             transition,
@@ -295,6 +304,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
         | RingCommand::HandOver(_)
+        | RingCommand::HandOvers(_)
         | RingCommand::Permit { .. }
         | RingCommand::Released { .. }
         | RingCommand::BeginEmpty { .. }
@@ -309,6 +319,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Settle
+        | RingCommand::SetLiveness { .. }
         | RingCommand::Availability { .. }
         | RingCommand::Maintain { .. }
         | RingCommand::Pause { .. }

@@ -34,10 +34,7 @@ pub(super) fn decide(
             node: without.clone(),
         });
     }
-    let mut events = Vec::new();
-    if let Some(wave) = &ring.wave {
-        events.push(Event::WaveAborted { wave: wave.id });
-    }
+    let mut events = super::hand_over::abort_all(ring);
     let joins = |change: &&ChangeId| {
         let record = ring.changes.get(change);
         record.is_some_and(|record| record.change.joiner() == Some(without))

@@ -83,7 +83,7 @@ pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejecti
             transition: transition.id,
         });
     }
-    match &ring.wave {
+    match ring.waves.first() {
         None => Ok(()),
         Some(wave) => Err(Rejection::WaveRuns { wave: wave.id }),
     }

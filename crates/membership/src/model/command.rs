@@ -12,7 +12,7 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{PinKind, PlanId, Spans, WarmUp};
+use crate::{Liveness, PinKind, PlanId, Spans, WarmUp};
 
 macro_rules! id128 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -237,6 +237,16 @@ pub enum RingCommand {
     },
     /// One wave of changes of owner.
     HandOver(HandOver),
+    /// Steps of several batches, all or none, in at most one epoch. Batches started this way may run
+    /// beside others, on disjoint slots.
+    HandOvers(Vec<HandOver>),
+    /// Changes the failure-detection times; see [`Liveness::with`].
+    SetLiveness {
+        /// The suspect time, in ms.
+        suspect_ms: Option<u64>,
+        /// The down time, in ms.
+        down_ms: Option<u64>,
+    },
     /// Withdraws a change: from the queue, or with its transition in steps 1 to 6.
     Abort {
         /// Which.
@@ -352,7 +362,7 @@ pub enum RingCommand {
     },
 }
 
-/// Settings of a ring. Fixed at its creation, but for the replication, the strategy and what a conversion changes.
+/// Settings of a ring. The seed, kind, cache settings and safety window never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingConfig {
     /// k: 2^k slots.
@@ -386,6 +396,9 @@ pub struct RingConfig {
     /// How slots are assigned to nodes.
     #[serde(default, skip_serializing_if = "Strategy::is_slots")]
     pub strategy: Strategy,
+    /// Failure-detection times.
+    #[serde(default, skip_serializing_if = "Liveness::is_default")]
+    pub liveness: Liveness,
 }
 
 fn yes() -> bool {
@@ -411,6 +424,7 @@ impl Default for RingConfig {
             serve_when_isolated: true,
             safety_window_ms: None,
             strategy: Strategy::Slots,
+            liveness: Liveness::default(),
         }
     }
 }

@@ -8,8 +8,8 @@ use annulus_ring::{
 };
 
 use crate::{
-    Afterwards, Change, ChangeId, Coordinates, CopySet, Plan, PlanId, Registered, Rejection,
-    Requorum, RingConfig, Wave, WaveId,
+    Afterwards, Change, ChangeId, Coordinates, CopySet, Liveness, Plan, PlanId, Registered,
+    Rejection, Requorum, RingConfig, Wave, WaveId,
 };
 
 /// A fact about the whole control plane or one ring.
@@ -138,9 +138,13 @@ pub enum Event {
     },
     /// The successor owns them.
     WaveCommitted {
+        /// Which batch.
+        wave: WaveId,
         /// The lists, successor first.
         lists: Vec<(Slot, List)>,
     },
+    /// The failure-detection times changed.
+    LivenessSet(Liveness),
     /// The seal is lifted.
     WaveAborted {
         /// Which.
@@ -266,6 +270,7 @@ impl Event {
             | Self::ChangeWithdrawn { .. }
             | Self::SettleAsked
             | Self::ChainEnded
+            | Self::LivenessSet(_)
             | Self::WaveBegun { .. }
             | Self::WaveAborted { .. }
             | Self::RetainedDiscarded { .. }

@@ -9,3 +9,4 @@ pub mod pins;
 pub mod rejection;
 pub mod spans;
 pub mod state;
+pub(crate) mod waves;

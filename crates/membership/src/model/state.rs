@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     Birth, Burial, Chain, Change, ChangeId, Conversion, Members, Outcome, Pins, Plan, PlanId,
-    Rejection, RequestId, RingConfig, WaveId,
+    Rejection, RequestId, RingConfig, WaveId, Waves,
 };
 
 /// Everything the control plane has decided.
@@ -105,8 +105,9 @@ pub struct RingState {
     pub transition: Option<TransitionState>,
     /// Number of the last transition (and session).
     pub last_transition: TransitionId,
-    /// The running hand-over wave.
-    pub wave: Option<Wave>,
+    /// The running handover and failover batches.
+    #[serde(rename = "wave")]
+    pub waves: Waves,
     /// Number of the last wave begun.
     pub last_wave: WaveId,
     /// Copies that losers keep.

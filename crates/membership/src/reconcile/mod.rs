@@ -1,5 +1,6 @@
 //! The leader's side: derives the next command and each agent's directive from state and reports.
 
+pub(crate) mod batches;
 pub(crate) mod chores;
 pub mod due;
 pub mod greet;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Endpoint, NodeId};
 
-use crate::reports::DOWN_MS;
+use crate::{Liveness, reports::DOWN_MS};
 
 /// Time between probes of a healthy node, in ms.
 const HEALTHY_MS: u64 = 2_000;
@@ -44,6 +44,7 @@ pub struct ProbeFailure {
 /// Probe schedule and results for the agents of one ring that support probing.
 #[derive(Clone, Debug, Default)]
 pub struct Probes {
+    pub(crate) liveness: Liveness,
     targets: BTreeMap<NodeId, Target>,
     /// Live agents whose results count, sorted.
     witnesses: Vec<NodeId>,
@@ -79,7 +80,12 @@ impl Target {
     }
 
     /// Updates the verdict and picks the witnesses of the next round.
-    fn round<'a>(&mut self, node: &NodeId, witnesses: &'a [NodeId]) -> Vec<&'a NodeId> {
+    fn round<'a>(
+        &mut self,
+        node: &NodeId,
+        witnesses: &'a [NodeId],
+        down_ms: u64,
+    ) -> Vec<&'a NodeId> {
         let peers = starting_at(witnesses, &self.cursor).filter(|peer| *peer != node);
         if self.is_healthy() {
             return peers.take(1).collect();
@@ -93,7 +99,7 @@ impl Target {
             if !untried.is_empty() {
                 return untried;
             }
-            outage.down = latest.saturating_sub(first) >= DOWN_MS;
+            outage.down = latest.saturating_sub(first) >= down_ms;
         }
         peers.take(RETRY_WITNESSES).collect()
     }
@@ -195,7 +201,7 @@ impl Probes {
                 // Missed heartbeats decide about a node that is gone.
                 target.outage.take_if(|outage| !outage.down);
             } else if now_ms >= target.due_ms {
-                let round = target.round(node, &self.witnesses);
+                let round = target.round(node, &self.witnesses, self.liveness.down_ms);
                 let Some(last) = round.last() else {
                     target.outage = None;
                     continue;

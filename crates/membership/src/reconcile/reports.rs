@@ -4,7 +4,7 @@
 //! report, so a new leader needs nothing of the old one's memory.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -14,15 +14,15 @@ use annulus_ring::{
 
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 use crate::{
-    ChangeId, RingState, State, WaveId,
-    chores::Chores,
-    due::{WAVE_PAUSE_MS, current},
+    ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
     restart,
 };
 
-/// Silent for this long: suspect, in ms.
+/// A little more than the heartbeat interval, in ms.
+const HEARTBEAT_SPREAD_MS: u64 = 1_200;
+/// The default suspect time, in ms.
 pub const SUSPECT_MS: u64 = 5_000;
-/// Silent for this long: down, in ms.
+/// The default down time, in ms.
 pub const DOWN_MS: u64 = 10_000;
 /// How long a node that was down must be heard before it is up again, in ms. Doubles each time it
 /// goes down again within [`HOLD_DOWN_MAX_MS`] of its return.
@@ -34,10 +34,9 @@ pub const HOLD_DOWN_MAX_MS: u64 = 60 * 60 * 1000;
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
     nodes: BTreeMap<NodeId, NodeReport>,
-    /// The running wave, and since when this leader sees it: a new leader counts a full budget.
-    wave_since: Option<(WaveId, u64)>,
-    /// Waves wait until then after one was aborted.
-    wave_not_before_ms: u64,
+    pub(crate) batches: Batches,
+    /// The ring's times, as of the last look.
+    liveness: Liveness,
     /// No list lacks a member that could have it, and owners are as even as lists allow: in this layout, with
     /// these members down or in maintenance.
     tidy_at: Option<(Epoch, Vec<Aside>)>,
@@ -67,9 +66,9 @@ pub struct Reports {
 pub enum Word {
     /// Heard lately.
     Up,
-    /// Silent for [`SUSPECT_MS`].
+    /// Silent for the ring's suspect time.
     Suspect,
-    /// Silent, or unreachable by all peers, for [`DOWN_MS`].
+    /// Silent, or unreachable by all peers, for the ring's down time.
     Down,
     /// Heard again, and its hold-down runs.
     Recovering,
@@ -121,14 +120,14 @@ pub struct NodeReport {
     pub slots: BTreeMap<(SessionId, Slot), SlotStanding>,
     /// Digests that a source made for others, by session, then (slot, gainer).
     pub source_digests: BTreeMap<SessionId, BTreeMap<(Slot, NodeId), Digest>>,
-    /// The wave it sealed as owner, with F per slot.
-    pub sealed: Option<(WaveId, Vec<Position>)>,
-    /// The wave whose F it holds as successor.
-    pub confirmed: Option<(WaveId, Vec<Position>)>,
-    /// The failover whose owner it durably refuses in all ranges that list it.
-    pub fenced: Option<WaveId>,
-    /// The failover for which it stored, as successor, the tails of these nodes.
-    pub succeeded: Option<(WaveId, Vec<NodeId>)>,
+    /// The batches it sealed as owner, with F per slot.
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    /// The batches whose F it holds as successor.
+    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
+    /// The failovers whose owner it durably refuses in all ranges that list it.
+    pub fenced: BTreeSet<WaveId>,
+    /// The failovers for which it stored, as successor, the tails of these nodes.
+    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
     /// Copies it keeps; none before its first report.
     pub retained: Option<BTreeMap<SessionId, Vec<Slot>>>,
     /// Payload bytes copied in the running session.
@@ -199,13 +198,13 @@ pub struct Report {
     /// Changed standings.
     pub slots: Vec<SlotReport>,
     /// See [`NodeReport::sealed`].
-    pub sealed: Option<(WaveId, Vec<Position>)>,
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
     /// See [`NodeReport::confirmed`].
-    pub confirmed: Option<(WaveId, Vec<Position>)>,
+    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
     /// See [`NodeReport::fenced`].
-    pub fenced: Option<WaveId>,
+    pub fenced: BTreeSet<WaveId>,
     /// See [`NodeReport::succeeded`].
-    pub succeeded: Option<(WaveId, Vec<NodeId>)>,
+    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
     /// See [`NodeReport::retained`]; the whole list each time.
     pub retained: Vec<(SessionId, Vec<Slot>)>,
     /// See [`NodeReport::copied_bytes`].
@@ -381,18 +380,10 @@ impl Reports {
                 standing.digest = digest;
             }
         }
-        if report.sealed.is_some() {
-            known.sealed = report.sealed;
-        }
-        if report.confirmed.is_some() {
-            known.confirmed = report.confirmed;
-        }
-        if report.fenced.is_some() {
-            known.fenced = report.fenced;
-        }
-        if report.succeeded.is_some() {
-            known.succeeded = report.succeeded;
-        }
+        known.sealed.extend(report.sealed);
+        known.confirmed.extend(report.confirmed);
+        known.fenced.extend(report.fenced);
+        known.succeeded.extend(report.succeeded);
         // A late one does not know of copies that became retained since: they would be taken for
         // deleted.
         if !is_late {
@@ -411,10 +402,15 @@ impl Reports {
     /// Looks at the state: what has ended is forgotten, and what each node should do now is found.
     /// [`next`](crate::next) does so itself.
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
-        match (&ring.wave, self.wave_since) {
-            (Some(wave), Some((id, _))) if wave.id == id => {}
-            (Some(wave), _) => self.wave_since = Some((wave.id, now_ms)),
-            (None, _) => self.wave_since = None,
+        self.liveness = ring.config.liveness;
+        self.probes.liveness = self.liveness;
+        self.batches.see(ring, now_ms);
+        let open = |id: &WaveId| *id > ring.last_wave || ring.waves.contains_key(id);
+        for report in self.nodes.values_mut() {
+            report.sealed.retain(|id, _| open(id));
+            report.confirmed.retain(|id, _| open(id));
+            report.fenced.retain(open);
+            report.succeeded.retain(|id, _| open(id));
         }
         match (&ring.conversion, self.converting_since) {
             (Some(running), Some((begun, _))) if running.begun == begun => {}
@@ -469,7 +465,9 @@ impl Reports {
     fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
         let is_live = |node: &NodeId| {
             let report = self.nodes.get(node).filter(|report| report.linked);
-            report.is_some_and(|report| now_ms.saturating_sub(report.heard_ms) < SUSPECT_MS)
+            report.is_some_and(|report| {
+                now_ms.saturating_sub(report.heard_ms) < self.liveness.suspect_ms
+            })
         };
         // Joiners that can reach only each other must not verify each other.
         let may_witness = |node: &NodeId| {
@@ -525,9 +523,12 @@ impl Reports {
     }
 
     fn watch(&mut self, member: &Member, epoch: Epoch, now_ms: u64) {
+        let heard = self.nodes.contains_key(&member.node_id);
+        // However short the down time, agents need time to find a new leader.
+        let down_ms = self.liveness.down_ms.max(if heard { 0 } else { DOWN_MS });
         let mut unheard = self.unheard_ms(member, now_ms);
         if self.probes.is_down(&member.node_id) {
-            unheard = unheard.max(DOWN_MS);
+            unheard = unheard.max(down_ms);
         }
         // Maintenance excuses who is silent; it does not bring back who was down before.
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
@@ -535,12 +536,11 @@ impl Reports {
         let committed_down = member.availability == Availability::Down;
         let Some(watched) = self.watched.get_mut(&member.node_id) else {
             // A new leader takes over what is committed; its own opinion needs a full window.
-            if committed_down || silent >= DOWN_MS {
-                let heard = self.nodes.contains_key(&member.node_id);
+            if committed_down || silent >= down_ms {
                 let watched = Watched {
                     down: true,
                     down_since_ms: now_ms,
-                    back_since_ms: (heard && unheard < SUSPECT_MS).then_some(now_ms),
+                    back_since_ms: (heard && unheard < self.liveness.suspect_ms).then_some(now_ms),
                     hold_down_ms: HOLD_DOWN_MS,
                     returned_ms: 0,
                 };
@@ -549,7 +549,7 @@ impl Reports {
             return;
         };
         if !watched.down {
-            if silent >= DOWN_MS {
+            if silent >= down_ms {
                 watched.hold_down_ms = (watched.hold_down_ms * 2).min(HOLD_DOWN_MAX_MS);
                 watched.down = true;
                 watched.down_since_ms = now_ms;
@@ -557,7 +557,7 @@ impl Reports {
             } else if now_ms.saturating_sub(watched.returned_ms) >= HOLD_DOWN_MAX_MS {
                 self.watched.remove(&member.node_id);
             }
-        } else if unheard >= SUSPECT_MS {
+        } else if !heard || unheard >= self.liveness.suspect_ms {
             watched.back_since_ms = None;
         } else {
             let since = *watched.back_since_ms.get_or_insert(now_ms);
@@ -598,7 +598,7 @@ impl Reports {
                     .or(self.office_since_ms)
                     .max(self.excused.get(&member.node_id).copied());
                 let silent = heard_ms.map_or(0, |heard| now_ms.saturating_sub(heard));
-                if silent >= SUSPECT_MS {
+                if silent >= self.liveness.suspect_ms {
                     Word::Suspect
                 } else {
                     Word::Up
@@ -635,19 +635,25 @@ impl Reports {
         now_ms.saturating_sub(since)
     }
 
-    /// The running wave has used its budget up; the next one pauses.
-    pub(crate) fn wave_ran_out(&mut self, wave: WaveId, budget_ms: u64, now_ms: u64) -> bool {
-        let over = self
-            .wave_since
-            .is_some_and(|(id, since)| id == wave && now_ms.saturating_sub(since) > budget_ms);
-        if over {
-            self.wave_not_before_ms = now_ms + WAVE_PAUSE_MS;
-        }
-        over
-    }
-
-    pub(crate) fn may_begin_wave(&self, now_ms: u64) -> bool {
-        now_ms >= self.wave_not_before_ms
+    /// Whether to delay marking `node` down because others are about to follow. Nodes that fail
+    /// together sent their last heartbeats at different times, and should share their epochs.
+    pub(crate) fn awaits_more_failures(
+        &self,
+        ring: &RingState,
+        node: &NodeId,
+        now_ms: u64,
+    ) -> bool {
+        let down_ms = self.liveness.down_ms;
+        let nearly_down = down_ms
+            .saturating_sub(HEARTBEAT_SPREAD_MS)
+            .max(HEARTBEAT_SPREAD_MS)..down_ms;
+        let mut members = ring
+            .members
+            .keys()
+            .filter_map(|other| self.nodes.get(other));
+        self.down_ms(node, now_ms)
+            .is_some_and(|down| down < HEARTBEAT_SPREAD_MS)
+            && members.any(|report| nearly_down.contains(&now_ms.saturating_sub(report.heard_ms)))
     }
 
     /// Whether nothing changed since there was nothing to be tidied.

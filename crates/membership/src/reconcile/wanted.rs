@@ -15,16 +15,19 @@ use crate::{
     window,
 };
 
+/// How many running batches a status names.
+const LISTED_BATCHES: usize = 3;
+
 /// The whole wanted set for one node; what follows from the snapshot itself is not repeated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Directive {
     /// Every member has adopted at least this epoch; as of the leader's last look.
     pub everyone_adopted: Epoch,
-    /// The wave this node takes part in, and F of its slots once the owner sealed.
-    pub wave: Option<(Wave, Vec<Position>)>,
-    /// To the running failover's successor, once enough members refuse the owner: store the tails
-    /// of these others. They may be none, where the successor alone is enough.
-    pub tails: Option<Vec<NodeId>>,
+    /// All running batches that this node takes part in, oldest first.
+    pub waves: Vec<WaveOrder>,
+    /// A batch up to this ID that `waves` omits is over, or does not involve this node. 0 at a
+    /// feature level without concurrent batches.
+    pub last_wave: WaveId,
     /// Waves up to this one are over.
     pub waves_over: WaveId,
     /// As gainer: merge up to J.
@@ -35,6 +38,18 @@ pub struct Directive {
     pub permits: Vec<(SessionId, Vec<Slot>)>,
     /// Copy nothing for now; writes and repairs go on.
     pub paused: bool,
+}
+
+/// One node's part in a running batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WaveOrder {
+    /// The batch.
+    pub wave: Wave,
+    /// For the successor of a handover: F of each slot, once the owner has sealed.
+    pub sealed: Vec<Position>,
+    /// For the successor of a failover, once enough replicas have fenced the owner: the other nodes
+    /// whose tails it must store. Empty if the successor alone is enough.
+    pub tails: Option<Vec<NodeId>>,
 }
 
 /// What `node` should do, besides what its view tells it. O(its own ranges + log members) while nobody is
@@ -49,49 +64,47 @@ pub fn directive(
     if reports.chores().epoch() != ring.epoch {
         reports.see_chores(state, ring);
     }
+    reports.batches.index(ring);
     let (reports, chores) = (&*reports, reports.chores());
     let own = ring.members.get(node).map(|member| member.handle);
     // A cache's wave asks nothing of nodes: no seal, no F.
-    let sealing = ring.wave.as_ref().filter(|_| !ring.config.is_cache());
-    let wave = sealing
-        .filter(|wave| takes_part(ring, wave, node))
-        .map(|wave| {
-            let sealed = current(ring, reports, &wave.owner)
-                .and_then(|report| report.sealed.as_ref())
-                .filter(|(id, _)| *id == wave.id)
-                .map(|(_, positions)| positions.clone());
-            (wave.clone(), sealed.unwrap_or_default())
-        });
-    let tails = match &ring.wave {
-        Some(wave) if wave.successor == *node => failover::tails(ring, reports, wave),
-        _ => None,
-    };
-    let waves_over = match &ring.wave {
-        Some(running) => WaveId(running.id.0 - 1),
-        None => ring.last_wave,
-    };
+    let sealing = own.filter(|_| !ring.config.is_cache());
+    let ids = sealing.map_or(&[][..], |own| reports.batches.of(own));
+    let waves = ids.iter().map(|id| {
+        let wave = &ring.waves[id];
+        let succeeds = wave.successor == *node;
+        let owner = current(ring, reports, &wave.owner).filter(|_| succeeds);
+        WaveOrder {
+            wave: wave.clone(),
+            sealed: owner
+                .and_then(|report| report.sealed.get(id))
+                .cloned()
+                .unwrap_or_default(),
+            tails: wave
+                .intent
+                .filter(|_| succeeds)
+                .and_then(|_| failover::tails(ring, reports, wave)),
+        }
+    });
+    let waves_over = ring
+        .waves
+        .first()
+        .map_or(ring.last_wave, |oldest| WaveId(oldest.id.0 - 1));
+    let concurrent = state.rules().concurrent_batches;
     Directive {
         everyone_adopted: reports.everyone_adopted(),
-        wave,
-        tails,
+        waves: waves.collect(),
+        last_wave: if concurrent {
+            ring.last_wave
+        } else {
+            WaveId(0)
+        },
         waves_over,
         joint: own.map_or_else(Vec::new, |own| joint(ring, reports, chores.joint(own))),
         verify: own.map_or(&[][..], |own| chores.verify(own)).to_vec(),
         permits: chores.permits(node).to_vec(),
         paused: ring.paused.is_some(),
     }
-}
-
-/// Owner and successor; in a failover every member of the lists, which is to refuse the owner.
-fn takes_part(ring: &RingState, wave: &Wave, node: &NodeId) -> bool {
-    if wave.owner == *node || wave.successor == *node {
-        return true;
-    }
-    let Some(member) = ring.members.get(node).filter(|_| wave.intent.is_some()) else {
-        return false;
-    };
-    let listed = |slot: &Slot| ring.slots.list(*slot).contains(&member.handle);
-    wave.slots.iter().any(listed)
 }
 
 /// J of these ranges, as far as their owners said it in the present reign.
@@ -199,7 +212,14 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
             ));
         }
     }
-    if let Some(wave) = &ring.wave {
+    if ring.waves.len() > LISTED_BATCHES {
+        let slots: usize = ring.waves.values().map(|wave| wave.slots.len()).sum();
+        sentences.push(format!(
+            "{slots} slots are changing owner in {} batches; the oldest follow",
+            ring.waves.len()
+        ));
+    }
+    for wave in ring.waves.values().take(LISTED_BATCHES) {
         let (id, owner, ranges, successor) =
             (wave.id, &wave.owner, wave.slots.len(), &wave.successor);
         sentences.push(match wave.intent {

@@ -22,6 +22,8 @@ pub(crate) struct Rules {
     /// Whether a cache ring's transition proceeds without an outgoing owner that is declared dead
     /// and stopped. A slot with one replica cannot fail over, so it would wait forever.
     pub(crate) skips_stopped_cache_owners: bool,
+    /// Whether the leader runs batches concurrently, through [`RingCommand::HandOvers`].
+    pub(crate) concurrent_batches: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -29,9 +31,11 @@ const LEVEL_1: Rules = Rules {
     snapshot_format: 1,
     placement_version: 1,
     skips_stopped_cache_owners: false,
+    concurrent_batches: false,
 };
 const LEVEL_2: Rules = Rules {
     skips_stopped_cache_owners: true,
+    concurrent_batches: true,
     ..LEVEL_1
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2];
@@ -85,7 +89,8 @@ impl RingCommand {
         match self {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
-            Self::Realign { .. } => FeatureLevel(2),
+            Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),
+            Self::Realign { .. } | Self::HandOvers(_) | Self::SetLiveness { .. } => FeatureLevel(2),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

@@ -8,6 +8,7 @@ pub mod evidence;
 pub mod expected;
 pub mod fold;
 mod levels;
+pub(crate) mod liveness;
 pub(crate) mod preflight;
 pub mod restart;
 pub(crate) mod strategy;

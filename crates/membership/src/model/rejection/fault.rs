@@ -84,6 +84,12 @@ pub enum EvidenceFault {
 /// What is wrong with a wave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WaveFault {
+    /// Two batches would share a slot.
+    #[error("the slot is already in another batch")]
+    Busy,
+    /// [`crate::MAX_WAVES`] or [`crate::MAX_SEALED`] would be exceeded.
+    #[error("too many batches are running or too many slots are sealed")]
+    TooMany,
     /// Sorted, unique, of this ring, 1 to 64; of a failover 1 to 1,024.
     #[error("expected 1 to 64 sorted, unique slots within the ring (1 to 1,024 in a failover)")]
     Order,

@@ -952,6 +952,17 @@ pub enum Rejection {
         /// Who.
         node: NodeId,
     },
+    /// The failure-detection times are out of range or order.
+    #[error(
+        "invalid suspect time {suspect_ms} ms and down time {down_ms} ms: both must be 2 s to 1 h, \
+         and the suspect time must not exceed the down time"
+    )]
+    BadLiveness {
+        /// As requested.
+        suspect_ms: u64,
+        /// As requested.
+        down_ms: u64,
+    },
     /// Too long a tick.
     #[error("invalid tick of {found} ms, expected at most {limit} ms")]
     TickTooLong {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Handle, Member, NodeId, SessionId, Slot, Step};
 
-use super::{FAILOVER_BUDGET_MS, current};
+use super::current;
 use crate::{
-    HandOver, MAX_FAILOVER, MAX_WAVE, NodeEvidence, NodeReport, Reports, RingCommand, RingState,
-    Wave, Word,
+    HandOver, MAX_FAILOVER, MAX_WAVE, NodeEvidence, NodeReport, Reports, RingState, State, Wave,
+    Word,
+    batches::parties,
     decide::{needed, successors},
 };
 
@@ -21,47 +22,62 @@ pub(crate) struct Orphans {
     pub stuck: Vec<Slot>,
 }
 
-/// The next failover, if an owner is down and enough others are there.
-pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
-    // A cache fails over by an ordinary handover, which a pause or a moving slot forbids.
+/// A batch for every pair of an owner that is down and a successor that can take over.
+pub(super) fn due(
+    state: &State,
+    ring: &RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Vec<HandOver> {
+    // A cache has nothing to fence or to read, so it fails over by a plain handover.
     let is_cache = ring.config.is_cache();
-    if !reports.may_begin_wave(now_ms) || (is_cache && ring.paused.is_some()) {
-        return None;
-    }
-    let orphans = orphans(ring, reports, now_ms);
-    orphans.into_iter().find_map(|(owner, mut orphans)| {
-        if is_cache {
-            orphans.by_successor.retain(|successor, slots| {
+    // A handover that runs alone is refused during a pause, and for most moving slots.
+    let restricted = is_cache && !state.rules().concurrent_batches;
+    let mut steps = Vec::new();
+    for (owner, orphans) in orphans(ring, reports, now_ms) {
+        let mut groups = Vec::from_iter(orphans.by_successor);
+        groups.sort_by_key(|(_, slots)| slots.len());
+        for (handle, mut slots) in groups.into_iter().rev() {
+            let Some(successor) = ring.by_handle(handle) else {
+                continue;
+            };
+            if reports
+                .batches
+                .is_deferred(&owner.node_id, &successor.node_id)
+            {
+                continue;
+            }
+            if restricted {
                 slots.retain(|slot| {
                     let sets = ring.sets(*slot);
-                    sets.step
-                        .is_none_or(|step| step == Step::Prepared && sets.new[0] == *successor)
+                    ring.paused.is_none()
+                        && sets
+                            .step
+                            .is_none_or(|step| step == Step::Prepared && sets.new[0] == handle)
                 });
-                !slots.is_empty()
-            });
+            }
+            for slots in slots.chunks(if is_cache { MAX_WAVE } else { MAX_FAILOVER }) {
+                let (owner, successor, slots) = (
+                    owner.node_id.clone(),
+                    successor.node_id.clone(),
+                    slots.to_vec(),
+                );
+                steps.push(match is_cache {
+                    true => HandOver::Begin {
+                        owner,
+                        successor,
+                        slots,
+                    },
+                    false => HandOver::Intend {
+                        owner,
+                        successor,
+                        slots,
+                    },
+                });
+            }
         }
-        let most = |(_, slots): &(&Handle, &Vec<Slot>)| slots.len();
-        let (successor, slots) = orphans.by_successor.iter().max_by_key(most)?;
-        let (owner, successor) = (
-            owner.node_id.clone(),
-            ring.by_handle(*successor)?.node_id.clone(),
-        );
-        let up_to = |most| slots.iter().copied().take(most).collect();
-        Some(RingCommand::HandOver(if is_cache {
-            // Nobody is to refuse anything, and nothing is read: a change of order is all of it.
-            HandOver::Begin {
-                owner,
-                successor,
-                slots: up_to(MAX_WAVE),
-            }
-        } else {
-            HandOver::Intend {
-                owner,
-                successor,
-                slots: up_to(MAX_FAILOVER),
-            }
-        }))
-    })
+    }
+    steps
 }
 
 /// Members that are committed as down, not heard again, and still own something: what. By node id.
@@ -98,9 +114,12 @@ pub(crate) fn orphans<'a>(
     // One walk through the ranges for all of them: a zone may fall silent at once.
     for slot in ring.slots.slots() {
         let list = ring.slots.list(slot);
-        let Some((_, orphans)) = list.first().and_then(|owner| silent.get_mut(owner)) else {
+        let Some((owner, orphans)) = list.first().and_then(|owner| silent.get_mut(owner)) else {
             continue;
         };
+        if reports.batches.contains(slot) {
+            continue;
+        }
         let present = list.iter().filter(|handle| there.contains_key(handle));
         let enough = present.count() >= needed(ring, w, slot);
         // Who lags, or is about to be stopped, takes over only where nobody else can; then who has been
@@ -117,7 +136,10 @@ pub(crate) fn orphans<'a>(
             .filter(|handle| there.contains_key(handle) && is_up(handle))
             .min_by_key(|handle| {
                 let given = orphans.by_successor.get(handle).map_or(0, Vec::len);
-                (there[handle].behind > 0, leaves(handle), given)
+                let failed = ring
+                    .by_handle(*handle)
+                    .is_some_and(|one| reports.batches.is_deferred(&owner.node_id, &one.node_id));
+                (failed, there[handle].behind > 0, leaves(handle), given)
             });
         match choice {
             Some(successor) if enough => {
@@ -144,7 +166,7 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
     };
     let refuses = |member: &Member| {
         let report = current(ring, reports, &member.node_id)?;
-        let fenced = report.linked && report.fenced == Some(wave.id) && report.adopted >= intent;
+        let fenced = report.linked && report.fenced.contains(&wave.id) && report.adopted >= intent;
         fenced.then(|| NodeEvidence {
             node: member.node_id.clone(),
             incarnation: member.incarnation,
@@ -153,7 +175,12 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
             hit_permille: None,
         })
     };
-    ring.members.values().filter_map(refuses).collect()
+    let members = parties(ring, wave)
+        .into_iter()
+        .filter_map(|handle| ring.by_handle(handle));
+    let mut fenced: Vec<NodeEvidence> = members.filter_map(refuses).collect();
+    fenced.sort_by(|one, other| one.node.cmp(&other.node));
+    fenced
 }
 
 /// Whose tails the successor should store: all that refuse, once they are enough for every range.
@@ -177,32 +204,25 @@ pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<
     ready.then(|| others.filter(|node| *node != wave.successor).collect())
 }
 
-pub(super) fn wave_due(
+/// The nodes whose tails the successor has stored, once it has.
+pub(super) fn stored<'a>(
     ring: &RingState,
     wave: &Wave,
-    reports: &mut Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
-    let succeed = |read: &[NodeId]| {
-        let mut fenced = fenced(ring, reports, wave);
-        fenced.retain(|one| one.node == wave.successor || read.contains(&one.node));
-        HandOver::Succeed {
-            wave: wave.id,
-            fenced,
-            read: read.to_vec(),
-        }
-    };
-    let stored = current(ring, reports, &wave.successor)
-        .and_then(|report| report.succeeded.as_ref())
-        .filter(|(id, _)| *id == wave.id);
-    if let Some((_, read)) = stored {
-        let hand_over = succeed(read);
-        // What it read from may have been told to somebody who is gone since.
-        if crate::decide::hand_over_passes(ring, &hand_over) {
-            return Some(RingCommand::HandOver(hand_over));
-        }
-    }
-    reports
-        .wave_ran_out(wave.id, FAILOVER_BUDGET_MS, now_ms)
-        .then_some(RingCommand::HandOver(HandOver::Abort { wave: wave.id }))
+    reports: &'a Reports,
+) -> Option<&'a Vec<NodeId>> {
+    current(ring, reports, &wave.successor)?
+        .succeeded
+        .get(&wave.id)
+}
+
+/// The commit of a failover. It is invalid if a node that was read has since disconnected.
+pub(super) fn commit(ring: &RingState, wave: &Wave, reports: &Reports) -> Option<HandOver> {
+    let read = stored(ring, wave, reports)?.clone();
+    let mut fenced = fenced(ring, reports, wave);
+    fenced.retain(|one| one.node == wave.successor || read.contains(&one.node));
+    Some(HandOver::Succeed {
+        wave: wave.id,
+        fenced,
+        read,
+    })
 }

@@ -4,6 +4,7 @@
 pub(crate) mod auto_remove;
 mod delete;
 pub(crate) mod failover;
+mod finish;
 mod proven;
 mod start;
 mod tidy;
@@ -20,8 +21,8 @@ pub(crate) use self::{
     tidy::even_owners,
 };
 use crate::{
-    Command, Founder, MAX_TICK_MS, NodeReport, Rejection, Reports, RingCommand, RingState, State,
-    TransitionState, burial, cache, chain, conversion,
+    Command, Founder, HandOver, MAX_TICK_MS, MAX_WAVES, NodeReport, Rejection, Reports,
+    RingCommand, RingState, State, TransitionState, burial, cache, chain, conversion,
     decide::{collected, leaving_owners, soak_left_ms},
     fold, strategy, window,
 };
@@ -32,8 +33,10 @@ pub const FAILOVER_BUDGET_MS: u64 = 5_000;
 pub const REPLAN_AFTER_MS: u64 = 15 * 60 * 1000;
 /// How long a wave may stay sealed before the leader commits its abort, in ms.
 pub const SEAL_BUDGET_MS: u64 = 2_000;
-/// How long after an aborted wave the next one is tried, in ms.
+/// How long after an aborted wave its pair is tried again, in ms.
 pub const WAVE_PAUSE_MS: u64 = 1_000;
+/// Keeps an entry with many batches below the log's limit of 8 MiB.
+const MAX_BATCHED_BYTES: usize = 6 << 20;
 /// Ticks are proposed about this often while something runs out, in ms.
 pub const TICK_MS: u64 = 5_000;
 
@@ -68,21 +71,25 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         return command.map(Next::Propose);
     }
     if ring.founded {
+        // A transition starts only between batches, so no new round starts while one waits.
+        let idle = ring.waves.is_empty();
         let waiting = start::waiting(ring);
         if !waiting.accepted.is_empty() || !waiting.refused.is_empty() {
-            return Some(Next::Plan);
+            return idle.then_some(Next::Plan);
         }
         if !burial::given_up(ring).is_empty() {
-            return start::begin_empty(ring, reports).map(Next::Propose);
+            return start::begin_empty(ring, reports)
+                .filter(|_| idle)
+                .map(Next::Propose);
         }
         if ring.chain.is_some() && chain::blocker(ring).is_none() {
-            return Some(Next::Plan);
+            return idle.then_some(Next::Plan);
         }
     }
     delete::released(ring, reports)
         .or_else(|| auto_remove::due(ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
-        .or_else(|| tidy::tidy(ring, reports, now_ms))
+        .or_else(|| tidy::tidy(state, ring, reports, now_ms))
         .map(Next::Propose)
 }
 
@@ -93,23 +100,21 @@ fn under_way(
     reports: &mut Reports,
     now_ms: u64,
 ) -> ControlFlow<Option<RingCommand>> {
-    if let Some(command) = availability(ring, reports) {
+    if let Some(command) = availability(ring, reports, now_ms) {
         return ControlFlow::Break(Some(command));
     }
     if let Some(running) = &ring.conversion {
         // Also while paused: it takes effect or is given up, it does not keep everybody waiting.
         return ControlFlow::Break(conversion::due(ring, running, reports, now_ms));
     }
-    if let Some(wave) = &ring.wave {
-        // Also while paused: a wave ends or is given up, it does not stay sealed.
-        return ControlFlow::Break(match wave.intent {
-            Some(_) => failover::wave_due(ring, wave, reports, now_ms),
-            None => wave::due(ring, wave, reports, now_ms),
-        });
+    // Also while paused: a batch ends or is aborted, it does not stay sealed.
+    let ends = batched(state, finish::due(ring, reports, now_ms));
+    if ends.is_some() || !(ring.waves.is_empty() || state.rules().concurrent_batches) {
+        return ControlFlow::Break(ends);
     }
     // Nor does a pause leave ranges without an owner, or a transition that cannot end.
     if let Some(command) = window::due(ring, reports, now_ms)
-        .or_else(|| failover::due(ring, reports, now_ms))
+        .or_else(|| start_batches(state, ring, failover::due(state, ring, reports, now_ms)))
         .or_else(|| replan(ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(command));
@@ -122,7 +127,8 @@ fn under_way(
         return ControlFlow::Break(delete::released(ring, reports));
     }
     if ring.paused.is_none()
-        && let Some(wave) = tidy::maintenance_wave(ring, reports, now_ms)
+        && let Some(wave) =
+            start_batches(state, ring, tidy::maintenance_wave(ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(wave));
     }
@@ -133,12 +139,44 @@ fn under_way(
     ControlFlow::Continue(())
 }
 
+/// One entry for as many of `steps` as the feature level and the size of an entry allow.
+fn batched(state: &State, steps: Vec<HandOver>) -> Option<RingCommand> {
+    if !state.rules().concurrent_batches {
+        return steps.into_iter().next().map(RingCommand::HandOver);
+    }
+    let mut bytes = 0;
+    let fits = |step: &HandOver| {
+        // Upper bounds of the JSON, with the longest node IDs.
+        bytes += 200
+            + match step {
+                HandOver::Begin { slots, .. } | HandOver::Intend { slots, .. } => 7 * slots.len(),
+                HandOver::Commit { sealed, .. } => 120 * sealed.len(),
+                HandOver::Succeed { fenced, .. } => 240 * fenced.len(),
+                HandOver::Abort { .. } => 0,
+            };
+        bytes <= MAX_BATCHED_BYTES
+    };
+    let steps: Vec<HandOver> = steps.into_iter().take_while(fits).collect();
+    (!steps.is_empty()).then_some(RingCommand::HandOvers(steps))
+}
+
+fn start_batches(state: &State, ring: &RingState, mut steps: Vec<HandOver>) -> Option<RingCommand> {
+    steps.truncate(MAX_WAVES.saturating_sub(ring.waves.len()));
+    batched(state, steps)
+}
+
 /// All members that are committed as up and are down, or else those that are the other way round.
-fn availability(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
+fn availability(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let mut changed = ring.members.values().filter_map(|member| {
         let availability = reports.availability(&member.node_id);
         (availability != member.availability).then_some((member, availability))
     });
+    if changed
+        .clone()
+        .all(|(member, _)| reports.awaits_more_failures(ring, &member.node_id, now_ms))
+    {
+        return None;
+    }
     let (first, availability) = changed.next()?;
     let others = changed
         .filter(|(_, other)| *other == availability)
@@ -303,7 +341,17 @@ fn transition_due(
     now_ms: u64,
 ) -> Option<RingCommand> {
     if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
-        return wave::leaving_wave(ring, transition, reports, now_ms);
+        if !wave::round_is_due(ring, reports, now_ms) {
+            return None;
+        }
+        return start_batches(
+            state,
+            ring,
+            wave::round(ring, reports, wave::leaving(ring, transition)),
+        );
+    }
+    if !ring.waves.is_empty() {
+        return None;
     }
     if transition.step == Step::Switched && soak_left_ms(ring, transition, state.ring_time_ms) > 0 {
         return None;

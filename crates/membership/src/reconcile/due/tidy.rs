@@ -5,18 +5,29 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Availability, Handle, Slot, place};
 
-use super::wave::next_wave;
+use super::{start_batches, wave};
 use crate::{
-    Reports, RingCommand, RingState, decide::may_be_target, fold, strategy::PreferredOwners,
+    HandOver, Reports, RingCommand, RingState, State,
+    decide::{may_be_target, reordered},
+    fold,
+    strategy::PreferredOwners,
 };
 
 /// What lists still lack when nothing else is due: members, then owners that are as even as they can be. Both
 /// follow from the lists and from who is there, so that is looked at once.
-pub(super) fn tidy(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<RingCommand> {
-    if !ring.founded || reports.is_tidy(ring) {
+pub(super) fn tidy(
+    state: &State,
+    ring: &RingState,
+    reports: &mut Reports,
+    now_ms: u64,
+) -> Option<RingCommand> {
+    if !ring.founded || reports.is_tidy(ring) || !wave::round_is_due(ring, reports, now_ms) {
         return None;
     }
-    fill_up(ring).or_else(|| evening(ring, reports, now_ms))
+    match fill_up(ring) {
+        Some(start) => ring.waves.is_empty().then_some(start),
+        None => start_batches(state, ring, evening(ring, reports)),
+    }
 }
 
 /// Lists that are not as the last change should have left them get what they lack, once everybody is up who
@@ -75,7 +86,17 @@ pub(crate) fn even_owners(
     candidates.retain(|candidate| !away(candidate.handle) && up(candidate.handle));
     let mut pinned = ring.rules().owners;
     pinned.retain(|pin| !away(pin.handle) && up(pin.handle));
-    place::even_owners_with(&ring.slots, &candidates, &pinned)
+    // Count running batches as done, or their successors would be given too much.
+    let mut table = ring.slots.clone();
+    for wave in ring.waves.values() {
+        let Some(successor) = ring.members.get(&wave.successor) else {
+            continue;
+        };
+        for slot in &wave.slots {
+            table.set(*slot, &reordered(ring, *slot, successor.handle).1);
+        }
+    }
+    place::even_owners_with(&table, &candidates, &pinned)
 }
 
 /// The next wave that takes ranges from a member in maintenance: it does not wait for a transition,
@@ -84,9 +105,9 @@ pub(super) fn maintenance_wave(
     ring: &RingState,
     reports: &mut Reports,
     now_ms: u64,
-) -> Option<RingCommand> {
-    if ring.maintenance.is_empty() || !ring.founded {
-        return None;
+) -> Vec<HandOver> {
+    if ring.maintenance.is_empty() || !ring.founded || !wave::round_is_due(ring, reports, now_ms) {
+        return Vec::new();
     }
     let leads = |slot: Slot| ring.slots.list(slot).first().copied();
     let maintained: BTreeSet<Handle> = ring
@@ -100,24 +121,19 @@ pub(super) fn maintenance_wave(
     };
     // Cheap, and all that is looked at while the rest moves.
     if !ring.slots.slots().any(leaves) {
-        return None;
+        return Vec::new();
     }
     let hand_overs = even_owners(ring, &mut reports.preferred_owners)
         .into_iter()
-        .filter(|(slot, _)| leaves(*slot))
-        .filter_map(|(slot, successor)| Some((slot, leads(slot)?, successor)));
-    next_wave(ring, reports, now_ms, hand_overs)
+        .filter(|(slot, _)| leaves(*slot));
+    wave::round(ring, reports, hand_overs)
 }
 
 /// Evens the owners out when nothing else runs: hand-overs inside unchanged lists.
-fn evening(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Option<RingCommand> {
+fn evening(ring: &RingState, reports: &mut Reports) -> Vec<HandOver> {
     let wanted = even_owners(ring, &mut reports.preferred_owners);
-    if wanted.is_empty() {
+    if wanted.is_empty() && ring.waves.is_empty() {
         reports.note_tidy(ring);
-        return None;
     }
-    let hand_overs = wanted
-        .into_iter()
-        .filter_map(|(slot, successor)| Some((slot, *ring.slots.list(slot).first()?, successor)));
-    next_wave(ring, reports, now_ms, hand_overs)
+    wave::round(ring, reports, wanted)
 }

@@ -1,109 +1,109 @@
-//! Hand-overs of ranges from one owner to a successor, wave by wave.
+//! Planned handovers. A round starts batches for many pairs of owner and successor at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Availability, Handle, Slot};
+use annulus_ring::{Availability, Handle, Member, Slot};
 
-use super::{SEAL_BUDGET_MS, current};
-use crate::{HandOver, MAX_WAVE, Reports, RingCommand, RingState, TransitionState, Wave};
+use super::current;
+use crate::{HandOver, MAX_SEALED, MAX_WAVE, Reports, RingState, TransitionState, Wave};
 
-pub(super) fn due(
-    ring: &RingState,
-    wave: &Wave,
-    reports: &mut Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
-    if ring.config.is_cache() {
-        let life = |node| Some(ring.members.get(node)?.incarnation);
-        return Some(RingCommand::HandOver(HandOver::Commit {
-            wave: wave.id,
-            sealed: Vec::new(),
-            confirmed: Vec::new(),
-            owner_incarnation: life(&wave.owner)?,
-            successor_incarnation: life(&wave.successor)?,
-        }));
+/// Slots sealed by one round. The rest of [`MAX_SEALED`] is room for slow batches of earlier rounds.
+const ROUND_SLOTS: usize = MAX_SEALED / 2;
+/// A batch this old no longer delays the next round, in ms.
+const STRAGGLER_MS: u64 = 500;
+
+/// The commit of a batch whose successor holds everything that its owner sealed.
+pub(super) fn commit(ring: &RingState, wave: &Wave, reports: &Reports) -> Option<HandOver> {
+    let mut positions = Vec::new();
+    if !ring.config.is_cache() {
+        let confirmed = current(ring, reports, &wave.successor)?
+            .confirmed
+            .get(&wave.id)?;
+        let sealed = current(ring, reports, &wave.owner)?.sealed.get(&wave.id);
+        positions.clone_from(sealed.filter(|sealed| *sealed == confirmed)?);
     }
-    let sealed = current(ring, reports, &wave.owner)
-        .and_then(|report| {
-            report
-                .sealed
-                .as_ref()
-                .map(|sealed| (report.incarnation, sealed))
-        })
-        .filter(|(_, (id, _))| *id == wave.id);
-    let confirmed = current(ring, reports, &wave.successor)
-        .and_then(|report| {
-            report
-                .confirmed
-                .as_ref()
-                .map(|held| (report.incarnation, held))
-        })
-        .filter(|(_, (id, _))| *id == wave.id);
-    if let (Some((owner_life, (_, sealed))), Some((successor_life, (_, confirmed)))) =
-        (sealed, confirmed)
-        && sealed == confirmed
-    {
-        return Some(RingCommand::HandOver(HandOver::Commit {
-            wave: wave.id,
-            sealed: sealed.clone(),
-            confirmed: confirmed.clone(),
-            owner_incarnation: owner_life,
-            successor_incarnation: successor_life,
-        }));
-    }
-    reports
-        .wave_ran_out(wave.id, SEAL_BUDGET_MS, now_ms)
-        .then_some(RingCommand::HandOver(HandOver::Abort { wave: wave.id }))
+    Some(HandOver::Commit {
+        wave: wave.id,
+        sealed: positions.clone(),
+        confirmed: positions,
+        owner_incarnation: ring.members.get(&wave.owner)?.incarnation,
+        successor_incarnation: ring.members.get(&wave.successor)?.incarnation,
+    })
 }
 
-/// The next wave of a transition whose owners leave: one owner, one successor.
-pub(super) fn leaving_wave(
+/// Whether the next round may start. Cheap, unlike working out its handovers.
+pub(super) fn round_is_due(ring: &RingState, reports: &Reports, now_ms: u64) -> bool {
+    ring.waves
+        .values()
+        .all(|wave| reports.batches.age_ms(wave.id, now_ms) >= STRAGGLER_MS)
+}
+
+/// The handovers of a transition's outgoing owners: (slot, successor).
+pub(super) fn leaving(
     ring: &RingState,
     transition: &TransitionState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Option<RingCommand> {
-    let hand_overs = transition.target.iter().filter_map(|(slot, new)| {
+) -> impl Iterator<Item = (Slot, Handle)> {
+    transition.target.iter().filter_map(|(slot, new)| {
         let owner = ring.slots.list(*slot).first()?;
-        (!new.contains(owner)).then(|| (*slot, *owner, new[0]))
-    });
-    next_wave(ring, reports, now_ms, hand_overs)
+        (!new.contains(owner)).then(|| (*slot, new[0]))
+    })
 }
 
-pub(super) fn next_wave(
+/// The batches of the next round, out of the wanted (slot, successor) pairs in slot order.
+pub(super) fn round(
     ring: &RingState,
     reports: &Reports,
-    now_ms: u64,
-    hand_overs: impl Iterator<Item = (Slot, Handle, Handle)>,
-) -> Option<RingCommand> {
-    if !reports.may_begin_wave(now_ms) {
-        return None;
-    }
+    wanted: impl IntoIterator<Item = (Slot, Handle)>,
+) -> Vec<HandOver> {
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
-    for (slot, owner, successor) in hand_overs {
-        let slots = by_pair.entry((owner, successor)).or_default();
-        if slots.len() < MAX_WAVE {
-            slots.push(slot);
+    for (slot, successor) in wanted {
+        if let Some(owner) = ring.slots.list(slot).first()
+            && !reports.batches.contains(slot)
+        {
+            by_pair.entry((*owner, successor)).or_default().push(slot);
         }
     }
-    by_pair.into_iter().find_map(|((owner, successor), slots)| {
-        let (owner, successor) = (ring.by_handle(owner)?, ring.by_handle(successor)?);
-        // A silent owner does not seal, whatever its link looks like: that is a failover.
-        let up = Availability::Up;
-        if owner.availability != up || successor.availability != up {
-            return None;
-        }
-        let (owner, successor) = (owner.node_id.clone(), successor.node_id.clone());
-        let linked = |node| current(ring, reports, node).is_some_and(|report| report.linked);
-        // Or the seal would last as long as its repair.
-        let ready = current(ring, reports, &successor)
-            .is_some_and(|report| report.behind == 0 && report.unheld == 0);
-        (linked(&owner) && linked(&successor) && ready).then_some(RingCommand::HandOver(
-            HandOver::Begin {
-                owner,
-                successor,
+    let running: BTreeSet<_> = ring
+        .waves
+        .planned()
+        .map(|wave| (&wave.owner, &wave.successor))
+        .collect();
+    // An owner that is down does not seal, even if it is connected: its slots fail over.
+    let live = |member: &Member| {
+        let report = current(ring, reports, &member.node_id);
+        report.filter(|report| report.linked && member.availability == Availability::Up)
+    };
+    let pairs = by_pair.iter().filter_map(|((owner, successor), slots)| {
+        let (owner, successor) = (ring.by_handle(*owner)?, ring.by_handle(*successor)?);
+        live(owner)?;
+        // The seal would last as long as a lagging successor's repair.
+        live(successor).filter(|report| report.behind == 0 && report.unheld == 0)?;
+        let pair = (&owner.node_id, &successor.node_id);
+        let waits = running.contains(&pair) || reports.batches.is_deferred(pair.0, pair.1);
+        (!waits).then(|| {
+            slots
+                .chunks(MAX_WAVE)
+                .enumerate()
+                .map(move |(turn, slots)| (turn, pair, slots))
+        })
+    });
+    // Pairs take turns, so that one slow pair cannot use up the round.
+    let mut batches: Vec<_> = pairs.flatten().collect();
+    batches.sort_by_key(|(turn, ..)| *turn);
+    let mut room = match ring.config.is_cache() {
+        true => usize::MAX,
+        false => ROUND_SLOTS.min(MAX_SEALED.saturating_sub(ring.waves.sealed_slots())),
+    };
+    let steps = batches
+        .into_iter()
+        .map_while(|(_, (owner, successor), slots)| {
+            let slots = slots[..slots.len().min(room)].to_vec();
+            room -= slots.len();
+            (!slots.is_empty()).then(|| HandOver::Begin {
+                owner: owner.clone(),
+                successor: successor.clone(),
                 slots,
-            },
-        ))
-    })
+            })
+        });
+    steps.collect()
 }

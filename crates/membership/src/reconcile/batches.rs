@@ -1,0 +1,99 @@
+//! The leader's index and timers for running batches. Soft state: a new leader restarts the timers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_ring::{Handle, NodeId, Slot};
+
+use crate::{RingState, Wave, WaveId, due::WAVE_PAUSE_MS};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Batches {
+    /// The last ID and the number of batches. Every start or end changes this pair.
+    indexed: (WaveId, usize),
+    by_member: BTreeMap<Handle, Vec<WaveId>>,
+    slots: BTreeSet<Slot>,
+    started_ms: BTreeMap<WaveId, u64>,
+    ready_ms: BTreeMap<WaveId, u64>,
+    /// By owner, then successor: no new batch for the pair before this time.
+    deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
+}
+
+/// Owner and successor, and in a failover every replica, since each must fence the owner.
+pub(crate) fn parties(ring: &RingState, wave: &Wave) -> BTreeSet<Handle> {
+    let pair = [&wave.owner, &wave.successor].into_iter();
+    let mut parties: BTreeSet<Handle> = pair
+        .filter_map(|node| Some(ring.members.get(node)?.handle))
+        .collect();
+    if wave.intent.is_some() {
+        parties.extend(wave.slots.iter().flat_map(|slot| ring.slots.list(*slot)));
+    }
+    parties
+}
+
+impl Batches {
+    /// Brings the index up to date. Directives must call this first: a node unseals a batch that
+    /// its directive omits.
+    pub(crate) fn index(&mut self, ring: &RingState) {
+        let current = (ring.last_wave, ring.waves.len());
+        if std::mem::replace(&mut self.indexed, current) == current {
+            return;
+        }
+        self.by_member.clear();
+        self.slots.clear();
+        for wave in ring.waves.values() {
+            self.slots.extend(&wave.slots);
+            for member in parties(ring, wave) {
+                self.by_member.entry(member).or_default().push(wave.id);
+            }
+        }
+        for times in [&mut self.started_ms, &mut self.ready_ms] {
+            times.retain(|id, _| ring.waves.contains_key(id));
+        }
+    }
+
+    /// Starts the timers of new batches.
+    pub(crate) fn see(&mut self, ring: &RingState, now_ms: u64) {
+        self.index(ring);
+        if self.started_ms.len() < ring.waves.len() {
+            for id in ring.waves.keys() {
+                self.started_ms.entry(*id).or_insert(now_ms);
+            }
+        }
+        self.deferred.retain(|_, successors| {
+            successors.retain(|_, until_ms| now_ms < *until_ms);
+            !successors.is_empty()
+        });
+    }
+
+    /// The batches that a member takes part in, oldest first.
+    pub(crate) fn of(&self, member: Handle) -> &[WaveId] {
+        self.by_member.get(&member).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn contains(&self, slot: Slot) -> bool {
+        self.slots.contains(&slot)
+    }
+
+    pub(crate) fn age_ms(&self, wave: WaveId, now_ms: u64) -> u64 {
+        self.started_ms
+            .get(&wave)
+            .map_or(0, |started| now_ms.saturating_sub(*started))
+    }
+
+    /// Notes that a batch can be committed, and returns when that was first noted.
+    pub(crate) fn ready_since(&mut self, wave: WaveId, now_ms: u64) -> u64 {
+        *self.ready_ms.entry(wave).or_insert(now_ms)
+    }
+
+    /// Pauses the pair of a batch that failed.
+    pub(crate) fn defer(&mut self, wave: &Wave, now_ms: u64) {
+        let successors = self.deferred.entry(wave.owner.clone()).or_default();
+        successors.insert(wave.successor.clone(), now_ms + WAVE_PAUSE_MS);
+    }
+
+    pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {
+        self.deferred
+            .get(owner)
+            .is_some_and(|successors| successors.contains_key(successor))
+    }
+}
