@@ -589,6 +589,18 @@ impl AdminClient {
         self.mutate(request, wire::set_auto_remove).await
     }
 
+    /// Changes a ring's suspect and down times.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`].
+    pub async fn set_liveness(
+        &self,
+        mut request: v1::SetLivenessRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.draw(&mut request.request_id);
+        self.mutate(request, wire::set_liveness).await
+    }
+
     /// Keeps an id that the caller drew before; draws one otherwise.
     fn draw(&self, request_id: &mut Bytes) {
         if request_id.is_empty() {
@@ -677,6 +689,7 @@ mod wire {
         pause_ring: BrakeRequest -> MutationResponse,
         hold_ring: BrakeRequest -> MutationResponse,
         discard_retained: DiscardRetainedRequest -> MutationResponse,
+        set_liveness: SetLivenessRequest -> MutationResponse,
         set_auto_remove: AutoRemoveRequest -> MutationResponse,
         make_plan: MakePlanRequest -> MutationResponse,
         list_plans: ListPlansRequest -> ListPlansResponse,

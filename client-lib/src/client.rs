@@ -143,12 +143,13 @@ impl Client {
     /// # Errors
     /// [`LookupError::NoSnapshot`] before the first one; [`LookupError::TooOld`] beyond `max_age`, if
     /// one is set; [`LookupError::NoOwner`] where the range has no owner.
-    #[inline]
+    #[inline(always)]
     pub fn lookup(&self, key: &[u8]) -> Result<Route, LookupError> {
         Route::find(self.shared.current.swap(), key).map_err(|error| self.why(error))
     }
 
     /// Nothing is found where nothing is held, and where what is held is withheld.
+    #[cold]
     pub(crate) fn why(&self, error: LookupError) -> LookupError {
         let withheld = || self.shared.current.is_withheld();
         match error {

@@ -23,7 +23,7 @@ pub struct Route {
 
 impl Route {
     /// One wait-free load (some 15 ns), the hash, one load from the table.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find(swap: &ArcSwapOption<Lookup>, key: &[u8]) -> Result<Self, LookupError> {
         let guard = swap.load();
         let route = guard
@@ -36,6 +36,7 @@ impl Route {
 
     /// The compiled snapshot that this answer is from.
     #[must_use]
+    #[inline]
     pub fn lookup(&self) -> &Lookup {
         self.guard
             .as_deref()
@@ -63,6 +64,7 @@ impl Route {
 
     /// Handles of the read set, owner first, never empty.
     #[must_use]
+    #[inline]
     pub fn handles(&self) -> &[Handle] {
         self.lookup().read_list(self.slot)
     }
@@ -110,7 +112,7 @@ impl Reader {
     ///
     /// # Errors
     /// As [`Client::lookup`].
-    #[inline]
+    #[inline(always)]
     pub fn lookup(&mut self, key: &[u8]) -> Result<annulus_ring::Route<'_>, LookupError> {
         let Some(lookup) = self.cache.load().as_deref() else {
             return Err(self.client.why(LookupError::NoSnapshot));

@@ -165,3 +165,58 @@ async fn a_frozen_owner_wakes_up_deposed_and_is_believed_by_nobody() {
     let outcome = scene.end().await;
     assert!(outcome.acks.len() > 600, "{}", outcome.figures());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_successor_and_the_leader_die_during_concurrent_batches() {
+    let mut scene = Scene::start().await;
+    let cluster = &mut scene.cluster;
+    let refused = cluster
+        .annulus(&["ring", "liveness", RING, "--down-after", "1s"])
+        .await;
+    assert!(
+        refused.code != 0 && refused.stderr.contains("2 s to 1 h"),
+        "{refused:?}"
+    );
+    // The frozen successor must stay up, so that its batches keep starting.
+    let _ = cluster
+        .annulus(&["ring", "liveness", RING, "--down-after", "1h"])
+        .await
+        .done();
+    assert_eq!(cluster.show(RING).await["down_ms"], "3600000");
+    let leader = cluster.leader().await;
+    let before = owned(&scene.timeline.snapshot(), "n1").len();
+    cluster.nodes["n2"].process.pause();
+    let _ = cluster
+        .annulus(&["node", "maintain", RING, "n1", "--for", "10m", "--accept"])
+        .await
+        .done();
+    scene
+        .timeline
+        .until(CHANGE, "the healthy pair's handover", |snapshot| {
+            owned(snapshot, "n1").len() < before
+        })
+        .await;
+    assert!(
+        !owned(&scene.timeline.snapshot(), "n1").is_empty(),
+        "the slots for n2 cannot have moved"
+    );
+
+    cluster.servers[leader].kill().await;
+    cluster.nodes.get_mut("n2").unwrap().process.kill().await;
+    cluster.servers[leader].start();
+    cluster.leader().await;
+    let _ = cluster
+        .annulus(&["ring", "liveness", RING, "--down-after", "8s"])
+        .await
+        .done();
+    scene.fails_over("n2").await;
+    scene
+        .timeline
+        .until(CHANGE, "the rest of the handover", |snapshot| {
+            owned(snapshot, "n1").is_empty()
+        })
+        .await;
+    scene.cluster.nodes.get_mut("n2").unwrap().process.start();
+    scene.end().await;
+}

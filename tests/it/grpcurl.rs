@@ -15,7 +15,7 @@ async fn check(server: &str, script: &str, code: i32, expected: &[&str]) {
     let output = timeout(CHANGE, shell.output())
         .await
         .expect(script)
-        .unwrap();
+        .expect("bash starts");
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("UTF-8");
     assert_eq!(output.status.code(), Some(code), "{script}\n{text}");
     for part in expected {

@@ -32,14 +32,26 @@ pub(crate) struct Standing {
     pub lag: Option<u64>,
 }
 
+/// This node's progress in running batches, by batch ID.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Batches {
+    /// As owner: F of each sealed and drained slot.
+    pub sealed: BTreeMap<u64, Vec<Position>>,
+    /// As successor: the F positions that it holds.
+    pub confirmed: BTreeMap<u64, Vec<Position>>,
+    /// Failovers whose owner it has fenced, with no earlier request in flight.
+    pub fenced: BTreeSet<u64>,
+    /// As successor in a failover: the nodes whose tails it has stored.
+    pub succeeded: BTreeMap<u64, Vec<NodeId>>,
+}
+
 /// A report, whole or what changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct News {
     pub adopted: Epoch,
     pub slots: Vec<((SessionId, Slot), Standing)>,
     pub source_digests: Vec<((SessionId, Slot, NodeId), DigestAt)>,
-    pub sealed: Option<(u64, Vec<Position>)>,
-    pub confirmed: Option<(u64, Vec<Position>)>,
+    pub batches: Batches,
     pub released: Vec<(SessionId, Vec<Slot>)>,
     pub retained: BTreeMap<SessionId, BTreeSet<Slot>>,
     pub copied_bytes: u64,
@@ -49,8 +61,6 @@ pub(crate) struct News {
     pub unheld: u32,
     pub behind: u32,
     pub unreached: Vec<Unreached>,
-    pub fenced: Option<u64>,
-    pub succeeded: Option<(u64, Vec<NodeId>)>,
     pub hits: Option<(SessionId, u16)>,
 }
 
@@ -59,8 +69,7 @@ struct Facts {
     adopted: Epoch,
     slots: BTreeMap<(SessionId, Slot), Standing>,
     source_digests: BTreeMap<(SessionId, Slot, NodeId), DigestAt>,
-    sealed: Option<(u64, Vec<Position>)>,
-    confirmed: Option<(u64, Vec<Position>)>,
+    batches: Batches,
     released: BTreeMap<SessionId, BTreeSet<Slot>>,
     retained: BTreeMap<SessionId, BTreeSet<Slot>>,
     copied_bytes: u64,
@@ -70,8 +79,6 @@ struct Facts {
     unheld: u32,
     behind: u32,
     unreached: Vec<Unreached>,
-    fenced: Option<u64>,
-    succeeded: Option<(u64, Vec<NodeId>)>,
     hits: Option<(SessionId, u16)>,
     // What the open link has not been told.
     new_slots: BTreeSet<(SessionId, Slot)>,
@@ -101,14 +108,6 @@ impl Board {
         };
         self.changed.notify_one();
         done
-    }
-
-    /// Like [`Board::change`], of what a range that takes no writes waits for.
-    fn press(&self, change: impl FnOnce(&mut Facts)) {
-        self.change(|facts| {
-            facts.pressing = true;
-            change(facts);
-        });
     }
 
     /// Done when something changed since the last news was taken; with `known`, news that may
@@ -159,27 +158,34 @@ impl Board {
         });
     }
 
-    pub(crate) fn sealed(&self, sealed: Option<(u64, Vec<Position>)>) {
-        self.press(|facts| facts.sealed = sealed);
+    /// Records progress in batches. It is reported at once, because their slots take no writes.
+    pub(crate) fn progress(&self, change: impl FnOnce(&mut Batches)) {
+        self.change(|facts| {
+            facts.pressing = true;
+            change(&mut facts.batches);
+        });
     }
 
-    pub(crate) fn confirmed(&self, confirmed: Option<(u64, Vec<Position>)>) {
-        self.press(|facts| facts.confirmed = confirmed);
+    pub(crate) fn has_fenced(&self, wave: u64) -> bool {
+        self.facts().batches.fenced.contains(&wave)
     }
 
-    pub(crate) fn confirmed_wave(&self) -> Option<u64> {
-        self.facts().confirmed.as_ref().map(|(wave, _)| *wave)
-    }
-
-    pub(crate) fn sealed_wave(&self) -> Option<u64> {
-        self.facts().sealed.as_ref().map(|(wave, _)| *wave)
+    /// Forgets the batches that are over.
+    pub(crate) fn keep_batches(&self, is_open: impl Fn(&u64) -> bool) {
+        let batches = &mut self.facts().batches;
+        batches.sealed.retain(|id, _| is_open(id));
+        batches.confirmed.retain(|id, _| is_open(id));
+        batches.fenced.retain(&is_open);
+        batches.succeeded.retain(|id, _| is_open(id));
     }
 
     pub(crate) fn released(&self, session: SessionId, slots: &[Slot]) {
         self.change(|facts| {
             facts.released.entry(session).or_default().extend(slots);
             if let Some(kept) = facts.retained.get_mut(&session) {
-                kept.retain(|slot| !slots.contains(slot));
+                for slot in slots {
+                    kept.remove(slot);
+                }
             }
             facts.retained.retain(|_, kept| !kept.is_empty());
         });
@@ -258,26 +264,6 @@ impl Board {
         }
     }
 
-    /// The failover whose owner is refused here, with nothing older in flight.
-    pub(crate) fn fenced(&self, wave: Option<u64>) {
-        self.press(|facts| facts.fenced = wave);
-    }
-
-    /// The failover of [`Board::fenced`].
-    pub(crate) fn fenced_wave(&self) -> Option<u64> {
-        self.facts().fenced
-    }
-
-    /// The failover for which the tails of these nodes are stored.
-    pub(crate) fn succeeded(&self, succeeded: Option<(u64, Vec<NodeId>)>) {
-        self.press(|facts| facts.succeeded = succeeded);
-    }
-
-    /// The failover of [`Board::succeeded`].
-    pub(crate) fn succeeded_wave(&self) -> Option<u64> {
-        self.facts().succeeded.as_ref().map(|(wave, _)| *wave)
-    }
-
     /// As gainer of a cache ring: hits of 1,000 lookups.
     pub(crate) fn hits(&self, hits: Option<(SessionId, u16)>) {
         if self.facts().hits != hits {
@@ -328,8 +314,8 @@ impl Board {
             facts.new_digests.clear();
             facts.released.clear();
             facts.retained.clear();
-            (facts.sealed, facts.confirmed) = (None, None);
-            (facts.fenced, facts.succeeded, facts.hits) = (None, None, None);
+            facts.batches = Batches::default();
+            facts.hits = None;
         });
     }
 
@@ -355,8 +341,7 @@ impl Board {
         let facts = &mut *facts;
         let mut news = News {
             adopted: facts.adopted,
-            sealed: facts.sealed.clone(),
-            confirmed: facts.confirmed.clone(),
+            batches: facts.batches.clone(),
             released: facts
                 .released
                 .iter()
@@ -370,8 +355,7 @@ impl Board {
             unheld: facts.unheld,
             behind: facts.behind,
             unreached: facts.unreached.clone(),
-            fenced: facts.fenced,
-            succeeded: facts.succeeded.clone(),
+
             hits: facts.hits,
             ..News::default()
         };
@@ -434,7 +418,7 @@ mod tests {
         assert_eq!(now(false), None);
         board.copied(1);
         assert_eq!((now(false), now(true)), (Some(true), None));
-        board.sealed(Some((1, Vec::new())));
+        board.progress(|batches| batches.fenced.extend([1]));
         assert_eq!((now(false), now(true)), (Some(false), Some(false)));
         board.take(false);
         assert_eq!((now(false), now(true)), (None, None));

@@ -17,7 +17,7 @@ use crate::{
     context::{board::Board, reachability::Detours, suspect::Doubts, throttle::Throttles},
     guard::EpochGuard,
     identity::IdentityFile,
-    store::{RangeStore, StoreError},
+    store::{Finish, RangeStore, Record, StoreError},
     types::{
         config::AgentConfig, directive::Directive, metrics::Metrics, simulated, status::AgentStatus,
     },
@@ -30,6 +30,10 @@ pub(crate) mod throttle;
 
 /// Read transactions that this node keeps open for others at once.
 const SERVED_AT_ONCE: usize = 16;
+/// Bytes of finished transfers that may wait for a sync.
+const UNSYNCED_BYTES: usize = 16 << 20;
+/// The least that one transfer counts for, so that at most 1,024 wait.
+const TRANSFER_BYTES: usize = 16 << 10;
 /// Copies digested at once.
 const SCANS_AT_ONCE: usize = 2;
 
@@ -212,6 +216,8 @@ pub(crate) struct StoreHandle {
     store: Arc<dyn RangeStore>,
     /// Held by every call while it runs, also when nobody waits for it any more.
     calls: Arc<RwLock<()>>,
+    /// One permit per byte that may wait for a sync.
+    unsynced: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for StoreHandle {
@@ -236,6 +242,7 @@ impl StoreHandle {
         Self {
             store,
             calls: Arc::default(),
+            unsynced: Arc::new(Semaphore::new(UNSYNCED_BYTES)),
         }
     }
 
@@ -252,7 +259,36 @@ impl StoreHandle {
         answer(simulated::blocking(call).await)
     }
 
-    /// The same, while no other call runs.
+    /// Runs [`RangeStore::finish`] and waits until it is durable. `turn` is released as soon as the
+    /// store has accepted the work.
+    pub(crate) async fn finish(
+        &self,
+        finish: Finish,
+        turn: Option<throttle::Turn>,
+    ) -> Result<(), StoreError> {
+        let bytes: usize = finish.records.iter().map(Record::payload_bytes).sum();
+        let room = self
+            .unsynced
+            .clone()
+            .acquire_many_owned(bytes.clamp(TRANSFER_BYTES, UNSYNCED_BYTES) as u32)
+            .await;
+        let (sender, result) = tokio::sync::oneshot::channel();
+        self.call(move |store| {
+            store.finish(
+                finish,
+                Box::new(move |result| drop((sender.send(result), room))),
+            );
+            drop(turn);
+            Ok(())
+        })
+        .await?;
+        result.await.map_err(|error| StoreError::Backend {
+            doing: "finish a transfer",
+            source: error.into(),
+        })?
+    }
+
+    /// As [`Self::call`], while no other call runs.
     pub(crate) async fn call_alone<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn RangeStore) -> Result<T, StoreError> + Send + 'static,

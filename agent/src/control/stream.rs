@@ -44,9 +44,9 @@ const REFUSED: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 const LIFE_IS_OVER: &str = "RemovedIncarnation";
 /// Pause after it: only a restored backup could change the answer.
 const OVER: Duration = Duration::from_secs(60);
-/// How long a node is silent that others are to take over from: until the leader takes it for down
-/// (10 s), and as long again for the failovers. Still an owner then, it falls silent again.
-const ASIDE: Duration = Duration::from_secs(20);
+/// A node that steps back pauses its heartbeats for the ring's down time (at least this long), plus
+/// this long for the failovers. It repeats that while it is still an owner.
+const ASIDE: Duration = Duration::from_secs(10);
 /// Hints to another server followed in a row without a pause.
 const HOPS: u32 = 3;
 /// Most probes that run at once. The leader asks again for any that are dropped.
@@ -197,12 +197,14 @@ impl Link {
                 Ok(End::Again) => Duration::ZERO,
                 Ok(End::StepBack) => {
                     let (ring, node) = (&self.shared.config.ring, &self.shared.config.node_id);
-                    warn!(%node, %epoch, silent = ?ASIDE,
+                    let down = Duration::from_millis(self.shared.directive.borrow().down_ms);
+                    let silence = down.max(ASIDE) + ASIDE;
+                    warn!(%node, %epoch, silent = ?silence,
                         "pausing heartbeats so that this node's slots fail over; if `annulus \
                          status` still shows it as their owner afterwards, stop it, run \
                          `annulus node remove {ring} {node} --dead`, and restart it with an \
                          empty directory");
-                    ASIDE
+                    silence
                 }
                 Ok(End::LeaderAt(Some(leader))) if hops < HOPS => {
                     hops += 1;

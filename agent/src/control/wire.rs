@@ -223,8 +223,14 @@ impl TryFrom<v1::Directive> for Directive {
         Ok(Self {
             epoch: Epoch(message.epoch),
             everyone_adopted: Epoch(message.everyone_adopted_epoch),
-            wave: message.wave.map(Wave::try_from).transpose()?,
-            waves_over: message.waves_over,
+            waves: message
+                .wave
+                .into_iter()
+                .chain(message.more_waves)
+                .map(|wave| Ok((wave.id, Wave::try_from(wave)?)))
+                .collect::<Result<_, WireError>>()?,
+            horizon: message.waves_over.max(message.last_wave),
+            down_ms: message.down_ms,
             joint,
             verify: message.verify.into_iter().map(Slot).collect(),
             permits,
@@ -306,11 +312,24 @@ impl From<News> for v1::Report {
                 digest: Some(digest(at, peer.into())),
                 ..v1::SlotReport::default()
             });
+        let mut sealed = news.batches.sealed.into_iter().map(wave_report);
+        let mut confirmed = news.batches.confirmed.into_iter().map(wave_report);
+        let mut fenced = news.batches.fenced.into_iter();
+        let mut succeeded = news
+            .batches
+            .succeeded
+            .into_iter()
+            .map(|(wave, read)| v1::Succeeded {
+                wave,
+                read: read.into_iter().map(Into::into).collect(),
+            });
         Self {
             adopted_epoch: news.adopted.0,
             slots: own.chain(source).collect(),
-            sealed: news.sealed.map(wave_report),
-            confirmed: news.confirmed.map(wave_report),
+            sealed: sealed.next(),
+            more_sealed: sealed.collect(),
+            confirmed: confirmed.next(),
+            more_confirmed: confirmed.collect(),
             released: news
                 .released
                 .iter()
@@ -327,11 +346,10 @@ impl From<News> for v1::Report {
                     why: one.why,
                 })
                 .collect(),
-            fenced_wave: news.fenced,
-            succeeded: news.succeeded.map(|(wave, read)| v1::Succeeded {
-                wave,
-                read: read.into_iter().map(Into::into).collect(),
-            }),
+            fenced_wave: fenced.next(),
+            more_fenced: fenced.collect(),
+            succeeded: succeeded.next(),
+            more_succeeded: succeeded.collect(),
             copied_bytes: news.copied_bytes,
             held_bytes: news.held.map(|held| held.bytes),
             held_keys: news.held.map(|held| held.keys),

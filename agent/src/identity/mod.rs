@@ -50,7 +50,7 @@ pub struct Identity {
     pub held: bool,
     /// Hand-over waves that this owner sealed, with slot and sealed reign.
     pub seals: BTreeMap<u64, Vec<(Slot, Epoch)>>,
-    /// Waves up to this one are over.
+    /// Batches up to this one are over, unless `seals` has them.
     pub waves_over: u64,
     /// How the slots of the copies held were named; absent = as in the next view.
     #[serde(default, skip_serializing_if = "Option::is_none")]

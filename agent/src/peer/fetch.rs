@@ -16,7 +16,7 @@ use crate::{
     context::Shared,
     guard::NodeView,
     peer::{CHUNK_BYTES, CHUNK_RECORDS},
-    store::{Copy, DigestAt, Record, StoreError, Stray},
+    store::{Copy, DigestAt, Finish, Record, StoreError, Stray},
 };
 
 /// Why nothing (more) came. Everything here is worth another try, some only under another view.
@@ -106,6 +106,8 @@ struct End {
     cut: Position,
     /// Where the source's copy stood when its reign began.
     fork: Option<Position>,
+    /// The last chunk of a whole copy, not yet merged.
+    records: Vec<Record>,
 }
 
 /// A slot's owner, as the present view names it.
@@ -257,7 +259,7 @@ impl Shared {
         begun: &mut bool,
     ) -> Result<Position, FetchError> {
         let source = self.source(slot)?;
-        let _turn = self.throttles.turn_in(&source.node).await;
+        let turn = self.throttles.turn_in(&source.node).await;
         // The view may have changed during the wait.
         let source = self.source(slot)?;
         let request = v1::PullRequest {
@@ -272,12 +274,17 @@ impl Shared {
             .into_inner();
         *begun = true;
         let copy = Copy::Staging(session);
-        let End { cut, .. } = self
+        let End { cut, records, .. } = self
             .drink(&source, stream, slot, copy, Purpose::Copy)
             .await?;
-        self.store
-            .call(move |store| store.mark_complete(slot, session, cut))
-            .await?;
+        let finish = Finish {
+            slot,
+            copy,
+            records,
+            through: cut,
+            completes: true,
+        };
+        self.store.finish(finish, Some(turn)).await?;
         Ok(cut)
     }
 
@@ -316,7 +323,7 @@ impl Shared {
         let stream = stream
             .map_err(|status| source.answered(&status))?
             .into_inner();
-        let End { cut, fork } = self
+        let End { cut, fork, records } = self
             .drink(&source, stream, slot, copy, Purpose::Repair)
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
@@ -326,9 +333,14 @@ impl Shared {
             self.sift(&source, slot, copy, session, above).await?;
         }
         // Only now: a watermark in a reign says that its base is held, and nothing else of before.
-        self.store
-            .call(move |store| store.merge(slot, copy, Vec::new(), Some(cut)))
-            .await?;
+        let finish = Finish {
+            slot,
+            copy,
+            records,
+            through: cut,
+            completes: false,
+        };
+        self.store.finish(finish, None).await?;
         Ok(cut)
     }
 
@@ -481,7 +493,10 @@ impl Shared {
                 let zone = source.other_zone.as_ref();
                 self.throttles.take_in(zone, bytes).await;
             }
-            if !records.is_empty() {
+            let mut last = Vec::new();
+            if purpose == Purpose::Copy && cut.is_some() {
+                last = records;
+            } else if !records.is_empty() {
                 self.store
                     .call(move |store| store.merge(slot, copy, records, None))
                     .await?;
@@ -492,7 +507,11 @@ impl Shared {
             }
             if let Some(cut) = cut {
                 let fork = chunk.fork.map(Position::from);
-                return Ok(End { cut, fork });
+                return Ok(End {
+                    cut,
+                    fork,
+                    records: last,
+                });
             }
         }
     }

@@ -420,7 +420,7 @@ impl peer_server::Peer for PeerService {
         let judged = self.shared.guard.admit_fenced(Slot(slot), source).await;
         judged.map_err(|refusal| refused(&refusal))?;
         // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
-        let fenced = self.shared.board.fenced_wave() == Some(wave);
+        let fenced = self.shared.board.has_fenced(wave);
         if !fenced {
             let message = format!(
                 "this node has not fenced and drained handover batch {wave}; retry shortly"

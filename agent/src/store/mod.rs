@@ -176,6 +176,25 @@ pub enum StoreError {
     },
 }
 
+/// The end of a copy or repair of one slot; see [`RangeStore::finish`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Finish {
+    /// The slot.
+    pub slot: Slot,
+    /// Its replica on this node.
+    pub copy: Copy,
+    /// The last records; may be empty.
+    pub records: Vec<Record>,
+    /// With them, the replica holds everything up to this position.
+    pub through: Position,
+    /// Whether this completes a staging replica.
+    pub completes: bool,
+}
+
+/// Receives the result of [`RangeStore::finish`], on any thread. Does not block.
+pub type Finished = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+
 /// A durable store of slots, as the agent drives it.
 ///
 /// Calls block; the agent makes them on blocking threads, several at once. **Every `Ok` is
@@ -250,6 +269,32 @@ pub trait RangeStore: Send + Sync + 'static {
         session: SessionId,
         cut: Position,
     ) -> Result<(), StoreError>;
+
+    /// [`RangeStore::merge`], and [`RangeStore::mark_complete`] if `completes` is set. Calls `done`
+    /// once both are durable or have failed.
+    ///
+    /// A store with group commit should queue the work and return at once. The agent then goes on to
+    /// other slots, and they share a sync. Later writes must not overtake the queued work.
+    fn finish(&self, finish: Finish, done: Finished) {
+        let Finish {
+            slot,
+            copy,
+            records,
+            through,
+            completes,
+        } = finish;
+        done(match copy {
+            Copy::Staging(session) if completes => {
+                let merged = if records.is_empty() {
+                    Ok(())
+                } else {
+                    self.merge(slot, copy, records, None)
+                };
+                merged.and_then(|()| self.mark_complete(slot, session, through))
+            }
+            _ => self.merge(slot, copy, records, Some(through)),
+        });
+    }
 
     /// The copy's digest over all records with versions up to `cut`; `None`: at its own watermark,
     /// read in the same transaction. Of the live copy at an owner an older cut may be asked, whose

@@ -18,8 +18,8 @@ use crate::{
     store::{Copy, StoreError, Watermark},
 };
 
-/// Copies repaired or compared at once.
-const AT_ONCE: usize = 8;
+/// Copies repaired or compared at once. They share syncs.
+const AT_ONCE: usize = 32;
 /// Between a new view and the look at live copies. Ranges that it handed over get their new owner's first writes
 /// now; those would wait for the disk behind the repair that joins the reign.
 const CALM: std::time::Duration = std::time::Duration::from_millis(25);
@@ -119,18 +119,14 @@ async fn look(
     let Some(own) = view.own.filter(|_| !shared.guard.terms().is_cache()) else {
         return Ok(Vec::new());
     };
-    let members = (0..view.slot_count())
-        .filter_map(|index| u32::try_from(index).ok())
-        .map(Slot);
+    let Some(lookup) = &view.lookup else {
+        return Ok(Vec::new());
+    };
     // Everybody in the write set but the owner and gainers, whose own task looks after them.
-    let slots: Vec<Slot> = members
-        .filter(|slot| {
-            let sets = view.sets(*slot);
-            let switched = sets.step == Some(annulus_ring::Step::Switched);
-            let holds = sets.old.contains(&own) || (switched && sets.new.contains(&own));
-            holds && sets.owner() != Some(own) && !view.unheld.contains(slot)
-        })
-        .collect();
+    let mut slots = annulus_ring::copies::live_slots(lookup.snapshot(), own);
+    slots.retain(|slot| {
+        lookup.read_list(*slot).first() != Some(&own) && !view.unheld.contains(slot)
+    });
     let marks = shared
         .store
         .call(move |store| {

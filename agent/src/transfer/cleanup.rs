@@ -93,7 +93,7 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
         message: status.message().to_owned(),
     })?;
     // Only what was asked for and granted, whatever the answer says.
-    let granted = answer.into_inner().slots;
+    let granted = std::collections::BTreeSet::from_iter(answer.into_inner().slots);
     let slots: Vec<Slot> = slots
         .into_iter()
         .filter(|slot| granted.contains(&slot.0))

@@ -53,6 +53,8 @@ pub(super) struct Gain {
     /// The attempt was compared with the owner's copy, or went on after it: only then it is said how
     /// far it got, once the step in which copies are compared is over.
     verified: bool,
+    /// The watermark last reported in this attempt.
+    reported: Option<Position>,
     retry: Backoff,
     verify: Backoff,
     verify_at: Instant,
@@ -107,6 +109,7 @@ impl Gain {
             kept,
             mended: false,
             verified: complete,
+            reported: None,
             retry: Backoff::new(RETRY.0, RETRY.1),
             verify: Backoff::new(VERIFY.0, VERIFY.1),
             verify_at: Instant::now(),
@@ -203,6 +206,7 @@ impl Gain {
             Ok(cut) => {
                 self.complete = true;
                 let late = self.is_late(self.shared.guard.view().step());
+                self.reported = (!late).then_some(cut);
                 self.shared.metrics.ranges_copied.inc();
                 self.shared.metrics.ranges_left.dec();
                 self.shared
@@ -286,6 +290,7 @@ impl Gain {
         self.begun = false;
         self.mended = false;
         self.verified = false;
+        self.reported = None;
         self.verify_at = Instant::now();
         self.verify.reset();
         self.shared.board.stand(session, slot, |standing| {
@@ -319,6 +324,32 @@ impl Gain {
                 .copied(),
             _ => None,
         };
+        // Thousands of these tasks wake at every epoch, and most have nothing to ask the store.
+        let reign = self.shared.guard.view().reign(self.slot);
+        let is_current =
+            self.reported.is_some_and(|held| held.reign >= reign) && self.reported >= joint;
+        if (!is_current || (verify && self.vain > 0)) && !self.catch_up(joint, verify, late).await?
+        {
+            // J of a reign that is over, or a write still on its way: look again soon.
+            return Ok(Next::Until(now + SOON));
+        }
+        if verify {
+            return self.verify().await;
+        }
+        Ok(if compares {
+            Next::Until(self.verify_at)
+        } else {
+            Next::Wait
+        })
+    }
+
+    /// Fetches what is missing and reports the watermark. Returns whether it has reached `joint`.
+    async fn catch_up(
+        &mut self,
+        joint: Option<Position>,
+        verify: bool,
+        late: bool,
+    ) -> Result<bool, FetchError> {
         let (slot, copy) = (self.slot, self.copy());
         let mark = self
             .shared
@@ -342,25 +373,16 @@ impl Gain {
             if !late {
                 self.told(mark.held);
             }
-            let still_short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
-            if still_short {
-                // J of a reign that is over, or a write still on its way: look again soon.
-                return Ok(Next::Until(now + SOON));
-            }
-        } else if !late {
+            return Ok(mark.held >= joint);
+        }
+        if !late {
             self.told(mark.held);
         }
-        if verify {
-            return self.verify().await;
-        }
-        Ok(if compares {
-            Next::Until(self.verify_at)
-        } else {
-            Next::Wait
-        })
+        Ok(true)
     }
 
-    fn told(&self, watermark: Option<Position>) {
+    fn told(&mut self, watermark: Option<Position>) {
+        self.reported = watermark;
         self.shared
             .board
             .stand(self.session, self.slot, |standing| {
@@ -392,6 +414,10 @@ impl Gain {
     async fn verify(&mut self) -> Result<Next, FetchError> {
         let (slot, copy) = (self.slot, self.copy());
         let scan = self.shared.scans.acquire().await;
+        if self.verified && self.shared.guard.view().step() > Some(Step::CatchingUp) {
+            // The step ended while this repeated comparison was queued.
+            return Ok(Next::Now);
+        }
         let here = self
             .shared
             .store

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use annulus_ring::{NodeId, Slot};
 use annulus_util::Backoff;
 use futures::StreamExt;
-use tracing::{info, warn};
+use tracing::{debug, warn};
 
 use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
@@ -39,8 +39,10 @@ pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
         })
         .await;
     let (count, from) = (wave.slots.len(), others.len());
-    info!(wave = wave.id, count, from, "caught up, ready for failover");
-    shared.board.succeeded(Some((wave.id, others)));
+    debug!(wave = wave.id, count, from, "caught up, ready for failover");
+    shared.board.progress(|batches| {
+        batches.succeeded.insert(wave.id, others);
+    });
 }
 
 async fn store(shared: &Arc<Shared>, wave: u64, node: &NodeId, slot: Slot) {

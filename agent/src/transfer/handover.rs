@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use annulus_ring::{Position, Slot};
 use annulus_util::Backoff;
 use futures::StreamExt;
-use tracing::{info, warn};
+use tracing::{debug, warn};
 
 use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
@@ -17,18 +17,30 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_m
 /// Repairs every slot of the wave until it holds F, then confirms. Tries until it is cancelled.
 pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
     let slots = wave.slots.iter().copied().zip(wave.sealed.iter().copied());
-    futures::stream::iter(slots)
+    let all: Vec<(Slot, Position)> = slots.clone().collect();
+    // Usually the successor already holds everything, which one call can show.
+    let lagging = shared.store.call(move |store| {
+        let lags = |(slot, f): &(Slot, Position)| {
+            !store
+                .watermark(*slot, Copy::Live)
+                .is_ok_and(|mark| mark.held >= Some(*f))
+        };
+        Ok(Vec::from_iter(all.into_iter().filter(lags)))
+    });
+    futures::stream::iter(lagging.await.unwrap_or_else(|_| slots.collect()))
         .for_each_concurrent(AT_ONCE, |(slot, f)| {
             let shared = shared.clone();
             async move { hold(&shared, slot, f).await }
         })
         .await;
-    info!(
+    debug!(
         wave = wave.id,
         count = wave.slots.len(),
         "caught up to the sealed position, confirmed handover"
     );
-    shared.board.confirmed(Some((wave.id, wave.sealed)));
+    shared.board.progress(|batches| {
+        batches.confirmed.insert(wave.id, wave.sealed);
+    });
 }
 
 async fn hold(shared: &Arc<Shared>, slot: Slot, f: Position) {

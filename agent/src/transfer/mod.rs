@@ -6,7 +6,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_ring::{SessionId, Slot};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
 
 use crate::{context::Shared, store::Holding, types::directive::Wave};
 
@@ -26,7 +29,8 @@ pub(crate) use usage::weigh;
 pub(crate) struct Work {
     shared: Arc<Shared>,
     session: Option<Running>,
-    wave: Option<(Wave, CancellationToken)>,
+    /// Dropping a guard ends its task.
+    waves: BTreeMap<u64, (Wave, DropGuard)>,
     tasks: TaskTracker,
 }
 
@@ -41,7 +45,7 @@ impl Work {
         Self {
             shared,
             session: None,
-            wave: None,
+            waves: BTreeMap::new(),
             tasks: TaskTracker::new(),
         }
     }
@@ -109,30 +113,28 @@ impl Work {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let running = self.wave.as_ref().map(|(running, _)| running);
+        let running = self.waves.get(&wave.id).map(|(running, _)| running);
         if running == Some(wave) {
             return;
         }
-        self.end_wave();
         let stop = self.shared.stop.child_token();
-        self.wave = Some((wave.clone(), stop.clone()));
+        self.waves
+            .insert(wave.id, (wave.clone(), stop.clone().drop_guard()));
         let work = work(self.shared.clone(), wave.clone());
         self.tasks.spawn(async move {
             let _over = stop.run_until_cancelled(work).await;
         });
     }
 
-    /// Ends the wave's task, if one runs.
-    pub(crate) fn end_wave(&mut self) {
-        if let Some((_, stop)) = self.wave.take() {
-            stop.cancel();
-        }
+    /// Ends the tasks of all other batches.
+    pub(crate) fn keep_batches(&mut self, keep: impl Fn(&u64) -> bool) {
+        self.waves.retain(|id, _| keep(id));
     }
 
     /// Ends everything and waits.
     pub(crate) async fn stop(&mut self) {
         self.close_session().await;
-        self.end_wave();
+        self.waves.clear();
         self.tasks.close();
         self.tasks.wait().await;
         self.tasks.reopen();

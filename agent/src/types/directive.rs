@@ -26,8 +26,12 @@ pub(crate) struct Directive {
     /// The ring's epoch in the state it was made from.
     pub epoch: Epoch,
     pub everyone_adopted: Epoch,
-    pub wave: Option<Wave>,
-    pub waves_over: u64,
+    /// All running batches that this node takes part in, by ID.
+    pub waves: BTreeMap<u64, Wave>,
+    /// A batch up to this ID that `waves` omits is over.
+    pub horizon: u64,
+    /// The ring's down time in ms; 0 if the leader does not say.
+    pub down_ms: u64,
     pub joint: BTreeMap<Slot, Position>,
     pub verify: BTreeSet<Slot>,
     pub permits: Vec<(SessionId, Vec<Slot>)>,

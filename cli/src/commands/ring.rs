@@ -167,6 +167,19 @@ pub enum RingCommand {
         #[arg(long)]
         node: Option<NodeId>,
     },
+    /// Set how long a node may miss heartbeats
+    ///
+    /// Shorter times make failover faster, and make a brief stall more likely to cause one.
+    Liveness {
+        /// Ring name
+        ring: RingName,
+        /// Show a node as suspect after this long (5s on a new ring)
+        #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "down_after")]
+        suspect_after: Option<Duration>,
+        /// Mark a node down and fail over its slots after this long (10s on a new ring)
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+        down_after: Option<Duration>,
+    },
     /// Configure automatic removal of dead nodes
     ///
     /// A removal that needs an operator's confirmation is never automatic.
@@ -482,6 +495,20 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
                 Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
             };
             print_done(global, &ring, what, &set)
+        }
+        RingCommand::Liveness {
+            ring,
+            suspect_after,
+            down_after,
+        } => {
+            let request = v1::SetLivenessRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                suspect_ms: suspect_after.map(millis),
+                down_ms: down_after.map(millis),
+            };
+            let set = admin.set_liveness(request).await?;
+            print_done(global, &ring, "set to the new liveness times", &set)
         }
         RingCommand::Epochs { ring, local } => {
             let epochs = admin.epochs(&ring, read_mode(local)).await?.epochs;

@@ -123,6 +123,12 @@ pub struct RingView {
     pub serve_when_isolated: bool,
     /// How long a member that hears nothing from the control plane goes on serving; none = for ever.
     pub safety_window_ms: Option<Wide>,
+    /// Time without a heartbeat until a member is suspect; none from a 0.1.0 server.
+    pub suspect_ms: Option<Wide>,
+    /// The same until it is down.
+    pub down_ms: Option<Wide>,
+    /// Running handover and failover batches.
+    pub batches: u32,
     /// The epoch that began the running conversion; 0 = none runs.
     pub converting_since_epoch: Wide,
     /// The epoch of the last conversion; 0 = never.
@@ -635,6 +641,14 @@ impl Render for RingView {
                 "stops"
             };
             writeln!(out, "  cache       warm-up {warm_up}  isolated {isolated}")?;
+        }
+        if let (Some(suspect), Some(down)) = (self.suspect_ms, self.down_ms) {
+            writeln!(
+                out,
+                "  liveness    suspect after {}  down after {}",
+                span(suspect.0),
+                span(down.0)
+            )?;
         }
         if let Some(window_ms) = self.safety_window_ms {
             writeln!(out, "  isolation   safety window {}", span(window_ms.0))?;

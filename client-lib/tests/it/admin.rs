@@ -228,6 +228,13 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::MutationResponse> {
         self.mutate(request.into_inner().request_id)
     }
+
+    async fn set_liveness(
+        &self,
+        request: Request<v1::SetLivenessRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
     async fn convert_ring(
         &self,
         request: Request<v1::ConvertRequest>,

@@ -534,7 +534,7 @@ impl Session {
             let directive = self
                 .entered
                 .look(|reports| annulus_membership::directive(state, known, reports, node))?;
-            Some((known.epoch, reports::directive(directive, known.epoch)))
+            Some((known.epoch, reports::directive(directive, known)))
         })
     }
 

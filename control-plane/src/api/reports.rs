@@ -2,6 +2,7 @@
 
 use annulus_membership::{
     Directive, Held, MAX_MEMBERS, MAX_WAVE, Report, RingState, SlotReport, TransitionState, WaveId,
+    WaveOrder,
     reports::{Address, Probe, ProbeFailure},
 };
 use annulus_proto::{convert, v1};
@@ -37,8 +38,18 @@ pub(super) fn report(
     Ok(Report {
         adopted: Epoch(message.adopted_epoch),
         slots,
-        sealed: message.sealed.map(wave).transpose()?,
-        confirmed: message.confirmed.map(wave).transpose()?,
+        sealed: message
+            .sealed
+            .into_iter()
+            .chain(message.more_sealed)
+            .map(wave)
+            .collect::<Result<_, _>>()?,
+        confirmed: message
+            .confirmed
+            .into_iter()
+            .chain(message.more_confirmed)
+            .map(wave)
+            .collect::<Result<_, _>>()?,
         retained: message
             .retained
             .iter()
@@ -55,8 +66,18 @@ pub(super) fn report(
             .into_iter()
             .map(unreached)
             .collect::<Result<_, _>>()?,
-        fenced: message.fenced_wave.map(WaveId),
-        succeeded: message.succeeded.map(succeeded).transpose()?,
+        fenced: message
+            .fenced_wave
+            .into_iter()
+            .chain(message.more_fenced)
+            .map(WaveId)
+            .collect(),
+        succeeded: message
+            .succeeded
+            .into_iter()
+            .chain(message.more_succeeded)
+            .map(succeeded)
+            .collect::<Result<_, _>>()?,
         hits: message.hits.map(hits).transpose()?,
     })
 }
@@ -160,22 +181,32 @@ fn succeeded(message: v1::Succeeded) -> Result<(WaveId, Vec<NodeId>), ApiError> 
     Ok((WaveId(message.wave), read.collect::<Result<_, _>>()?))
 }
 
-/// What a node should do, as it is told; `epoch` is the ring's in the state it was made from.
-pub(super) fn directive(directive: Directive, epoch: Epoch) -> v1::Directive {
+/// What a node should do, as it is told; `ring` is the state it was made from.
+pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive {
     let numbers = |slots: &[Slot]| slots.iter().map(|slot| slot.0).collect();
-    v1::Directive {
-        everyone_adopted_epoch: directive.everyone_adopted.0,
-        wave: directive.wave.map(|(wave, sealed)| v1::Wave {
+    let mut waves = directive.waves.into_iter().map(
+        |WaveOrder {
+             wave,
+             sealed,
+             tails,
+         }| v1::Wave {
             id: wave.id.0,
-            owner: wave.owner.to_string(),
-            successor: wave.successor.to_string(),
+            owner: wave.owner.into(),
+            successor: wave.successor.into(),
             slots: numbers(&wave.slots),
             sealed: sealed.into_iter().map(v1::Position::from).collect(),
             silent_owner: wave.intent.is_some(),
-            tails: directive.tails.map(|of| v1::Tails {
+            tails: tails.map(|of| v1::Tails {
                 of: of.into_iter().map(Into::into).collect(),
             }),
-        }),
+        },
+    );
+    v1::Directive {
+        everyone_adopted_epoch: directive.everyone_adopted.0,
+        wave: waves.next(),
+        more_waves: waves.collect(),
+        last_wave: directive.last_wave.0,
+        down_ms: ring.config.liveness.down_ms,
         waves_over: directive.waves_over.0,
         paused: directive.paused,
         joint: directive
@@ -189,7 +220,7 @@ pub(super) fn directive(directive: Directive, epoch: Epoch) -> v1::Directive {
             .iter()
             .map(|(session, slots)| convert::slot_set_message(*session, slots))
             .collect(),
-        epoch: epoch.0,
+        epoch: ring.epoch.0,
     }
 }
 

@@ -64,7 +64,7 @@ pub(super) fn ring(
                 .transition
                 .as_ref()
                 .map(|running| transition(ring, running, reports, waiting.unwrap_or_default())),
-            wave: ring.wave.as_ref().map(|wave| v1::WaveStatus {
+            wave: ring.waves.first().map(|wave| v1::WaveStatus {
                 id: wave.id.0,
                 owner: wave.owner.to_string(),
                 successor: wave.successor.to_string(),
@@ -107,6 +107,9 @@ pub(super) fn ring(
             }),
             serve_when_isolated: ring.config.serve_when_isolated,
             safety_window_ms: ring.config.safety_window_ms,
+            suspect_ms: Some(ring.config.liveness.suspect_ms),
+            down_ms: Some(ring.config.liveness.down_ms),
+            batches: count(ring.waves.len()),
             converting_since_epoch: ring.conversion.as_ref().map_or(0, |one| one.begun.0),
             converted_epoch: ring.converted.0,
             adoption: adoption(context, name),
@@ -444,7 +447,8 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Start { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",
-        RingCommand::HandOver(_) => "hand_over",
+        RingCommand::SetLiveness { .. } => "liveness",
+        RingCommand::HandOver(_) | RingCommand::HandOvers(_) => "hand_over",
         RingCommand::Abort { .. } => "abort",
         RingCommand::Availability { .. } => "availability",
         RingCommand::Maintain { .. } => "maintain",

@@ -301,6 +301,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::SafetyWindow { .. }
         | Rejection::Replication(_)
         | Rejection::TickTooLong { .. }
+        | Rejection::BadLiveness { .. }
         | Rejection::BadSteps { .. }
         | Rejection::NoSteps { .. }
         | Rejection::MaintenanceTime { .. }

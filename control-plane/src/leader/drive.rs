@@ -264,9 +264,11 @@ impl Driver {
             match due {
                 Some((Next::Propose(command), _)) if paced && may_wait(&command) => {
                     // Running batches keep slots sealed, so their commits must not wait with it.
-                    if !pace.has_batches {
-                        pace.not_before = pace.since + interval;
-                    }
+                    pace.not_before = if pace.has_batches {
+                        now
+                    } else {
+                        pace.since + interval
+                    };
                 }
                 Some((Next::Propose(command), _)) => self.propose(name, command),
                 // Not planned before it may begin: what is asked for until then goes along.

@@ -84,11 +84,11 @@ impl Held {
 
 impl From<Vec<Holding>> for Held {
     fn from(holdings: Vec<Holding>) -> Self {
-        let mut held = Self::default();
+        let (mut held, mut live) = (Self::default(), Vec::with_capacity(holdings.len()));
         for holding in holdings {
             match holding.copy {
                 Copy::Live => {
-                    held.live.insert(holding.slot, holding);
+                    live.push((holding.slot, holding));
                 }
                 Copy::Staging(session) => {
                     held.staging.insert((session, holding.slot), holding);
@@ -101,6 +101,8 @@ impl From<Vec<Holding>> for Held {
                 }
             }
         }
+        // Building the map at once is several times faster than inserting.
+        held.live = live.into_iter().collect();
         held
     }
 }
@@ -126,6 +128,32 @@ pub struct Before {
 /// from the switch on.
 fn listed(sets: &RangeSets<'_>, own: Handle) -> bool {
     sets.old.contains(&own) || (sets.step == Some(Step::Switched) && sets.new.contains(&own))
+}
+
+/// The slots of which a member should hold a live replica, in order. One scan of the flat table.
+#[must_use]
+pub fn live_slots(snapshot: &Snapshot, own: Handle) -> Vec<Slot> {
+    let table = &snapshot.layout.slots;
+    let cells = (0_u32..)
+        .zip(table.flat())
+        .filter(|(_, handle)| **handle == own);
+    let mut slots: Vec<Slot> = cells
+        .map(|(at, _)| Slot(at / u32::from(table.rf())))
+        .collect();
+    if let Some(transition) = snapshot
+        .transition
+        .as_ref()
+        .filter(|one| one.step == Step::Switched)
+    {
+        let incoming = transition
+            .target
+            .iter()
+            .filter(|change| change.to.contains(&own));
+        slots.extend(incoming.map(|change| change.slot));
+        slots.sort();
+        slots.dedup();
+    }
+    slots
 }
 
 /// An epoch as a member is told of it.
@@ -164,7 +192,11 @@ impl Told<'_> {
         let Some(transition) = &self.snapshot.transition else {
             return Vec::new();
         };
-        let slots = transition.target.iter().map(|change| change.slot);
+        let slots = transition
+            .target
+            .iter()
+            .filter(|change| change.to.contains(&own))
+            .map(|change| change.slot);
         slots
             .filter(|slot| {
                 self.snapshot
@@ -204,13 +236,11 @@ impl Told<'_> {
             let slots: Vec<Slot> = promoted.into_iter().collect();
             plan.demote = (!slots.is_empty()).then_some((session, slots));
         }
+        let sessions = held.sessions();
         let mut founded_reign = None;
         let mut founded_elsewhere = Vec::new();
-        for slot in snapshot.layout.slots.slots() {
+        for slot in live_slots(snapshot, own) {
             let sets = snapshot.sets(slot);
-            if !listed(&sets, own) {
-                continue;
-            }
             let owner = sets.owner() == Some(own);
             let reign = self.reigns[slot.index()];
             let live = held.live.get(&slot).filter(|_| !left_over.contains(&slot));
@@ -246,11 +276,11 @@ impl Told<'_> {
             // one, which the transition that gave the slot was evidence for. Its switch was slept
             // through, and another transition may touch the slot by now.
             let staged = if sets.old.contains(&own) {
-                held.staging
-                    .iter()
-                    .filter(|((_, of), copy)| *of == slot && (copy.complete || cache))
-                    .map(|((session, _), _)| *session)
-                    .max()
+                sessions.iter().copied().rfind(|session| {
+                    held.staging
+                        .get(&(*session, slot))
+                        .is_some_and(|copy| copy.complete || cache)
+                })
             } else {
                 running.filter(|session| held.staging.contains_key(&(*session, slot)))
             };

@@ -458,6 +458,7 @@ impl Store {
             copy,
             records,
             through: None,
+            completes: false,
             acknowledged,
         };
         self.inner.writer.submit(Work::Merge(merge), done)

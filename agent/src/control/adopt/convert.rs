@@ -53,7 +53,7 @@ impl Adopter {
     pub(super) async fn convert(&mut self, from: CircleCut, view: &View) -> Result<(), StepError> {
         self.serve_nobody().await;
         self.work.stop().await;
-        (self.drain, self.quiet, self.fencing) = (None, None, None);
+        (self.drain, self.seals) = Default::default();
         let _alone = self.shared.coordinates.change().await;
         let to = cut(view);
         if from.hash != to.hash {

@@ -31,14 +31,12 @@ use crate::{
     identity::IdentityError,
     store::StoreError,
     transfer::Work,
-    types::{
-        directive::{Directive, Wave},
-        simulated,
-    },
+    types::{directive::Directive, simulated},
 };
 
 mod convert;
 mod direct;
+mod seals;
 
 /// How long after a failure of the disk the same thing is tried again.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -100,12 +98,12 @@ pub(crate) struct Adopter {
     directive: Option<Arc<Directive>>,
     drain: Option<Wait<()>>,
     drains: Waits,
-    quiet: Option<Wait<Wave>>,
-    /// A refusal that is durable and obeyed, and drains.
-    fencing: Option<Wait<u64>>,
+    seals: seals::Seals,
     retry: Option<Wait<()>>,
     /// The copies were given new names since the last ack: the leader forgot what it knew of them.
     renamed: bool,
+    /// The store was searched for leftover staging. None appears until the next transition.
+    scanned: bool,
 }
 
 #[derive(Clone)]
@@ -127,10 +125,10 @@ impl Adopter {
             directive: None,
             drain: None,
             drains: Waits::default(),
-            quiet: None,
-            fencing: None,
+            seals: seals::Seals::default(),
             retry: None,
             renamed: false,
+            scanned: false,
         }
     }
 
@@ -164,14 +162,7 @@ impl Adopter {
                     self.drain = None;
                     self.drained().await
                 }
-                wave = ready(&mut self.fencing) => {
-                    self.fencing = None;
-                    self.fenced(wave).await
-                }
-                wave = ready(&mut self.quiet) => {
-                    self.quiet = None;
-                    self.sealed(wave).await
-                }
+                waves = self.seals.drained() => self.batches_drained(waves).await,
                 _ = stuck.tick() => {
                     self.say_what_is_stuck();
                     Ok(())
@@ -475,10 +466,13 @@ impl Adopter {
         };
         let known = self.shared.identity.get();
         let epoch = view.epoch();
-        let held = self.held().await?;
-        if let Some(own) = own {
-            let lost = view.told().given_up(own, &held);
+        let mut held = self.held().await?;
+        let lost = own
+            .map(|own| view.told().given_up(own, &held))
+            .unwrap_or_default();
+        if !lost.is_empty() {
             self.retain(lost, epoch).await?;
+            held = self.held().await?;
         }
         // Before the ack is synced, so that a failure here is made up for with it.
         self.joint(&view, own).await?;
@@ -490,7 +484,9 @@ impl Adopter {
             known.cluster_id = Some(cluster_id);
         })
         .await?;
-        self.note_retained().await?;
+        if !held.retained.is_empty() {
+            self.note_retained().await?;
+        }
         let changed = changed_since(&view.last_changes, known.adopted)
             .into_iter()
             .collect();
@@ -597,6 +593,10 @@ impl Adopter {
             .as_ref()
             .map(|transition| SessionId::from(transition.id));
         let step = transition.as_ref().map(|transition| transition.step);
+        if session.is_none() && self.session.is_none() && self.scanned {
+            return Ok(());
+        }
+        self.scanned = false;
         if session != self.session {
             self.work.close_session().await;
             self.shared.board.session(session);
@@ -608,6 +608,7 @@ impl Adopter {
                 self.gone.entry(over).or_insert(view.epoch());
             }
         }
+        self.scanned = true;
         if let (Some(session), Some(own), Some(step)) = (session, own, step)
             && step < Step::Switched
         {

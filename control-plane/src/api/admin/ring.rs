@@ -87,6 +87,13 @@ pub(super) fn hold(request: &v1::BrakeRequest) -> Decoded {
     Ok(RingCommand::Hold { reason })
 }
 
+pub(super) fn set_liveness(request: &v1::SetLivenessRequest) -> Decoded {
+    Ok(RingCommand::SetLiveness {
+        suspect_ms: request.suspect_ms,
+        down_ms: request.down_ms,
+    })
+}
+
 pub(super) fn set_auto_remove(request: &v1::AutoRemoveRequest) -> Decoded {
     let after_ms = request.after_ms;
     Ok(RingCommand::AutoRemove { after_ms })
@@ -347,6 +354,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
             .map_or(Ok(WarmUp::None), warm_up_of)?,
         serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
         safety_window_ms: request.safety_window_ms,
+        liveness: defaults.liveness,
         strategy,
     })
 }

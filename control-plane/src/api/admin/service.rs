@@ -84,6 +84,7 @@ service! {
         unpin_ranges(UnpinRequest) = ring::unpin;
         pause_ring(BrakeRequest) = ring::pause;
         hold_ring(BrakeRequest) = ring::hold;
+        set_liveness(SetLivenessRequest) = ring::set_liveness;
         set_auto_remove(AutoRemoveRequest) = ring::set_auto_remove;
         discard_retained(DiscardRetainedRequest) = ring::discard_retained;
         join_node(JoinNodeRequest) = node::join;

@@ -140,16 +140,16 @@ impl Work {
             reign: reigns[slot as usize],
             seq: 0,
         };
-        if let Some(wave) = &self.directive.wave {
+        for wave in self.directive.wave.iter().chain(&self.directive.more_waves) {
             let positions = wave.slots.iter().map(|slot| at(*slot)).collect();
             let said = v1::WaveReport {
                 wave: wave.id,
                 positions,
             };
             if wave.owner == node {
-                report.sealed = Some(said);
+                report.more_sealed.push(said);
             } else if !wave.sealed.is_empty() {
-                report.confirmed = Some(said);
+                report.more_confirmed.push(said);
             }
         }
         for slot in snapshot.layout.slots.slots() {

@@ -1,6 +1,6 @@
 //! The copies of slots in memory: which area is what, and how far it has got. Pure.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use annulus_agent::store::{Copy, Held, Holding, Watermark};
 use annulus_ring::{Position, SessionId, Slot};
@@ -148,6 +148,8 @@ pub(super) struct Catalog {
     areas: BTreeMap<AreaId, Area>,
     by_copy: HashMap<(Slot, Copy), AreaId>,
     staging: HashMap<Slot, SessionId>,
+    /// Indexed because every commit looks for one.
+    dropped: BTreeSet<AreaId>,
 }
 
 impl Catalog {
@@ -171,12 +173,21 @@ impl Catalog {
                 self.staging.insert(area.slot, session);
             }
         }
+        if area.role == Role::Dropped {
+            self.dropped.insert(id);
+        }
         self.areas.insert(id, area);
     }
 
     /// Forgets an area whose records are all deleted.
     pub fn remove(&mut self, id: AreaId) {
         self.areas.remove(&id);
+        self.dropped.remove(&id);
+    }
+
+    /// Areas whose records are still to be deleted, in order.
+    pub fn dropped(&self) -> impl Iterator<Item = AreaId> {
+        self.dropped.iter().copied()
     }
 
     pub fn find(&self, slot: Slot, copy: Copy) -> Option<AreaId> {

@@ -66,6 +66,8 @@ pub(super) struct Merge {
     pub copy: Copy,
     pub records: Vec<Record>,
     pub through: Option<Position>,
+    /// Also sets the complete-copy marker.
+    pub completes: bool,
     pub acknowledged: Option<Position>,
 }
 
@@ -163,6 +165,7 @@ impl<'txn> Batch<'txn> {
                 touched.deltas.push((record.version, delta));
             }
         }
+        self.touch(id).complete |= merge.completes;
         if let Some(through) = merge.through {
             self.jump(id, through);
         }
@@ -433,11 +436,20 @@ impl<'txn> Batch<'txn> {
 
     /// Deletes a piece of what was dropped; false when nothing is left to delete.
     pub fn sweep(&mut self) -> Result<bool, Fault> {
-        let Some(id) = self.catalog.with_role(Role::Dropped).next() else {
-            return Ok(false);
-        };
-        let (first, end) = tables::area_bounds(id);
+        let areas: Vec<AreaId> = self.catalog.dropped().take(DROP_PIECE).collect();
         let mut left = DROP_PIECE;
+        for id in &areas {
+            left = self.sweep_area(*id, left)?;
+            if left == 0 {
+                break;
+            }
+        }
+        Ok(!areas.is_empty())
+    }
+
+    /// Deletes up to `left` rows of an area, and returns how many more may be deleted.
+    fn sweep_area(&mut self, id: AreaId, mut left: usize) -> Result<usize, Fault> {
+        let (first, end) = tables::area_bounds(id);
         for table in [&mut self.records, &mut self.versions] {
             let piece: Vec<Vec<u8>> = table
                 .range(first.as_slice()..end.as_slice())?
@@ -453,7 +465,7 @@ impl<'txn> Batch<'txn> {
         if left > 0 {
             self.touched.get_mut(&id).expect("touched above").removed = true;
         }
-        Ok(true)
+        Ok(left)
     }
 }
 

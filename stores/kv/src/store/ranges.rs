@@ -1,8 +1,8 @@
 //! The store as the agent drives it.
 
 use annulus_agent::store::{
-    Copy, Cut, DigestAt, Held, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray,
-    Versions, Watermark,
+    Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
+    StoreError, Stray, Versions, Watermark,
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 
@@ -13,6 +13,14 @@ use super::{
 };
 
 impl Store {
+    fn delay_repair(&self, slot: Slot, copy: Copy) {
+        if let Some(late) = self.shared().repairs_late.get()
+            && self.shared().catalog().is_complete(slot, copy)
+        {
+            std::thread::sleep(*late);
+        }
+    }
+
     pub(super) fn carry_out(
         &self,
         work: impl FnOnce(&mut Batch<'_>) -> Result<(), Fault> + Send + 'static,
@@ -56,19 +64,29 @@ impl RangeStore for Store {
         records: Vec<Record>,
         through: Option<Position>,
     ) -> Result<(), StoreError> {
-        if let Some(late) = self.shared().repairs_late.get()
-            && self.shared().catalog().is_complete(slot, copy)
-        {
-            std::thread::sleep(*late);
-        }
+        self.delay_repair(slot, copy);
         let merge = Merge {
             slot,
             copy,
             records,
             through,
+            completes: false,
             acknowledged: None,
         };
         self.writer().wait(Work::Merge(merge))
+    }
+
+    fn finish(&self, finish: Finish, done: Finished) {
+        self.delay_repair(finish.slot, finish.copy);
+        let merge = Merge {
+            slot: finish.slot,
+            copy: finish.copy,
+            records: finish.records,
+            through: Some(finish.through),
+            completes: finish.completes,
+            acknowledged: None,
+        };
+        self.writer().queue(Work::Merge(merge), done);
     }
 
     fn mark_complete(
@@ -184,5 +202,24 @@ impl RangeStore for Store {
         Ok(RangeStore::watermark(self, slot, Copy::Live)?
             .held
             .unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dropping_many_slots_takes_few_syncs() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let slots: Vec<Slot> = (0..1_000).map(Slot).collect();
+        store.open_staging(SessionId(1), 1, &slots).unwrap();
+        store.drop_staging(SessionId(1)).unwrap();
+        while store.shared().catalog().dropped().next().is_some() {
+            store.open_live(&[]).unwrap();
+        }
+        assert_eq!(store.shared().catalog().areas().count(), 0);
+        assert!(store.stats().commits.get() < 10);
     }
 }

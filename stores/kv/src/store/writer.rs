@@ -114,6 +114,19 @@ impl Writer {
         }
     }
 
+    /// Submits, blocking only while the queue is full. `done` is always called.
+    pub fn queue(&self, work: Work, done: Done) {
+        let job = Job { work, done };
+        match self {
+            Self::Thread { jobs, .. } => {
+                if let Err(closed) = sender(jobs).send(job) {
+                    closed.0.refuse(&StoreFault::closed());
+                }
+            }
+            Self::InPlace(writer) => writer.submit(job),
+        }
+    }
+
     /// Submits and blocks until the job is durable.
     pub fn wait(&self, work: Work) -> Result<(), StoreError> {
         let (answer, answered) = std::sync::mpsc::sync_channel(1);
@@ -363,6 +376,7 @@ mod tests {
             copy: Copy::Live,
             records: Vec::new(),
             through: None,
+            completes: false,
             acknowledged: None,
         })
     }
