@@ -1,6 +1,6 @@
 //! `cargo run --release -p annulus-bench -- ring`: every figure that the ring promises; `-- moving`:
 //! what clients feel of a hand-over and of a join, on real processes; `-- watch`: from a commit to
-//! everybody who watches.
+//! everybody who watches; `-- fleet`: join, drain and failover at 6 and 120 nodes.
 //!
 //! One table: what was measured, the goal, their ratio, and MET or MISSED. Times are compared
 //! within one run, by interleaved repetitions and their medians, as machines are noisy.
@@ -12,6 +12,7 @@ mod bound;
 mod bytes;
 mod crowd;
 mod etcd;
+mod fleet;
 mod floor;
 mod lookup;
 mod moving;
@@ -27,9 +28,12 @@ mod watch;
 
 use report::Report;
 
-const USAGE: &str = "usage: annulus-bench ring|moving|watch [--quick] [-o json|table] [FILTER...]
+const USAGE: &str =
+    "usage: annulus-bench ring|moving|watch|fleet [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
-  compile plan bytes tokens; of watch: '2 KB to 1000', '250 KB to 10000' and the like";
+  compile plan bytes tokens; of watch: '2 KB to 1000', '250 KB to 10000' and the like;
+  of fleet: six 120 pause
+  ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
 
 /// Measures one group of rows; quickly, if asked.
 type Group = fn(&mut Report, bool);
@@ -43,6 +47,7 @@ fn main() {
     let on_processes: Option<Group> = match arguments.next().as_deref() {
         Some("ring") => None,
         Some("moving") => Some(moving::measure),
+        Some("fleet") => Some(fleet::measure),
         Some("watch") => Some(watch::measure),
         Some(crowd::NAME) => crowd::read(arguments),
         Some(floor::NAME) => {

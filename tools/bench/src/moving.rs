@@ -82,7 +82,7 @@ struct Write {
 }
 
 /// A writer for every range; what each wrote, in order.
-struct Writers {
+pub struct Writers {
     stop: Arc<AtomicBool>,
     tasks: Vec<tokio::task::JoinHandle<Vec<Write>>>,
     hand_overs: Arc<Mutex<usize>>,
@@ -90,8 +90,11 @@ struct Writers {
 
 impl Writers {
     fn start(client: &KvClient) -> Self {
+        Self::with_keys(client, keys(client))
+    }
+
+    pub fn with_keys(client: &KvClient, keys: BTreeMap<Slot, Vec<u8>>) -> Self {
         let (stop, hand_overs) = (Arc::new(AtomicBool::new(false)), Arc::default());
-        let keys = keys(client);
         let turn = PACE / keys.len() as u32;
         let tasks = (0..)
             .zip(keys.into_values())
@@ -115,6 +118,22 @@ impl Writers {
 
     fn hand_overs(&self) -> usize {
         *self.hand_overs.lock().expect("nobody panics holding it")
+    }
+
+    /// Stops, and returns the latencies in ms of writes that spanned a handover and of the others.
+    pub async fn latencies(self) -> (Vec<f64>, Vec<f64>) {
+        let (mut spans, mut others) = (Vec::new(), Vec::new());
+        for writes in self.stop().await {
+            for pair in writes.windows(2) {
+                let takes = if pair[0].reign == pair[1].reign {
+                    &mut others
+                } else {
+                    &mut spans
+                };
+                takes.push(pair[1].took.as_secs_f64() * 1e3);
+            }
+        }
+        (spans, others)
     }
 
     async fn stop(self) -> Vec<Vec<Write>> {
@@ -152,7 +171,7 @@ async fn write(
 }
 
 /// A key of each range.
-fn keys(client: &KvClient) -> BTreeMap<Slot, Vec<u8>> {
+pub fn keys(client: &KvClient) -> BTreeMap<Slot, Vec<u8>> {
     let lookup = client.ring().current();
     let lookup = lookup.as_ref().expect("the client has a ring");
     let ranges = lookup.snapshot().layout.slots.slot_count();
@@ -186,17 +205,7 @@ async fn hand_overs(
         }
         at += 1;
     }
-    let (mut spans, mut others) = (Vec::new(), Vec::new());
-    for writes in writers.stop().await {
-        for pair in writes.windows(2) {
-            let takes = if pair[0].reign == pair[1].reign {
-                &mut others
-            } else {
-                &mut spans
-            };
-            takes.push(pair[1].took.as_secs_f64() * 1e3);
-        }
-    }
+    let (mut spans, mut others) = writers.latencies().await;
     let count = spans.len();
     let note = format!("{count} hand-overs under one write per range and {PACE:?}");
     let usual = median(&mut others);

@@ -1,0 +1,319 @@
+//! Join, drain and failover on real `kv` processes: 2^14 slots, three zones, no soak.
+//!
+//! `ANNULUS_BIN` names the binary to measure. If `ANNULUS_BASELINE` names another, the join and
+//! the drain are repeated with it and the times are compared.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use annulus_kv::KvClient;
+use annulus_ring::{Handle, MemberState, Slot, Snapshot};
+use annulus_tests::{
+    cluster::{Cluster, RingPlan},
+    wait::until,
+};
+use futures::{StreamExt as _, stream};
+use tokio::time::timeout;
+
+use crate::{
+    moving::{self, Writers},
+    report::{Goal, Report},
+    timing::median,
+};
+
+const RING: &str = "fleet";
+/// The default time after which an unresponsive node is down, in seconds.
+const DETECTION: f64 = 10.0;
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// How many of the drained node's slots have a writer.
+const PAUSE_WRITERS: usize = 16;
+
+pub fn measure(report: &mut Report, _quick: bool) {
+    let binary = moving::measured_binary();
+    let baseline = std::env::var_os("ANNULUS_BASELINE")
+        .map(|path| std::fs::canonicalize(path).expect("ANNULUS_BASELINE names a file"));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        for (group, size) in [("six", 6), ("120", 120)] {
+            if report.wants(group) {
+                changes(report, size, &binary, baseline.as_deref()).await;
+            }
+        }
+        if report.wants("pause") {
+            pause(report, &binary).await;
+        }
+    });
+}
+
+async fn changes(report: &mut Report, size: usize, binary: &Path, baseline: Option<&Path>) {
+    let name = |what: &str| format!("fleet: {size} nodes, {what}");
+    let mut fleet = Fleet::start(binary, size).await;
+    let mut times = Vec::new();
+    for kind in ["join", "drain"] {
+        let Cost { seconds, epochs } = fleet.change(kind, "spare").await;
+        let note = format!(
+            "owners within {:.1}% of the mean",
+            imbalance(&fleet.snapshot()) * 100.0
+        );
+        report.row(
+            name(&format!("{kind} time")),
+            seconds,
+            "s",
+            Goal::None,
+            note,
+        );
+        report.row(
+            name(&format!("{kind} epochs")),
+            epochs,
+            "epochs",
+            Goal::AtMost(20.0),
+            "",
+        );
+        times.push((kind, seconds));
+    }
+    let mut deaths = vec![("node death", vec![node(0)], 1.2, 6.0)];
+    if size == 120 {
+        deaths.push((
+            "zone death",
+            (0..size).step_by(3).map(node).collect(),
+            1.5,
+            12.0,
+        ));
+    }
+    for (what, victims, max_ratio, max_epochs) in deaths {
+        let Cost { seconds, epochs } = fleet.kill(&victims).await;
+        let note = format!("{seconds:.1} s until every successor accepted a write");
+        report.row(
+            name(&format!("{what} / detection time")),
+            seconds / DETECTION,
+            "x",
+            Goal::AtMost(max_ratio),
+            note,
+        );
+        report.row(
+            name(&format!("{what} epochs")),
+            epochs,
+            "epochs",
+            Goal::AtMost(max_epochs),
+            "",
+        );
+    }
+    drop(fleet);
+    let Some(baseline) = baseline else { return };
+    let fleet = Fleet::start(baseline, size).await;
+    for (kind, measured) in times {
+        let Cost { seconds, epochs } = fleet.change(kind, "spare").await;
+        let note = format!("baseline: {seconds:.1} s, {epochs} epochs");
+        report.row(
+            name(&format!("{kind} time / baseline")),
+            measured / seconds,
+            "x",
+            Goal::AtMost(0.2),
+            note,
+        );
+    }
+}
+
+async fn pause(report: &mut Report, binary: &Path) {
+    let fleet = Fleet::start(binary, 6).await;
+    let slots = owned_by(&fleet.snapshot(), &[node(0)]);
+    let sample = slots.iter().step_by(slots.len().div_ceil(PAUSE_WRITERS));
+    let keys = sample
+        .map(|slot| (*slot, fleet.keys[slot].clone()))
+        .collect();
+    let writers = Writers::with_keys(&fleet.client, keys);
+    fleet.change("drain", &node(0)).await;
+    let (pauses, others) = writers.latencies().await;
+    assert!(!pauses.is_empty(), "no write spanned a handover");
+    let note = format!(
+        "{} handovers; other writes take {:.1} ms",
+        pauses.len(),
+        median(others)
+    );
+    report.row(
+        "fleet: median write pause in a drain",
+        median(pauses),
+        "ms",
+        Goal::AtMost(20.0),
+        note,
+    );
+}
+
+struct Cost {
+    seconds: f64,
+    epochs: f64,
+}
+
+impl Cost {
+    fn since(start: Instant, before: &Snapshot, after: &Snapshot) -> Self {
+        Self {
+            seconds: start.elapsed().as_secs_f64(),
+            epochs: (after.epoch.0 - before.epoch.0) as f64,
+        }
+    }
+}
+
+struct Fleet {
+    client: KvClient,
+    keys: BTreeMap<Slot, Vec<u8>>,
+    cluster: Cluster,
+    _binary_dir: tempfile::TempDir,
+}
+
+impl Fleet {
+    async fn start(binary: &Path, size: usize) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let link = dir.path().join(moving::ANNULUS);
+        std::os::unix::fs::symlink(binary, &link).expect("a link to the binary");
+        let mut cluster = Cluster::start(link.to_str().expect("a UTF-8 path")).await;
+        let names: Vec<_> = (0..size).map(node).collect();
+        let zones = ["z1", "z2", "z3"].into_iter().cycle();
+        let nodes: Vec<_> = names.iter().map(String::as_str).zip(zones).collect();
+        let plan = RingPlan {
+            slot_bits: 14,
+            soak: "0s",
+            ..RingPlan::small(RING)
+        };
+        cluster.founded_ring(plan, &nodes).await;
+        cluster.add_nodes(RING, &[("spare", "z2")]).await;
+        let client = KvClient::new(cluster.client(RING).await);
+        Self {
+            keys: moving::keys(&client),
+            client,
+            cluster,
+            _binary_dir: dir,
+        }
+    }
+
+    fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(self.client.ring().current().expect("a ring").snapshot())
+    }
+
+    async fn wait_for(&self, what: &str, holds: impl Fn(&Snapshot) -> bool) -> Arc<Snapshot> {
+        let mut epochs = self.client.ring().epochs();
+        let watch = async {
+            loop {
+                let snapshot = self.snapshot();
+                if holds(&snapshot) {
+                    return snapshot;
+                }
+                epochs.changed().await.expect("the watch is running");
+            }
+        };
+        timeout(TIMEOUT, watch)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+    }
+
+    /// Joins or drains a node. The cost runs to the last epoch of the rebalancing that follows.
+    async fn change(&self, kind: &str, node: &str) -> Cost {
+        let (before, start) = (self.snapshot(), Instant::now());
+        self.cluster.change(kind, RING, node).await;
+        let done = |now: &Snapshot| {
+            let member = now
+                .members
+                .iter()
+                .find(|member| member.node_id.as_str() == node);
+            let active = member.is_some_and(|member| member.state == MemberState::Active);
+            now.transition.is_none() && active == (kind == "join")
+        };
+        let mut last = self.wait_for(kind, done).await;
+        loop {
+            let cost = Cost::since(start, &before, &last);
+            // Snapshots do not mark the end of rebalancing, so wait for the epochs to stop.
+            let quiet = Duration::from_secs(if imbalance(&last) <= 0.1 { 2 } else { 15 });
+            let next = self.wait_for("an epoch", |now| now.epoch > last.epoch);
+            let Ok(next) = timeout(quiet, next).await else {
+                return cost;
+            };
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "owners did not settle after the {kind}"
+            );
+            last = next;
+        }
+    }
+
+    /// Kills nodes. The cost runs until they own nothing and each successor has accepted a write.
+    /// Every affected slot is then written untimed, since that would measure write throughput.
+    async fn kill(&mut self, victims: &[String]) -> Cost {
+        let before = self.snapshot();
+        let slots = owned_by(&before, victims);
+        let start = Instant::now();
+        let nodes = self
+            .cluster
+            .nodes
+            .iter_mut()
+            .filter(|(name, _)| victims.contains(name));
+        futures::future::join_all(nodes.map(|(_, node)| node.process.kill())).await;
+        let after = self
+            .wait_for("failover", |now| owned_by(now, victims).is_empty())
+            .await;
+        let by_successor: BTreeMap<_, _> = slots
+            .iter()
+            .map(|slot| (owner(&after, *slot), *slot))
+            .collect();
+        self.write(by_successor.into_values()).await;
+        let cost = Cost::since(start, &before, &after);
+        self.write(slots).await;
+        cost
+    }
+
+    async fn write(&self, slots: impl IntoIterator<Item = Slot>) {
+        let write = |slot| {
+            until(
+                TIMEOUT,
+                format!("a write to slot {slot}"),
+                move || async move {
+                    let written = self.client.put(&self.keys[&slot], &b"v"[..]).await;
+                    written.map(|_| ()).map_err(|error| error.to_string())
+                },
+            )
+        };
+        stream::iter(slots).for_each_concurrent(64, write).await;
+    }
+}
+
+fn node(index: usize) -> String {
+    format!("n{index}")
+}
+
+fn owner(snapshot: &Snapshot, slot: Slot) -> Handle {
+    snapshot.layout.slots.list(slot)[0]
+}
+
+fn owned_by(snapshot: &Snapshot, nodes: &[String]) -> Vec<Slot> {
+    let handles: Vec<_> = snapshot
+        .members
+        .iter()
+        .filter(|member| nodes.iter().any(|node| node == member.node_id.as_str()))
+        .map(|member| member.handle)
+        .collect();
+    snapshot
+        .layout
+        .slots
+        .slots()
+        .filter(|slot| handles.contains(&owner(snapshot, *slot)))
+        .collect()
+}
+
+/// The largest relative deviation of an active node's owned slots from the mean.
+fn imbalance(snapshot: &Snapshot) -> f64 {
+    let active = snapshot
+        .members
+        .iter()
+        .filter(|member| member.state == MemberState::Active);
+    let mut counts: BTreeMap<_, f64> = active.map(|member| (member.handle, 0.0)).collect();
+    for slot in snapshot.layout.slots.slots() {
+        *counts.entry(owner(snapshot, slot)).or_default() += 1.0;
+    }
+    let mean = snapshot.layout.slots.slot_count() as f64 / counts.len() as f64;
+    counts
+        .values()
+        .map(|count| (count / mean - 1.0).abs())
+        .fold(0.0, f64::max)
+}
