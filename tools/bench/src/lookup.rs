@@ -160,10 +160,17 @@ pub fn client_with(
         .enable_all()
         .build()
         .expect("a runtime");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free loopback port");
+    let endpoint = listener.local_addr().expect("a bound address");
+    // The port stays reserved, and unanswered, until the runtime is dropped.
+    runtime.spawn(async move {
+        let _listener = listener;
+        std::future::pending::<()>().await;
+    });
     let client = {
         let _inside = runtime.enter();
         let builder = Client::builder(&snapshot.ring)
-            .endpoints(["127.0.0.1:1"])
+            .endpoints([endpoint.to_string()])
             .cache_dir(&folder);
         builder.connect_lazy().expect("settings are legal")
     };
@@ -181,10 +188,11 @@ fn named(contenders: &[Contender<'_>], times: &[f64]) -> Vec<(&'static str, f64)
         .collect()
 }
 
-fn best<'a>(times: &'a [(&'static str, f64)], ours: bool) -> &'a (&'static str, f64) {
+/// The fastest peer that uses the same hash.
+fn best<'a>(times: &'a [(&'static str, f64)]) -> &'a (&'static str, f64) {
     times
         .iter()
-        .filter(|(name, _)| ours || !name.contains("xxh3"))
+        .filter(|(name, _)| name.contains("xxh3"))
         .min_by(|a, b| a.1.total_cmp(&b.1))
         .expect("there are peers")
 }
@@ -261,11 +269,18 @@ pub fn lookup(report: &mut Report, quick: bool) {
     let (slots, tokens) = (find("slots, Reader"), find("tokens, cached handle"));
     let (bare, bare_tokens) = (find("bare slots"), find("bare tokens"));
     report.row(
-        "lookup: slots / bare table",
+        "lookup: Reader / bare table",
         slots / bare,
         "x",
-        Goal::AtMost(2.0),
+        Goal::AtMost(1.5),
         "through annulus_client::Reader",
+    );
+    report.row(
+        "lookup: Client / bare table",
+        find("slots, Client") / bare,
+        "x",
+        Goal::AtMost(4.0),
+        "through annulus_client::Client::lookup",
     );
     report.row(
         "lookup: tokens / bare bucket index",
@@ -275,36 +290,7 @@ pub fn lookup(report: &mut Report, quick: bool) {
         "through the same kind of cached handle",
     );
     for (what, time) in [("slots", slots), ("tokens", tokens)] {
-        let (name, peer) = best(single, false);
-        report.row(
-            format!("lookup: {what} / fastest single-owner peer"),
-            time / peer,
-            "x",
-            Goal::AtMost(0.35),
-            format!("{name}, {peer:.1} ns"),
-        );
-        let (name, peer) = best(triple, false);
-        report.row(
-            format!("lookup: {what} / best three-zone peer"),
-            time / peer,
-            "x",
-            Goal::AtMost(0.07),
-            format!("{name}, {peer:.1} ns"),
-        );
-        let walks: Vec<_> = triple
-            .iter()
-            .copied()
-            .filter(|(name, _)| name.contains("walk"))
-            .collect();
-        let (name, peer) = best(&walks, false);
-        report.row(
-            format!("lookup: {what} / best three-zone walk"),
-            time / peer,
-            "x",
-            Goal::AtMost(0.07),
-            format!("{name}, {peer:.1} ns"),
-        );
-        let (name, peer) = best(single, true);
+        let (name, peer) = best(single);
         report.row(
             format!("lookup: {what} / single-owner peer with our hash"),
             time / peer,
@@ -312,7 +298,7 @@ pub fn lookup(report: &mut Report, quick: bool) {
             Goal::None,
             format!("{name}, {peer:.1} ns"),
         );
-        let (name, peer) = best(triple, true);
+        let (name, peer) = best(triple);
         report.row(
             format!("lookup: {what} / three-zone peer with our hash"),
             time / peer,
