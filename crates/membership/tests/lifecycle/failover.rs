@@ -226,7 +226,7 @@ fn a_successor_without_the_tails_of_enough_members_is_refused() {
     assert_eq!(owner.node_id, second);
     assert_eq!(ring.epoch, before.next(), "one epoch");
     assert_eq!(ring.reigns[one[0].index()], ring.epoch, "a reign begins");
-    assert!(reign < ring.epoch && ring.wave.is_none());
+    assert!(reign < ring.epoch && ring.waves.is_empty());
 }
 
 #[test]

@@ -380,11 +380,11 @@ fn maintenance() -> String {
     let mut successor = None;
     for at in ["asked", "wave", "away"] {
         world.run_until(at, |world| match at {
-            "wave" => world.ring_state().wave.is_some(),
+            "wave" => !world.ring_state().waves.is_empty(),
             "away" => !world.owns(&a),
             _ => true,
         });
-        let wave = world.ring_state().wave.as_ref();
+        let wave = world.ring_state().waves.first();
         successor = successor.or(wave.map(|wave| wave.successor.clone()));
         let cell = Cell::at(&world, What::Maintenance(a.clone()));
         points.push((at.to_owned(), cell));

@@ -335,7 +335,7 @@ impl Stage {
         let world = self.world.as_mut().unwrap();
         match where_to {
             "rest" => world.run_to_rest(),
-            "wave" => world.run_until("a wave", |world| world.ring_state().wave.is_some()),
+            "wave" => world.run_until("a wave", |world| !world.ring_state().waves.is_empty()),
             "settled" => {
                 world.run_until("the end", |world| world.ring_state().transition.is_none())
             }
@@ -466,7 +466,7 @@ impl Stage {
             )
             .unwrap();
         }
-        if let Some(wave) = &ring.wave {
+        if let Some(wave) = ring.waves.first() {
             write!(
                 text,
                 "  [wave {}: {} -> {}]",

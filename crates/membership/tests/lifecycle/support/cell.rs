@@ -81,13 +81,13 @@ impl Cell {
     fn goes_on(&mut self) -> bool {
         let world = &mut self.world;
         // Nodes renew more often than every five seconds.
-        world.now_ms += if world.ring_state().wave.is_some() {
-            500
-        } else {
+        world.now_ms += if world.ring_state().waves.is_empty() {
             4_000
+        } else {
+            500
         };
         world.nodes_act();
-        let wave = world.ring_state().wave.clone();
+        let waves = world.ring_state().waves.clone();
         let had_ended = self.has_ended();
         let Some(command) = self.world.leader_acts() else {
             return false;
@@ -95,14 +95,13 @@ impl Cell {
         if had_ended {
             return true;
         }
-        match (command, wave) {
-            (RingCommand::HandOver(HandOver::Succeed { .. }), Some(wave)) => {
-                self.tell(format!("{} takes over", wave.successor));
+        for step in super::batch_steps(&command) {
+            if let HandOver::Succeed { wave, .. } = step {
+                self.tell(format!("{} takes over", waves[wave].successor));
             }
-            (RingCommand::Replan { without, .. }, _) => {
-                self.tell(format!("planned anew without {without}"));
-            }
-            _ => {}
+        }
+        if let RingCommand::Replan { without, .. } = command {
+            self.tell(format!("planned anew without {without}"));
         }
         true
     }

@@ -9,8 +9,8 @@ pub mod promises;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Birth, Change, ChangeId, Command, Entry, Greeting, Hello, Outcome, Registration, Rejection,
-    Reports, Request, RequestId, RingCommand, RingConfig, State, WarmUp, directive, due,
+    Birth, Change, ChangeId, Command, Entry, Greeting, HandOver, Hello, Outcome, Registration,
+    Rejection, Reports, Request, RequestId, RingCommand, RingConfig, State, WarmUp, directive, due,
     found_command, founders, greet, tick_due,
 };
 use annulus_ring::{
@@ -421,7 +421,7 @@ impl World {
         let ring = self.ring_state();
         ring.transition.is_none()
             && ring.chain.is_none()
-            && ring.wave.is_none()
+            && ring.waves.is_empty()
             && ring.retained.is_empty()
             && ring
                 .members
@@ -435,6 +435,15 @@ impl World {
                 self.now_ms + 9_000,
             )
             .is_none()
+    }
+}
+
+/// The steps of batches that a command holds.
+fn batch_steps(command: &RingCommand) -> &[HandOver] {
+    match command {
+        RingCommand::HandOver(step) => std::slice::from_ref(step),
+        RingCommand::HandOvers(steps) => steps,
+        _ => &[],
     }
 }
 

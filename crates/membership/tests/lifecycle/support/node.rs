@@ -19,12 +19,14 @@ pub struct Node {
     pub staging: BTreeMap<(SessionId, Slot), bool>,
     /// Copies kept after their range was lost.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
-    /// The wave sealed here, with its positions.
-    pub sealed: Option<(WaveId, Vec<Position>)>,
-    confirmed: Option<(WaveId, Vec<Position>)>,
-    /// The failover whose owner is refused here.
-    pub fenced: Option<WaveId>,
-    succeeded: Option<(WaveId, Vec<NodeId>)>,
+    /// The batches sealed here, with their positions.
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    confirmed: BTreeMap<WaveId, Vec<Position>>,
+    /// The failovers whose owner is refused here.
+    pub fenced: BTreeSet<WaveId>,
+    succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    /// The highest batch ID that a directive has covered.
+    horizon: WaveId,
     joint: BTreeMap<Slot, Position>,
     last_session: SessionId,
     verify: Vec<Slot>,
@@ -54,10 +56,11 @@ impl Node {
             live: BTreeSet::new(),
             staging: BTreeMap::new(),
             kept: BTreeMap::new(),
-            sealed: None,
-            confirmed: None,
-            fenced: None,
-            succeeded: None,
+            sealed: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
+            fenced: BTreeSet::new(),
+            succeeded: BTreeMap::new(),
+            horizon: WaveId(0),
             joint: BTreeMap::new(),
             last_session: SessionId(0),
             verify: Vec::new(),
@@ -187,34 +190,31 @@ impl Node {
         }
     }
 
-    fn hand_over(&mut self, ring: &RingState, directive: &Directive) {
-        self.fenced = None;
-        match &directive.wave {
-            Some((wave, _)) if wave.intent.is_some() => {
-                self.fenced = Some(wave.id);
-                if let Some(tails) = &directive.tails {
-                    self.succeeded = Some((wave.id, tails.clone()));
+    /// Does this node's part in each running batch.
+    pub fn hand_over(&mut self, ring: &RingState, directive: &Directive) {
+        let horizon = directive.waves_over.max(directive.last_wave);
+        if horizon < self.horizon {
+            return;
+        }
+        let seen = std::mem::replace(&mut self.horizon, horizon);
+        let listed: BTreeSet<_> = directive.waves.iter().map(|order| order.wave.id).collect();
+        let open = |id: &WaveId| *id > horizon || listed.contains(id);
+        self.sealed.retain(|id, _| open(id));
+        self.confirmed.retain(|id, _| open(id));
+        self.succeeded.retain(|id, _| open(id));
+        self.fenced.clear();
+        for order in &directive.waves {
+            let wave = &order.wave;
+            if wave.intent.is_some() {
+                self.fenced.insert(wave.id);
+                if let Some(tails) = &order.tails {
+                    self.succeeded.insert(wave.id, tails.clone());
                 }
-            }
-            Some((wave, _)) if wave.owner == *self.id() => {
-                let positions = wave
-                    .slots
-                    .iter()
-                    .map(|slot| last_write(ring, *slot))
-                    .collect();
-                self.sealed = Some((wave.id, positions));
-            }
-            Some((wave, sealed)) if !sealed.is_empty() => {
-                self.confirmed = Some((wave.id, sealed.clone()));
-            }
-            _ => {
-                if self
-                    .sealed
-                    .as_ref()
-                    .is_some_and(|(id, _)| *id <= directive.waves_over)
-                {
-                    self.sealed = None;
-                }
+            } else if wave.owner == *self.id() && wave.id > seen {
+                let positions = wave.slots.iter().map(|slot| last_write(ring, *slot));
+                self.sealed.insert(wave.id, positions.collect());
+            } else if !order.sealed.is_empty() {
+                self.confirmed.insert(wave.id, order.sealed.clone());
             }
         }
     }
@@ -234,7 +234,7 @@ impl Node {
         };
         report.sealed.clone_from(&self.sealed);
         report.confirmed.clone_from(&self.confirmed);
-        report.fenced = self.fenced;
+        report.fenced.clone_from(&self.fenced);
         report.succeeded.clone_from(&self.succeeded);
         report.retained = self
             .kept

@@ -248,6 +248,10 @@ fn owners(
     let switches = ring.config.is_cache()
         && step(old) != step(ring)
         && matches!(step(ring), Some(Step::Switched | Step::FlippingBack));
+    let steps = match command {
+        Command::Ring { command, .. } => super::batch_steps(command),
+        _ => &[],
+    };
     let mut changed = false;
     for slot in ring.slots.slots() {
         let (was, is) = (old.sets(slot).owner(), ring.sets(slot).owner());
@@ -268,29 +272,25 @@ fn owners(
         if ring.config.is_cache() {
             continue;
         }
-        let Some(wave) = &old.wave else {
+        let Some(wave) = old.waves.values().find(|wave| wave.slots.contains(&slot)) else {
             panic!("ONE-OWNER: slot {slot} without a wave")
         };
+        let commits = |step: &HandOver| matches!(step, HandOver::Commit { wave: id, .. } | HandOver::Succeed { wave: id, .. } if *id == wave.id);
+        assert!(steps.iter().any(commits), "ONE-OWNER: slot {slot}");
         if wave.intent.is_some() {
             assert!(old.members[&wave.owner].availability == Availability::Down);
             continue;
         }
         let owner = &nodes[&wave.owner];
-        let sealed = owner.sealed.as_ref().is_some_and(|(id, _)| *id == wave.id);
+        let sealed = owner.sealed.contains_key(&wave.id);
         assert!(sealed, "ONE-OWNER: {} did not seal slot {slot}", owner.id());
     }
     if changed {
         promises.hand_overs += 1;
         assert!(
-            matches!(
-                command,
-                Command::Ring {
-                    command: RingCommand::HandOver(
-                        HandOver::Commit { .. } | HandOver::Succeed { .. }
-                    ),
-                    ..
-                }
-            ),
+            steps
+                .iter()
+                .any(|step| matches!(step, HandOver::Commit { .. } | HandOver::Succeed { .. })),
             "ONE-OWNER: only a committed hand-over changes who is first"
         );
     }
