@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
+mod batches;
 mod begin_empty;
 mod conversion;
 mod failover;
 mod failures;
+mod fleet;
 mod layouts;
 mod plans;
 mod quorums;

@@ -1,0 +1,185 @@
+//! Concurrent batches under failures, and the failure detection that starts them.
+
+use annulus_membership::{Rejection, RingCommand, Wave, Word};
+use annulus_ring::{Availability, FeatureLevel, NodeId};
+
+use crate::support::World;
+
+/// Seven nodes and five replicas, so that failover survives a second failure. Returns one member too.
+fn cluster() -> (World, NodeId) {
+    let mut world = World::at_level(FeatureLevel(2), World::config(7, 5));
+    let names = ["a", "b", "c", "d", "e", "f", "g"];
+    for name in names {
+        world.agent(name, name, 100);
+    }
+    world.found(&names, true).unwrap();
+    world.run_to_rest();
+    world.nodes_act();
+    (world, NodeId::new("a").unwrap())
+}
+
+/// Runs until several batches have started, and returns the first.
+fn started(world: &mut World) -> Wave {
+    world.run_until("batches", |world| world.ring_state().waves.len() > 1);
+    world.ring_state().waves.first().unwrap().clone()
+}
+
+fn is_down(world: &World, node: &NodeId) -> bool {
+    world.ring_state().members[node].availability == Availability::Down
+}
+
+fn set_times(world: &mut World, suspect_ms: u64, down_ms: u64) -> Result<(), Rejection> {
+    world.ring_command(RingCommand::SetLiveness {
+        suspect_ms: Some(suspect_ms),
+        down_ms: Some(down_ms),
+    })
+}
+
+#[test]
+fn a_slow_pair_does_not_delay_other_pairs() {
+    let (mut world, _) = cluster();
+    world.drain("a").unwrap();
+    let slow = started(&mut world);
+    let batches = world.ring_state().waves.clone();
+    world.silent.insert(slow.successor.clone());
+    world.run_until("other pairs", |world| world.ring_state().waves.len() <= 1);
+    let ring = world.ring_state();
+    assert!(ring.waves.contains_key(&slow.id));
+    for batch in batches.values().filter(|batch| batch.id != slow.id) {
+        assert_eq!(
+            ring.slots.list(batch.slots[0])[0],
+            ring.members[&batch.successor].handle
+        );
+    }
+}
+
+#[test]
+fn failover_does_not_wait_for_a_planned_batch() {
+    let (mut world, dead) = cluster();
+    world.falls_silent(&dead);
+    world.now_ms += 9_900;
+    world.nodes_act();
+    let ring = world.ring_state();
+    let slot = ring
+        .slots
+        .slots()
+        .find(|slot| !ring.slots.list(*slot).contains(&ring.members[&dead].handle))
+        .unwrap();
+    let [owner, successor] = [0, 1].map(|rank| {
+        ring.by_handle(ring.slots.list(slot)[rank])
+            .unwrap()
+            .node_id
+            .clone()
+    });
+    let begin = annulus_membership::HandOver::Begin {
+        owner,
+        successor,
+        slots: vec![slot],
+    };
+    world
+        .ring_command(RingCommand::HandOvers(vec![begin]))
+        .unwrap();
+    let planned = world.ring_state().last_wave;
+    for _ in 0..15 {
+        world.now_ms += 100;
+        world.leader_acts();
+        let live: Vec<_> = world
+            .nodes
+            .keys()
+            .filter(|id| **id != dead)
+            .cloned()
+            .collect();
+        for id in &live {
+            world.node_adopts(id);
+            let mut report = world.node_report(id);
+            report.confirmed.remove(&planned);
+            world.reports.take(id, report, world.now_ms);
+        }
+    }
+    assert!(!world.owns(&dead));
+    assert!(world.ring_state().waves.contains_key(&planned));
+}
+
+#[test]
+fn a_successor_may_die_during_a_failover() {
+    let (mut world, dead) = cluster();
+    world.falls_silent(&dead);
+    let successor = started(&mut world).successor;
+    world.falls_silent(&successor);
+    world.run_until("failover", |world| {
+        !world.owns(&dead) && !world.owns(&successor)
+    });
+    world.replicas_are_equal();
+}
+
+#[test]
+fn an_owner_unseals_when_its_successor_dies() {
+    let (mut world, owner) = cluster();
+    world.drain("a").unwrap();
+    let batch = started(&mut world);
+    world.falls_silent(&batch.successor);
+    world.nodes_act();
+    assert!(world.nodes[&owner].sealed.contains_key(&batch.id));
+    world.run_until("unsealing", |world| world.nodes[&owner].sealed.is_empty());
+    assert!(world.owns(&owner));
+}
+
+#[test]
+fn a_new_leader_commits_running_batches() {
+    for planned in [true, false] {
+        let (mut world, owner) = cluster();
+        if planned {
+            world.drain("a").unwrap();
+        } else {
+            world.falls_silent(&owner);
+        }
+        started(&mut world);
+        let last = world.ring_state().last_wave;
+        world.nodes_act();
+        world.replicas_are_equal();
+        world.new_leader();
+        world.run_until("commits", |world| !world.owns(&owner));
+        assert_eq!(world.ring_state().last_wave, last, "a batch was retried");
+    }
+}
+
+#[test]
+fn a_ring_uses_its_own_suspect_and_down_times() {
+    for (suspect_ms, down_ms) in [(2_000, 3_000), (20_000, 60_000)] {
+        let (mut world, dead) = cluster();
+        let swapped = set_times(&mut world, down_ms, suspect_ms);
+        assert!(matches!(swapped, Err(Rejection::BadLiveness { .. })));
+        set_times(&mut world, suspect_ms, down_ms).unwrap();
+        world.falls_silent(&dead);
+        let start_ms = world.now_ms;
+        for (after_ms, expected) in [
+            (suspect_ms - 1, Word::Up),
+            (suspect_ms, Word::Suspect),
+            (down_ms - 1, Word::Suspect),
+            (down_ms, Word::Down),
+        ] {
+            world.now_ms = start_ms + after_ms;
+            world.nodes_act();
+            world.leader_acts();
+            let member = &world.ring_state().members[&dead];
+            assert_eq!(world.reports.word(member, world.now_ms), expected);
+            assert_eq!(is_down(&world, &dead), expected == Word::Down);
+        }
+    }
+}
+
+#[test]
+fn a_new_leader_does_not_report_a_down_node_as_recovering() {
+    let (mut world, dead) = cluster();
+    world.falls_silent(&dead);
+    world.run_until("detection", |world| is_down(world, &dead));
+    world.new_leader();
+    for _ in 0..20 {
+        world.nodes_act();
+        world.leader_acts();
+        let member = &world.ring_state().members[&dead];
+        assert_eq!(world.reports.word(member, world.now_ms), Word::Down);
+        world.now_ms += 500;
+    }
+    assert!(!world.owns(&dead));
+}
