@@ -8,7 +8,7 @@ use std::{
 
 use annulus_membership::{
     Birth, Directive, Hello, Registration, Report, RingState, SlotReport, TransitionState, Wave,
-    WaveId,
+    WaveId, WaveOrder,
 };
 use annulus_ring::{
     Epoch, Handle, Incarnation, NodeId, Position, RingName, SessionId, Slot, Step,
@@ -46,6 +46,11 @@ pub struct Head {
 /// Whose tails a failover's successor reads, and the highest position in them, by the wave's slots.
 pub type Tails = (Vec<NodeId>, Vec<Position>);
 
+/// A batch up to this ID is over for the node unless the directive lists it.
+fn horizon(directive: &Directive) -> WaveId {
+    directive.waves_over.max(directive.last_wave)
+}
+
 /// Whether nothing lies between two writes.
 fn follows(one: Position, next: Position) -> bool {
     next == Position::new(one.reign, one.seq + 1)
@@ -72,19 +77,21 @@ pub struct Node {
     pub staging: BTreeMap<(SessionId, Slot), Staged>,
     /// Copies kept after their range was lost.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
-    /// The wave sealed here, with F.
-    pub sealed: Option<(WaveId, Vec<Position>)>,
+    /// The batches sealed here, with F.
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
     /// Ranges whose owner is refused here, by wave, with the refused reign.
     seals: BTreeMap<WaveId, Vec<(Slot, Epoch)>>,
     /// Ranges that list this node, and of which it holds nothing.
     unheld: BTreeSet<Slot>,
     /// By which it admits requests.
     pub view: NodeView,
-    confirmed: Option<(WaveId, Vec<Position>)>,
-    /// The failover whose owner is refused here, and its ranges: their tails stay as they are.
-    pub fenced: Option<(WaveId, Vec<Slot>)>,
-    /// The failover whose tails it stored, and whose they were.
-    succeeded: Option<(WaveId, Vec<NodeId>)>,
+    confirmed: BTreeMap<WaveId, Vec<Position>>,
+    /// The failovers whose owners are fenced here: their tails stay as they are.
+    pub fenced: BTreeSet<WaveId>,
+    /// The failovers whose tails it stored, and whose they were.
+    succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    /// The highest batch ID that a directive has accounted for.
+    horizon: WaveId,
     /// J of the ranges it owns, by session.
     pub joint: BTreeMap<(SessionId, Slot), Position>,
     /// Ranges it owns as far as it knows.
@@ -112,12 +119,13 @@ impl Node {
             live: BTreeMap::new(),
             staging: BTreeMap::new(),
             kept: BTreeMap::new(),
-            sealed: None,
+            sealed: BTreeMap::new(),
             seals: BTreeMap::new(),
             unheld: BTreeSet::new(),
-            confirmed: None,
-            fenced: None,
-            succeeded: None,
+            confirmed: BTreeMap::new(),
+            fenced: BTreeSet::new(),
+            succeeded: BTreeMap::new(),
+            horizon: WaveId(0),
             joint: BTreeMap::new(),
             owned: Vec::new(),
             cuts: BTreeMap::new(),
@@ -200,8 +208,11 @@ impl Node {
         self.cuts.clear();
         self.owned.clear();
         self.seals.clear();
-        (self.sealed, self.confirmed) = (None, None);
-        (self.fenced, self.succeeded) = (None, None);
+        self.sealed.clear();
+        self.confirmed.clear();
+        self.fenced.clear();
+        self.succeeded.clear();
+        self.horizon = WaveId(0);
         if let Some(aside) = &mut self.aside {
             aside.split();
         }
@@ -252,7 +263,7 @@ impl Node {
         (ring, shown, told): (&RingState, &Shown, Told<'_>),
         directive: &Directive,
         heads: &[Option<Head>],
-        tails: Option<&Tails>,
+        tails: &BTreeMap<WaveId, Tails>,
     ) -> Vec<Slot> {
         // Refused first: what it then adopts of a silent owner's writes is none.
         self.refuse(ring, directive);
@@ -456,31 +467,40 @@ impl Node {
         }
     }
 
-    /// Refuses the silent owner of a failover, durably, until that is over.
+    /// Lifts the seals of batches that are over, and durably fences the owners in failovers.
     fn refuse(&mut self, ring: &RingState, directive: &Directive) {
-        self.seals.retain(|id, _| *id > directive.waves_over);
-        if let Some((wave, _)) = &directive.wave
-            && wave.intent.is_some()
-        {
-            self.fenced = Some((wave.id, wave.slots.clone()));
-            self.seal(ring, wave);
+        if horizon(directive) < self.horizon {
             return;
         }
-        let over = |(id, _): &(WaveId, Vec<Slot>)| *id <= directive.waves_over;
-        self.fenced = self.fenced.take().filter(|fenced| !over(fenced));
+        let open = |id: &WaveId| {
+            *id > horizon(directive) || directive.waves.iter().any(|order| order.wave.id == *id)
+        };
+        self.seals.retain(|id, _| open(id));
+        self.sealed.retain(|id, _| open(id));
+        self.confirmed.retain(|id, _| open(id));
+        self.succeeded.retain(|id, _| open(id));
+        self.fenced.retain(open);
+        for WaveOrder { wave, .. } in &directive.waves {
+            if wave.intent.is_some() && wave.id > self.horizon {
+                self.fenced.insert(wave.id);
+                self.seal(ring, wave);
+            }
+        }
     }
 
     /// As the successor: stores what the others hold since they refuse, before it says so.
-    fn succeed(&mut self, directive: &Directive, tails: Option<&Tails>) {
-        let (Some((wave, _)), Some((from, positions))) = (&directive.wave, tails) else {
-            return;
-        };
-        for (slot, tail) in wave.slots.iter().zip(positions) {
-            if let Some(at) = self.live.get_mut(slot) {
-                *at = (*at).max(*tail);
+    fn succeed(&mut self, directive: &Directive, tails: &BTreeMap<WaveId, Tails>) {
+        for WaveOrder { wave, .. } in &directive.waves {
+            let Some((from, positions)) = tails.get(&wave.id) else {
+                continue;
+            };
+            for (slot, tail) in wave.slots.iter().zip(positions) {
+                if let Some(at) = self.live.get_mut(slot) {
+                    *at = (*at).max(*tail);
+                }
             }
+            self.succeeded.insert(wave.id, from.clone());
         }
-        self.succeeded = Some((wave.id, from.clone()));
     }
 
     /// Refuses writes of the wave's ranges in the reign that runs.
@@ -493,31 +513,29 @@ impl Node {
     }
 
     fn hand_over(&mut self, ring: &RingState, directive: &Directive) {
-        match &directive.wave {
-            Some((wave, _)) if wave.intent.is_some() => {}
-            Some((wave, _)) if wave.owner == *self.id() => {
-                // Sealed once: from then on nothing is written, so F stays.
-                if self.sealed.as_ref().is_some_and(|(id, _)| *id == wave.id) {
-                    return;
-                }
-                let held = |slot| self.live.get(slot).copied().unwrap_or_default();
-                let positions = wave.slots.iter().map(held).collect();
-                self.sealed = Some((wave.id, positions));
-                self.seal(ring, wave);
+        if horizon(directive) < self.horizon {
+            return;
+        }
+        for WaveOrder { wave, sealed, .. } in &directive.waves {
+            if wave.intent.is_some() {
+                continue;
             }
-            Some((wave, sealed)) if sealed.len() == wave.slots.len() => {
+            if wave.owner == *self.id() {
+                // Sealed once: from then on nothing is written, so F stays.
+                if wave.id > self.horizon && !self.sealed.contains_key(&wave.id) {
+                    let held = |slot| self.live.get(slot).copied().unwrap_or_default();
+                    let positions = wave.slots.iter().map(held).collect();
+                    self.sealed.insert(wave.id, positions);
+                    self.seal(ring, wave);
+                }
+            } else if sealed.len() == wave.slots.len() {
                 let mut pairs = wave.slots.iter().zip(sealed);
                 if pairs.all(|(slot, last)| self.live.get(slot) == Some(last)) {
-                    self.confirmed = Some((wave.id, sealed.clone()));
-                }
-            }
-            _ => {
-                let over = |(id, _): &(WaveId, Vec<Position>)| *id <= directive.waves_over;
-                if self.sealed.as_ref().is_some_and(over) {
-                    self.sealed = None;
+                    self.confirmed.insert(wave.id, sealed.clone());
                 }
             }
         }
+        self.horizon = horizon(directive);
     }
 
     fn whole_report(
@@ -531,7 +549,7 @@ impl Node {
             adopted: self.adopted,
             sealed: self.sealed.clone(),
             confirmed: self.confirmed.clone(),
-            fenced: self.fenced.as_ref().map(|(id, _)| *id),
+            fenced: self.fenced.clone(),
             succeeded: self.succeeded.clone(),
             retained: self
                 .kept

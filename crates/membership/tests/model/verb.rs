@@ -114,7 +114,7 @@ fn lingers(world: &World) -> u8 {
     let Some(ring) = world.ring_state() else {
         return 1;
     };
-    if ring.wave.as_ref().is_some_and(|wave| wave.intent.is_some()) {
+    if ring.waves.values().any(|wave| wave.intent.is_some()) {
         return 4;
     }
     let waits = |record: &ChangeRecord| record.phase == ChangePhase::Queued;

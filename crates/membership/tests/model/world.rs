@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use annulus_membership::{
-    Birth, Command, Directive, Entry, Greeting, Outcome, Registration, Rejection, Report, Reports,
-    RequestId, RingCommand, RingState, State, TransitionState, directive, due, greet, tick_due,
+    Birth, Command, Entry, Greeting, Outcome, Registration, Rejection, Report, Reports, RequestId,
+    RingCommand, RingState, State, TransitionState, WaveOrder, directive, due, greet, tick_due,
 };
 use annulus_ring::{
     Checksum, Epoch, Handle, Incarnation, Lookup, NodeId, Position, RingName, Slot, Step,
@@ -444,7 +444,11 @@ impl World {
         }
         let directive = directive(&self.state, ring, &mut self.reports, id);
         let heads = heads(ring, &self.nodes, self.nodes.get(id)?);
-        let tails = tails(ring, &self.nodes, &directive);
+        let tails = directive
+            .waves
+            .iter()
+            .filter_map(|order| Some((order.wave.id, tails(ring, &self.nodes, order)?)))
+            .collect();
         let shown = self.shown.as_ref()?;
         let retained = ring.retained_by(id);
         let told = Told {
@@ -456,7 +460,7 @@ impl World {
         };
         let node = self.nodes.get_mut(id)?;
         node.renewed_ms = self.now_ms;
-        let deleted = node.act((ring, shown, told), &directive, &heads, tails.as_ref());
+        let deleted = node.act((ring, shown, told), &directive, &heads, &tails);
         let letter = Letter {
             node: id.clone(),
             incarnation: node.incarnation,
@@ -536,14 +540,14 @@ fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<
 }
 
 /// What a failover's successor reads, once each of those that it is told of can be asked.
-fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, directive: &Directive) -> Option<Tails> {
-    let (wave, _) = directive.wave.as_ref()?;
-    let from = directive.tails.clone()?;
+fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &WaveOrder) -> Option<Tails> {
+    let wave = &order.wave;
+    let from = order.tails.clone()?;
     let mut positions = vec![Position::default(); wave.slots.len()];
     for id in &from {
         let member = ring.members.get(id)?;
         let node = nodes.get(id).filter(|node| node.runs)?;
-        let refuses = node.fenced.as_ref().is_some_and(|(of, _)| *of == wave.id);
+        let refuses = node.fenced.contains(&wave.id);
         if node.incarnation != member.incarnation || !refuses {
             return None;
         }

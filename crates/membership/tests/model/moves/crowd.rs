@@ -4,14 +4,15 @@
 use std::collections::BTreeSet;
 
 use annulus_membership::{
-    Birth, Change, Command, KnownBirth, MAX_MEMBERS, MAX_QUEUE, MAX_RINGS, Outcome, PinKind,
-    Registered, RingCommand, RingConfig, RosterEntry, Spans,
+    Birth, Change, Command, KnownBirth, MAX_MEMBERS, MAX_QUEUE, MAX_RINGS, MAX_SEALED, Outcome,
+    PinKind, Registered, RingCommand, RingConfig, RosterEntry, Spans,
 };
 use annulus_ring::{
     Availability, Endpoint, Handle, Incarnation, List, Member, MemberState, NodeId, RingName,
     Weight, Zone,
 };
 
+use super::forgeries::batches::begin;
 use crate::{verb::Verb, world::World};
 
 pub const VERBS: &[Verb] = &[
@@ -41,6 +42,13 @@ pub const VERBS: &[Verb] = &[
         weight: 0,
         draw: |_, _| None,
         act: |world, _| thins(world),
+    },
+    // Asks to seal one slot more than the limit.
+    Verb {
+        name: "crowds-seals",
+        weight: 0,
+        draw: |_, _| None,
+        act: |world, _| seals(world),
     },
     // pins-all NODE: in one change
     Verb {
@@ -113,6 +121,15 @@ fn members(world: &mut World) {
             ring.members.insert(member);
         }
     });
+}
+
+fn seals(world: &mut World) {
+    let Some(ring) = world.ring_state() else {
+        return;
+    };
+    let steps = ring.slots.slots().filter_map(|slot| begin(ring, slot));
+    let steps = steps.take(MAX_SEALED + 1).collect();
+    world.request(RingCommand::HandOvers(steps));
 }
 
 fn thins(world: &mut World) {

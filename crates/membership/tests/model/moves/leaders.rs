@@ -170,7 +170,7 @@ fn rests(world: &mut World) {
     }
     let ring = world.ring_state().expect("it is founded");
     let waits = annulus_membership::waiting_for(&world.state, ring, &world.reports, world.now_ms);
-    let (running, wave, kept) = (&ring.transition, &ring.wave, &ring.retained);
+    let (running, wave, kept) = (&ring.transition, &ring.waves, &ring.retained);
     let mut open: Vec<_> = ring.changes.values().collect();
     open.retain(|record| !record.phase.ended());
     let members: Vec<_> = ring.members.values().collect();
@@ -310,7 +310,7 @@ fn at_rest(world: &World) -> bool {
     let mut reports = world.reports.clone();
     ring.transition.is_none()
         && ring.chain.is_none()
-        && ring.wave.is_none()
+        && ring.waves.is_empty()
         && ring.conversion.is_none()
         && ring.retained.is_empty()
         && ring.changes.values().all(|record| record.phase.ended())

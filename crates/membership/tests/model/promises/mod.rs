@@ -22,7 +22,8 @@ use std::{
 };
 
 use annulus_membership::{
-    Command, Effect, Entry, Outcome, RequestId, RingCommand, RingState, State, TransitionState,
+    Command, Effect, Entry, HandOver, Outcome, RequestId, RingCommand, RingState, State,
+    TransitionState, Wave,
 };
 use annulus_ring::{Handle, Incarnation, List, NodeId, Position, RingName, Slot};
 
@@ -199,5 +200,29 @@ pub fn changed_lists<'a>(
     after.slots.slots().filter_map(|slot| {
         let (was, is) = (before.slots.list(slot), after.slots.list(slot));
         (was != is).then_some((slot, was, is))
+    })
+}
+
+/// The batch steps of a command.
+fn hand_overs(command: &RingCommand) -> &[HandOver] {
+    match command {
+        RingCommand::HandOver(step) => std::slice::from_ref(step),
+        RingCommand::HandOvers(steps) => steps,
+        _ => &[],
+    }
+}
+
+/// The step of a command that commits the batch containing `slot`, and that batch.
+fn commit_of<'a>(
+    command: &'a RingCommand,
+    before: &'a RingState,
+    slot: Slot,
+) -> Option<(&'a HandOver, &'a Wave)> {
+    hand_overs(command).iter().find_map(|step| {
+        let (HandOver::Commit { wave, .. } | HandOver::Succeed { wave, .. }) = step else {
+            return None;
+        };
+        let wave = before.waves.get(wave)?;
+        wave.slots.contains(&slot).then_some((step, wave))
     })
 }

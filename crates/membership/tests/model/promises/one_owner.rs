@@ -1,10 +1,12 @@
 //! ONE-OWNER: who is first in a list changes only by a committed hand-over, under a new reign, after
 //! the owner sealed; and the successor holds everything that the owner wrote.
 
-use annulus_membership::{HandOver, RingCommand, RingState};
+use std::collections::BTreeSet;
+
+use annulus_membership::{HandOver, MAX_SEALED, MAX_WAVES, RingCommand, RingState, Wave};
 use annulus_ring::{Slot, Step};
 
-use super::{Memory, Seen, as_set, ensure};
+use super::{Memory, Seen, as_set, commit_of, ensure};
 use crate::node::Node;
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
@@ -14,7 +16,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some(command) = seen.done() else {
         return Ok(());
     };
-    wave(after)?;
+    waves(after)?;
     if !before.founded {
         return Ok(());
     }
@@ -33,14 +35,14 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         ensure(now == after.epoch, || {
             format!("slot {slot}: a new owner in an old reign")
         })?;
-        match command {
-            RingCommand::HandOver(HandOver::Commit { .. }) => {
-                handed_over(seen, before, after, slot)?;
+        match (command, commit_of(command, before, slot)) {
+            (_, Some((HandOver::Commit { .. }, wave))) => {
+                handed_over(seen, before, after, slot, wave)?;
             }
-            RingCommand::HandOver(HandOver::Succeed { .. }) => {
-                succeeded(seen, before, after, slot)?;
+            (_, Some((HandOver::Succeed { .. }, wave))) => {
+                succeeded(seen, before, after, slot, wave)?;
             }
-            RingCommand::BeginEmpty { .. } => begun_empty(seen, before, after, slot)?,
+            (RingCommand::BeginEmpty { .. }, _) => begun_empty(seen, before, after, slot)?,
             _ => return Err(format!("slot {slot}: a new owner without a hand-over")),
         }
     }
@@ -86,7 +88,7 @@ fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(
     let Some(running) = &before.conversion else {
         return Err("converted, and nobody was asked to stop".to_owned());
     };
-    let rests = before.transition.is_none() && before.wave.is_none();
+    let rests = before.transition.is_none() && before.waves.is_empty();
     ensure(rests, || "converted while something moves".to_owned())?;
     for member in before.members.values() {
         let node = seen.holder(before, member.handle);
@@ -104,11 +106,26 @@ fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(
     Ok(())
 }
 
+/// Batches share no slot, and seal a bounded number of slots.
+fn waves(ring: &RingState) -> Result<(), String> {
+    let (mut busy, mut sealed) = (BTreeSet::new(), 0);
+    for one in ring.waves.values() {
+        wave(ring, one)?;
+        for slot in &one.slots {
+            ensure(busy.insert(slot), || {
+                format!("slot {slot} is in two batches")
+            })?;
+            sealed += usize::from(one.intent.is_none());
+        }
+    }
+    let running = ring.waves.len();
+    ensure(running <= MAX_WAVES && sealed <= MAX_SEALED, || {
+        format!("{running} batches seal {sealed} slots")
+    })
+}
+
 /// A wave is of one owner, to one other member of each list, and nothing that moves.
-fn wave(ring: &RingState) -> Result<(), String> {
-    let Some(wave) = &ring.wave else {
-        return Ok(());
-    };
+fn wave(ring: &RingState, wave: &Wave) -> Result<(), String> {
     let handle = |node| ring.members.get(node).map(|member| member.handle);
     let (Some(owner), Some(successor)) = (handle(&wave.owner), handle(&wave.successor)) else {
         return Err(format!("wave {}: its ends are no members", wave.id));
@@ -144,14 +161,8 @@ fn handed_over(
     before: &RingState,
     after: &RingState,
     slot: Slot,
+    wave: &Wave,
 ) -> Result<(), String> {
-    let Some(wave) = before
-        .wave
-        .as_ref()
-        .filter(|wave| wave.slots.contains(&slot))
-    else {
-        return Err(format!("slot {slot}: a new owner without a wave"));
-    };
     let (was, is) = (before.slots.list(slot), after.slots.list(slot));
     ensure(as_set(was) == as_set(is), || {
         format!("slot {slot}: a hand-over moved data")
@@ -166,7 +177,7 @@ fn handed_over(
     let (Some(from), Some(to)) = (from, to) else {
         return Err(format!("slot {slot}: nobody has the life of its ends"));
     };
-    let sealed = from.sealed.as_ref().is_some_and(|(id, _)| *id == wave.id);
+    let sealed = from.sealed.contains_key(&wave.id);
     ensure(sealed, || {
         format!("slot {slot}: {} has not sealed", wave.owner)
     })?;
@@ -186,12 +197,9 @@ fn succeeded(
     before: &RingState,
     after: &RingState,
     slot: Slot,
+    wave: &Wave,
 ) -> Result<(), String> {
-    let wave = before.wave.as_ref();
-    let Some((wave, intent)) = wave
-        .filter(|wave| wave.slots.contains(&slot))
-        .and_then(|wave| Some((wave, wave.intent?)))
-    else {
+    let Some(intent) = wave.intent else {
         return Err(format!("slot {slot}: a new owner without an intent"));
     };
     let (was, is) = (before.slots.list(slot), after.slots.list(slot));
@@ -202,7 +210,7 @@ fn succeeded(
         return Err(format!("slot {slot}: nobody has the successor's life"));
     };
     let refuses = |node: &Node| {
-        let fenced = node.fenced.as_ref().is_some_and(|(id, _)| *id == wave.id);
+        let fenced = node.fenced.contains(&wave.id);
         fenced && node.adopted >= intent
     };
     ensure(refuses(to), || {

@@ -1,9 +1,10 @@
-//! ONE-TRANSITION: at most one transition and one wave at a time, and one does not take the other's
-//! place; a change runs exactly while its transition or its chain does.
+//! ONE-TRANSITION: at most one transition runs, and none replaces another; only `HandOvers` starts a
+//! batch beside others; a change runs exactly while its transition or its chain does.
 
 use annulus_membership::{ChangePhase, HandOver, RingCommand};
+use annulus_ring::Availability;
 
-use super::{Memory, Seen, ended, ensure};
+use super::{Memory, Seen, commit_of, ended, ensure};
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some((before, after)) = seen.rings() else {
@@ -12,13 +13,20 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some(command) = seen.done() else {
         return Ok(());
     };
-    let succeeds = matches!(command, RingCommand::HandOver(HandOver::Succeed { .. }));
+    let succeeds = |slot| match commit_of(command, before, slot) {
+        Some((HandOver::Succeed { .. }, _)) => true,
+        // A cache fails over by a plain handover.
+        Some(_) => {
+            before.config.is_cache() && seen.before.feature_level > annulus_ring::FeatureLevel(1)
+        }
+        None => false,
+    };
     if let (Some(was), Some(is)) = (&before.transition, &after.transition) {
         // A failover puts another member first, and nothing else.
         let same = |(slot, list): (&annulus_ring::Slot, &annulus_ring::List)| {
             let then = was.target.get(slot);
             then.is_some_and(|then| {
-                then == list || (succeeds && super::as_set(then) == super::as_set(list))
+                then == list || (succeeds(*slot) && super::as_set(then) == super::as_set(list))
             })
         };
         let kept = was.target.len() == is.target.len() && is.target.iter().all(same);
@@ -26,9 +34,12 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             format!("transition {} in the place of {}", is.id, was.id)
         })?;
     }
-    if let (Some(was), Some(is)) = (&before.wave, &after.wave) {
-        ensure(was == is, || {
-            format!("wave {} in the place of {}", is.id, was.id)
+    let may_start = matches!(command, RingCommand::HandOvers(_))
+        || (before.waves.is_empty() && after.waves.len() == 1);
+    for (id, is) in after.waves.iter() {
+        let is_new = may_start && *id > before.last_wave && *id <= after.last_wave;
+        ensure(before.waves.get(id).map_or(is_new, |was| was == is), || {
+            format!("batch {id} changed or started out of turn")
         })?;
     }
     let running = after.transition.as_ref();
@@ -84,7 +95,17 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
         format!("paused, and yet {was:?} -> {is:?}")
     })?;
     // A failover is no movement.
-    let wave = after.wave.as_ref();
-    let began = before.wave.is_none() && wave.is_some_and(|wave| wave.intent.is_none());
+    let cache_fails_over = |owner| {
+        before.config.is_cache()
+            && matches!(seen.done(), Some(RingCommand::HandOvers(_)))
+            && before
+                .members
+                .get(owner)
+                .is_some_and(|one| one.availability == Availability::Down)
+    };
+    let began = after
+        .waves
+        .planned()
+        .any(|wave| !before.waves.contains_key(&wave.id) && !cache_fails_over(&wave.owner));
     ensure(!began, || "paused, and yet a wave began".to_owned())
 }

@@ -4,7 +4,7 @@
 use annulus_membership::{HandOver, RingCommand, RingState};
 use annulus_ring::{Member, Slot};
 
-use super::{Memory, Seen, ensure};
+use super::{Memory, Seen, ensure, hand_overs};
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let (Some(command), Some((before, _))) = (seen.done(), seen.rings()) else {
@@ -25,16 +25,18 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 format!("{dead} may serve: renewed at {renewed_ms}")
             })
         }
-        RingCommand::HandOver(HandOver::Succeed { fenced, .. }) => {
-            let Some(wave) = &before.wave else {
+        _ => hand_overs(command).iter().try_for_each(|step| {
+            let HandOver::Succeed { wave, fenced, .. } = step else {
                 return Ok(());
+            };
+            let Some(wave) = before.waves.get(wave) else {
+                return Err(format!("batch {wave} was not running"));
             };
             let refuses = |member: &Member| fenced.iter().any(|one| one.node == member.node_id);
             let all = wave.slots.iter();
             all.copied()
                 .try_for_each(|slot| nobody_else_acknowledges(before, slot, refuses))
-        }
-        _ => Ok(()),
+        }),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The tables of forgeries: a name, and what is proposed in the world as it is. `pick` chooses among
 //! what fits. To have a new rule tried, add a line that breaks it and nothing else.
 
+pub mod batches;
 mod chains;
 mod conversions;
 mod copies;
@@ -28,6 +29,7 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
         replans::FORGERIES,
         words::FORGERIES,
         chains::FORGERIES,
+        batches::FORGERIES,
     ]
     .into_iter()
     .flatten()
@@ -44,6 +46,7 @@ pub fn rare() -> impl Iterator<Item = &'static Forgery> {
         replans::FORGERIES,
         conversions::FORGERIES,
         chains::FORGERIES,
+        batches::FORGERIES,
     ]
     .into_iter()
     .flatten()

@@ -150,7 +150,7 @@ pub const FORGERIES: &[Forgery] = &[
     // Whatever waits, while something runs, the ring stands still or nobody owns anything.
     ("start-while-busy", |world, _| {
         let ring = world.ring_state()?;
-        let busy = ring.transition.is_some() || ring.wave.is_some() || ring.paused.is_some();
+        let busy = ring.transition.is_some() || !ring.waves.is_empty() || ring.paused.is_some();
         (busy || !ring.founded).then(|| start(world, ring))?
     }),
 ];
@@ -183,7 +183,7 @@ fn bent(
     world: &World,
     bend: impl FnOnce(&RingState, &mut Target) -> Option<()>,
 ) -> Option<Command> {
-    let ring = founded(world).filter(|ring| ring.transition.is_none() && ring.wave.is_none())?;
+    let ring = founded(world).filter(|ring| ring.transition.is_none() && ring.waves.is_empty())?;
     let fold = fold::fold(ring);
     if fold.accepted.is_empty() {
         return None;

@@ -11,7 +11,7 @@ use crate::{moves::transition, world::World};
 pub const FORGERIES: &[Forgery] = &[
     ("wave-while-another-runs", |world, pick| {
         let ring = founded(world)?;
-        ring.wave.as_ref()?;
+        ring.waves.first()?;
         let slot = pick_of(ring.slots.slots().filter(|slot| still(ring, *slot)), pick)?;
         let list = ring.slots.list(slot);
         begin(world, ring, *list.first()?, *list.get(1)?, vec![slot])
@@ -72,7 +72,7 @@ pub const FORGERIES: &[Forgery] = &[
     ("wave-out-of-turn", |world, pick| {
         let (ring, slot) = any_slot(world, pick)?;
         let list = ring.slots.list(slot);
-        (list.len() > 1 && ring.wave.is_none() && still(ring, slot)).then(|| {
+        (list.len() > 1 && ring.waves.is_empty() && still(ring, slot)).then(|| {
             let successor = list[1 + pick % (list.len() - 1)];
             begin(world, ring, list[0], successor, vec![slot])
         })?
@@ -87,7 +87,7 @@ pub const FORGERIES: &[Forgery] = &[
     // On the successor's refusal alone.
     ("failover-on-too-few", |world, _| {
         let ring = founded(world)?;
-        let wave = ring.wave.as_ref()?;
+        let wave = ring.waves.first()?;
         let intent = wave.intent?;
         let successor = ring.members.get(&wave.successor)?;
         // One of so few that no acknowledgement can do without them is enough.
@@ -118,7 +118,7 @@ pub const FORGERIES: &[Forgery] = &[
         Some(world.on_ring(RingCommand::HandOver(HandOver::Abort { wave })))
     }),
     ("wave-given-up", |world, pick| {
-        let wave = founded(world)?.wave.as_ref()?.id;
+        let wave = *pick_of(founded(world)?.waves.keys(), pick / 4)?;
         let command = RingCommand::HandOver(HandOver::Abort { wave });
         pick.is_multiple_of(4).then(|| world.on_ring(command))
     }),
@@ -165,7 +165,7 @@ fn failover(
     of: Availability,
     to: impl Fn(&Member) -> bool,
 ) -> Option<Command> {
-    let ring = founded(world).filter(|ring| ring.wave.is_none())?;
+    let ring = founded(world).filter(|ring| ring.waves.is_empty())?;
     let pairs = ring.slots.slots().flat_map(|slot| {
         let list = ring.slots.list(slot);
         let owner = list.first().and_then(|owner| ring.by_handle(*owner));
@@ -213,7 +213,7 @@ struct Said {
 /// The end of the running wave, bent: nobody said so.
 fn end(world: &World, bend: impl FnOnce(&Wave, &mut Said) -> Option<()>) -> Option<Command> {
     let ring = founded(world)?;
-    let wave = ring.wave.as_ref()?;
+    let wave = ring.waves.first()?;
     let last = |slot: &Slot| Position::new(ring.reigns[slot.index()], 1);
     let sealed: Vec<Position> = wave.slots.iter().map(last).collect();
     let mut said = Said {
