@@ -244,6 +244,30 @@ impl Episode {
         (0..CROWDED_MOVES).for_each(|at| self.say(&format!("pins-all n{}", at % 3)));
     }
 
+    /// Handovers that would seal too many slots at once.
+    fn exceeds_seal_limit(&mut self) {
+        self.say("upgrades");
+        self.say("ring bits=11 rf=3 soak=500 grace=500");
+        (0..3).for_each(|at| self.say(&format!("agent n{at} z{} 100", at + 1)));
+        self.say("found accept n0 n1 n2");
+        (0..CROWDED_MOVES).for_each(|_| self.say("crowds-seals"));
+    }
+
+    /// Drained nodes die while they still retain copies, and are removed.
+    fn removes_drained_nodes(&mut self) {
+        self.say("ring bits=4 rf=3 soak=300 grace=3600000");
+        (0..9).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 3 + 1)));
+        self.say("found accept n0 n1 n2 n3 n4 n5 n6 n7 n8");
+        for at in 3..9 {
+            self.say(&format!("drain n{at}"));
+            (0..40).for_each(|_| self.say("goes"));
+            self.say(&format!("dies n{at}"));
+            self.say("waits");
+            (0..3).for_each(|_| self.say("leads"));
+            self.say(&format!("remove n{at} stopped=ops"));
+        }
+    }
+
     /// Owners fall silent one after the other, and their failovers are forged.
     fn fails_over(&mut self) {
         self.say("ring bits=3 rf=3 soak=300 grace=300");
@@ -364,6 +388,12 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
         kind @ 11..15 => episode.crowds(kind - 11),
         115 => episode.replaces_the_only_one(),
         116 => episode.pins_all(),
+        117 => episode.exceeds_seal_limit(),
+        128..130 => {
+            episode.say("upgrades");
+            episode.fails_over();
+        }
+        130..133 => episode.removes_drained_nodes(),
         118 => episode.pins_and_unpins(),
         119..124 => episode.fails_over(),
         124..128 => episode.begins_anew(),

@@ -157,6 +157,19 @@ fn every_promise_holds_on_every_layout() {
     assert!(coverage.step_edges.keys().any(|edge| edge.1 == "Realign"));
 }
 
+/// The short run ends before these episodes.
+#[test]
+fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
+    for (number, row) in [
+        (117, "rejection BadWave/TooMany: 0"),
+        (128, "accepted HandOvers: 0"),
+    ] {
+        let run = episode::play(1, number, None);
+        assert_eq!(run.violation, None, "episode {number}");
+        assert!(!run.coverage.missing(1).contains(&row.to_owned()), "{row}");
+    }
+}
+
 /// What once broke a promise is kept as a scenario, and replayed.
 #[test]
 fn scenarios_that_broke_a_promise_break_none_now() {

@@ -1,7 +1,8 @@
 //! What leaders do: the present one, the deposed ones, and what of theirs is still on its way.
 
 use annulus_membership::{
-    Burial, Change, ChangeId, ChangeRecord, Outcome, RingCommand, Spans, burial::Doubt, due,
+    Burial, Change, ChangeId, ChangeRecord, Outcome, RingCommand, RingState, Spans, burial::Doubt,
+    due,
 };
 use annulus_ring::{Availability, Endpoint, MemberState, NodeId};
 
@@ -183,7 +184,7 @@ fn rests(world: &mut World) {
         &world.state,
         &world.ring,
         &mut world.reports.clone(),
-        world.now_ms + 4_000,
+        world.now_ms + look_ahead_ms(ring),
     );
     let what = format!(
         "waiting for {waits:?}; changes {open:?}; transition {running:?}; wave {wave:?}; kept \
@@ -303,6 +304,11 @@ fn mend(world: &mut World) {
     }
 }
 
+/// Past the leader's retry pause, but before a heartbeat that is 500 ms old reaches the down time.
+fn look_ahead_ms(ring: &RingState) -> u64 {
+    (ring.config.liveness.down_ms - 600).min(4_000)
+}
+
 fn at_rest(world: &World) -> bool {
     let Some(ring) = world.ring_state() else {
         return true;
@@ -318,7 +324,11 @@ fn at_rest(world: &World) -> bool {
             .members
             .values()
             .all(|member| member.availability == Availability::Up)
-        // Later than every pause, and before anybody is taken for down.
-        && due(&world.state, &world.ring, &mut reports, world.now_ms + 4_000)
-            .is_none()
+        && due(
+            &world.state,
+            &world.ring,
+            &mut reports,
+            world.now_ms + look_ahead_ms(ring),
+        )
+        .is_none()
 }
