@@ -3,7 +3,7 @@
 
 use super::support::World;
 use annulus_membership::{Change, ChangePhase, PinKind, Report, RingCommand, Spans};
-use annulus_ring::{NodeId, Replication, Slot, Step, Weight, Zone};
+use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Weight, Zone};
 
 /// How many seeds; `ANNULUS_SEEDS` runs more, `ANNULUS_SEED` exactly one (`cargo x shuffle SEED`).
 const SEEDS: u64 = 60;
@@ -20,7 +20,8 @@ struct Shuffle {
 
 impl Shuffle {
     fn new(seed: u64) -> Self {
-        let mut world = World::new(World::config(3, 3));
+        let level = FeatureLevel(if seed & 1 == 0 { 1 } else { 2 });
+        let mut world = World::at_level(level, World::config(3, 3));
         for (at, id) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
             world.agent(id, ["z1", "z2", "z3"][at % 3], 100);
         }
@@ -93,6 +94,8 @@ impl Shuffle {
             }
             61..=70 => self.deliver(false),
             71..=75 => self.deliver(true),
+            // Without full rounds of reports, few seeds reach a switch that can be rolled back.
+            76..=79 => self.world.nodes_act(),
             _ => {
                 let id = self.any_node();
                 self.world.node_acts(&id);
