@@ -260,7 +260,16 @@ impl Episode {
         self.say("found accept n0 n1 n2 n3 n4 n5 n6 n7 n8");
         for at in 3..9 {
             self.say(&format!("drain n{at}"));
-            (0..40).for_each(|_| self.say("goes"));
+            for pick in 0..40 {
+                self.say("goes");
+                if self
+                    .world
+                    .ring_state()
+                    .is_some_and(|ring| !ring.waves.is_empty())
+                {
+                    self.say(&format!("forges wave-end-in-another-life {pick}"));
+                }
+            }
             self.say(&format!("dies n{at}"));
             self.say("waits");
             (0..3).for_each(|_| self.say("leads"));

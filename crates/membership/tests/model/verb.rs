@@ -121,10 +121,9 @@ fn lingers(world: &World) -> u8 {
     match &ring.transition {
         Some(one) => match one.step {
             Step::FlippingBack => 10,
-            Step::Verified => 5,
+            Step::Verified | Step::Switched => 5,
             Step::Copying | Step::CatchingUp => 4,
             Step::Joint => 3,
-            Step::Switched => 2,
             Step::Prepared | Step::Writing => 1,
         },
         None if ring.chain.is_some() || ring.changes.values().any(waits) => 4,
