@@ -402,11 +402,11 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
             episode.say("upgrades");
             episode.fails_over();
         }
-        130..133 => episode.removes_drained_nodes(),
+        130..136 => episode.removes_drained_nodes(),
         118 => episode.pins_and_unpins(),
         119..124 => episode.fails_over(),
         124..128 => episode.begins_anew(),
-        kind if kind % 24 == 17 => episode.plans(),
+        kind if kind % 16 == 1 && kind > 1 => episode.plans(),
         kind if kind % 4 == 2 => episode.varies_layout(number / 4),
         _ => {
             episode.begins();

@@ -120,8 +120,8 @@ fn lingers(world: &World) -> u8 {
     let waits = |record: &ChangeRecord| record.phase == ChangePhase::Queued;
     match &ring.transition {
         Some(one) => match one.step {
-            Step::FlippingBack => 10,
-            Step::Verified | Step::Switched => 5,
+            Step::Switched | Step::FlippingBack => 10,
+            Step::Verified => 5,
             Step::Copying | Step::CatchingUp => 4,
             Step::Joint => 3,
             Step::Prepared | Step::Writing => 1,

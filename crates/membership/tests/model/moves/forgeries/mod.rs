@@ -39,6 +39,8 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
 pub fn rare() -> impl Iterator<Item = &'static Forgery> {
     [
         targets::FORGERIES,
+        // Twice, because few rings have a zone spread that a target can break.
+        targets::FORGERIES,
         waves::FORGERIES,
         copies::FORGERIES,
         // Copies are kept for a short time, in the midst of which they may not go.
