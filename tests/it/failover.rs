@@ -203,7 +203,13 @@ async fn a_successor_and_the_leader_die_during_concurrent_batches() {
     );
 
     cluster.servers[leader].kill().await;
-    cluster.nodes.get_mut("n2").unwrap().process.kill().await;
+    cluster
+        .nodes
+        .get_mut("n2")
+        .expect("a node")
+        .process
+        .kill()
+        .await;
     cluster.servers[leader].start();
     cluster.leader().await;
     let _ = cluster

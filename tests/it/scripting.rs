@@ -83,7 +83,7 @@ async fn changes_can_be_awaited_and_repeated() {
         ("ring pause r --reason test", 0, "paused"),
         ("node join r n4 --detach", 0, "change wait r 1"),
         ("change show r 1", 0, "is queued"),
-        ("change wait r 1 --max-wait 1ms", 5, "did not end"),
+        ("change wait r 1 --max-wait 1ms", 5, "within --max-wait"),
         ("node abort r 1", 0, "aborted"),
         ("node abort r 1", 3, "it was aborted (ChangeEnded)"),
         ("node abort r 1 --if-needed", 0, "already"),
@@ -148,6 +148,24 @@ async fn an_abort_needs_consent_to_restore_a_dead_node_which_then_recovers() {
         .await;
     expect(&cluster, "node drain r n1 --detach", 0, "change 1").await;
     until_shown(&cluster, "change show r 1", "switched").await;
+    cluster
+        .nodes
+        .get_mut("n1")
+        .expect("a node")
+        .process
+        .kill()
+        .await;
+    until(SOON, "n1 to disconnect", || async {
+        let n1 = cluster.show("r").await["nodes"][0].take();
+        if n1["linked"] == false {
+            Ok(())
+        } else {
+            Err(n1.to_string())
+        }
+    })
+    .await;
+    // Refused before the node is suspect, and still once it is down.
+    expect(&cluster, "node abort r 1", 3, "--accept").await;
     kill(&mut cluster, &["n1"]).await;
     expect(&cluster, "node abort r 1", 3, "--accept").await;
     expect(&cluster, "node abort r 1 --accept", 0, "aborted").await;
