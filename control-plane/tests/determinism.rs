@@ -169,7 +169,18 @@ fn create(ring: &str) -> Command {
     }
 }
 
+/// A crashing runtime drops its tasks shard by shard, and the low bits of a process-wide task ID
+/// select the shard. Every run must therefore start with the same low bits.
+fn align_task_ids() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let next_id = || -> u64 { runtime.spawn(async {}).id().to_string().parse().unwrap() };
+    while !next_id().is_multiple_of(256) {}
+}
+
 fn simulation(seed: u64) -> turmoil::Sim<'static> {
+    align_task_ids();
     seed_this_thread(seed);
     turmoil::Builder::new()
         .simulation_duration(Duration::from_secs(40))
