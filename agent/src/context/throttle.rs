@@ -20,6 +20,10 @@ use crate::{
     types::{config::CopyLimits, metrics::Metrics},
 };
 
+pub(crate) mod reads;
+
+/// Bytes after which a batch of reads ends.
+const BATCH_BYTES: u64 = 512 << 10;
 /// Easing off ends here, or a change would never end beside a node that is always slow.
 const SLOWEST: u64 = 1 << 20;
 /// How often it is looked whether requests suffer.
@@ -120,10 +124,10 @@ fn at_once(limit: Option<NonZeroUsize>) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(most.min(Semaphore::MAX_PERMITS)))
 }
 
-/// Held while a range is copied in or given out.
-#[derive(Debug)]
+/// Held while a range is copied in or given out. The slots of a batch share one.
+#[derive(Clone, Debug)]
 pub(crate) struct Turn {
-    _permits: Vec<OwnedSemaphorePermit>,
+    _permits: Arc<[OwnedSemaphorePermit]>,
 }
 
 impl Turn {
@@ -133,13 +137,16 @@ impl Turn {
             // They are never closed.
             permits.extend(limit.acquire_owned().await);
         }
-        Self { _permits: permits }
+        Self {
+            _permits: permits.into(),
+        }
     }
 }
 
 /// The throttles of one node.
 #[derive(Debug)]
 pub(crate) struct Throttles {
+    pub reads: reads::ReadQueues,
     limits: CopyLimits,
     streams_in: Arc<Semaphore>,
     streams_out: Arc<Semaphore>,
@@ -154,6 +161,7 @@ pub(crate) struct Throttles {
 impl Throttles {
     pub(crate) fn new(limits: CopyLimits) -> Self {
         Self {
+            reads: reads::ReadQueues::default(),
             limits,
             streams_in: at_once(limits.streams_in),
             streams_out: at_once(limits.streams_out),
@@ -162,6 +170,18 @@ impl Throttles {
             outgoing: Throttle::new(limits.bytes_out),
             zones: Mutex::default(),
         }
+    }
+
+    /// Bytes after which a batch ends. Throttled copies take 50 ms' worth, to avoid bursts.
+    pub(crate) fn batch_bytes(&self, copies: bool) -> u64 {
+        let limits = self.limits;
+        let rates = [
+            limits.bytes_in,
+            limits.bytes_out,
+            limits.bytes_between_zones,
+        ];
+        let slowest = rates.into_iter().flatten().min().filter(|_| copies);
+        slowest.map_or(BATCH_BYTES, |rate| BATCH_BYTES.min(rate.get() / 20))
     }
 
     /// Waits until one more range may be copied from `source`.

@@ -5,11 +5,15 @@ use std::sync::Arc;
 use annulus_client::explain;
 use annulus_proto::{
     convert::{ConvertError, PeerStamp, digest, required},
-    v1,
+    v1::{self, slot_read::Read, slot_result::Outcome},
 };
 use annulus_ring::{Endpoint, NodeId, Position, SessionId, Slot, Zone};
 use bytes::Bytes;
-use tonic::{Code, Status, Streaming};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use tonic::{Code, Response, Status, Streaming};
 use tracing::info;
 
 use crate::{
@@ -110,6 +114,8 @@ struct End {
     records: Vec<Record>,
 }
 
+type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
+
 /// A slot's owner, as the present view names it.
 pub(crate) struct Source {
     pub node: NodeId,
@@ -123,6 +129,23 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// The records of a batched read.
+    fn chunk(&self, outcome: Outcome) -> Result<Chunks, FetchError> {
+        match outcome {
+            Outcome::Records(chunk) => Ok(stream::iter([Ok(chunk)]).boxed()),
+            Outcome::Digest(_) | Outcome::Error(_) => Err(self.torn()),
+        }
+    }
+
+    /// The records of a per-slot RPC.
+    fn chunks(
+        &self,
+        response: Result<Response<Streaming<v1::RecordChunk>>, Status>,
+    ) -> Result<Chunks, FetchError> {
+        let response = response.map_err(|status| self.answered(&status))?;
+        Ok(response.into_inner().boxed())
+    }
+
     /// A message of it that makes no sense.
     pub(crate) fn misspoke(&self, error: ConvertError) -> FetchError {
         FetchError::Message {
@@ -258,20 +281,23 @@ impl Shared {
         attempt: u32,
         begun: &mut bool,
     ) -> Result<Position, FetchError> {
-        let source = self.source(slot)?;
-        let turn = self.throttles.turn_in(&source.node).await;
-        // The view may have changed during the wait.
-        let source = self.source(slot)?;
-        let request = v1::PullRequest {
+        let request = |source: &Source| v1::PullRequest {
             stamp: Some(source.stamp.clone().into()),
             session: session.0,
             attempt,
             slot: slot.0,
         };
-        let stream = self.asked(&source)?.pull(request).await;
-        let stream = stream
-            .map_err(|status| source.answered(&status))?
-            .into_inner();
+        let mut source = self.source(slot)?;
+        let (stream, turn) = match self.batched(&source, Read::Pull(request(&source))).await? {
+            Some((outcome, turn)) => (source.chunk(outcome)?, turn),
+            None => {
+                let turn = self.throttles.turn_in(&source.node).await;
+                // The view may have changed during the wait.
+                source = self.source(slot)?;
+                let response = self.asked(&source)?.pull(request(&source)).await;
+                (source.chunks(response)?, Some(turn))
+            }
+        };
         *begun = true;
         let copy = Copy::Staging(session);
         let End { cut, records, .. } = self
@@ -284,7 +310,7 @@ impl Shared {
             through: cut,
             completes: true,
         };
-        self.store.finish(finish, Some(turn)).await?;
+        self.store.finish(finish, turn).await?;
         Ok(cut)
     }
 
@@ -319,10 +345,11 @@ impl Shared {
             slot: slot.0,
             from: from.map(Into::into),
         };
-        let stream = self.asked(&source)?.tail(request).await;
-        let stream = stream
-            .map_err(|status| source.answered(&status))?
-            .into_inner();
+        let read = Read::Tail(request.clone());
+        let stream = match self.batched(&source, read).await? {
+            Some((outcome, _)) => source.chunk(outcome)?,
+            None => source.chunks(self.asked(&source)?.tail(request).await)?,
+        };
         let End { cut, fork, records } = self
             .drink(&source, stream, slot, copy, Purpose::Repair)
             .await?;
@@ -451,10 +478,11 @@ impl Shared {
             slot: slot.0,
             from: from.map(Into::into),
         };
-        let stream = self.asked(&source)?.fenced_tail(request).await;
-        let stream = stream
-            .map_err(|status| source.answered(&status))?
-            .into_inner();
+        let read = Read::FencedTail(request.clone());
+        let stream = match self.batched(&source, read).await? {
+            Some((outcome, _)) => source.chunk(outcome)?,
+            None => source.chunks(self.asked(&source)?.fenced_tail(request).await)?,
+        };
         self.drink(&source, stream, slot, Copy::Live, Purpose::Fenced)
             .await?;
         Ok(())
@@ -464,7 +492,7 @@ impl Shared {
     async fn drink(
         self: &Arc<Self>,
         source: &Source,
-        mut stream: Streaming<v1::RecordChunk>,
+        mut stream: Chunks,
         slot: Slot,
         copy: Copy,
         purpose: Purpose,
@@ -472,7 +500,7 @@ impl Shared {
         let wrong = |error| source.misspoke(error);
         loop {
             let chunk = stream
-                .message()
+                .try_next()
                 .await
                 .map_err(|status| source.answered(&status))?;
             let chunk = chunk.ok_or_else(|| source.torn())?;
@@ -518,7 +546,7 @@ impl Shared {
 
     /// The owner's digest at a cut.
     pub(crate) async fn digest_of_owner(
-        &self,
+        self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
         attempt: u32,
@@ -532,12 +560,19 @@ impl Shared {
             slot: slot.0,
             cut: Some(cut.into()),
         };
-        let mut peer = self.asked(&source)?;
         let answer = async {
-            let answer = peer.digest(request).await;
-            answer.map_err(|status| source.answered(&status))
+            match self.batched(&source, Read::Digest(request.clone())).await? {
+                Some((Outcome::Digest(digest), _)) => Ok(digest),
+                Some(_) => Err(source.torn()),
+                None => {
+                    let answer = self.asked(&source)?.digest(request).await;
+                    answer
+                        .map(Response::into_inner)
+                        .map_err(|status| source.answered(&status))
+                }
+            }
         };
-        let answer = self.of_its_owner(slot, answer).await?.into_inner();
+        let answer = self.of_its_owner(slot, answer).await?;
         let digest = digest("digest", &answer.digest).map_err(|error| source.misspoke(error))?;
         Ok(DigestAt {
             cut,

@@ -10,7 +10,7 @@ use annulus_proto::{
     convert::{self, PeerStamp},
     v1::{self, peer_server},
 };
-use annulus_ring::{NodeId, Position, SessionId, Slot};
+use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
@@ -26,6 +26,7 @@ use crate::{
     types::simulated,
 };
 
+mod batch;
 pub(crate) mod detour;
 pub(crate) mod fetch;
 pub(crate) mod probe;
@@ -75,6 +76,21 @@ impl PeerService {
                 return Ok((node, held));
             }
         }
+    }
+
+    /// Whether the successor of a failover may read this member's tail.
+    async fn admit_fenced(&self, slot: Slot, source: SourceStamp, wave: u64) -> Result<(), Status> {
+        let judged = self.shared.guard.admit_fenced(slot, source).await;
+        judged.map_err(|refusal| refused(&refusal))?;
+        // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
+        let fenced = self.shared.board.has_fenced(wave);
+        if !fenced {
+            let message = format!(
+                "this node has not fenced and drained handover batch {wave}; retry shortly"
+            );
+            return Err(Status::unavailable(message));
+        }
+        Ok(())
     }
 
     fn source_stamp(
@@ -315,6 +331,50 @@ fn told(held: v1::HeldRecord) -> Result<Told, convert::ConvertError> {
     })
 }
 
+/// Reports a digest that was begun under the epoch `adopted`, and builds the response.
+fn report_digest(
+    shared: &Shared,
+    session: u64,
+    slot: Slot,
+    asker: NodeId,
+    adopted: Epoch,
+    at: DigestAt,
+) -> Result<v1::DigestResponse, Status> {
+    let session = if session == 0 {
+        LIVE
+    } else {
+        SessionId(session)
+    };
+    // A comparison of live copies proves nothing of an epoch that it is older than, and the report
+    // would say that it is not. Said here, as the asker would else wait for a proof that never comes.
+    if session == LIVE && shared.board.adopted_epoch() != adopted {
+        let overtaken = "the epoch changed while the digest was computed; retry";
+        return Err(Status::out_of_range(overtaken));
+    }
+    // Told to the leader from this side too: neither end's word alone is evidence.
+    let board = &shared.board;
+    board.source_digest(session, slot, asker, at);
+    let digest = bytes::Bytes::copy_from_slice(&at.digest);
+    Ok(v1::DigestResponse {
+        digest,
+        records: at.records,
+    })
+}
+
+fn required_cut(cut: Option<v1::Position>) -> Result<Position, Status> {
+    let cut = convert::required("cut", cut).map(Position::from);
+    cut.map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn checked_session(session: u64) -> Result<u64, Status> {
+    if session == 0 {
+        return Err(Status::invalid_argument(
+            "field session is 0, expected a session ID",
+        ));
+    }
+    Ok(session)
+}
+
 fn checked_depth(depth: u32) -> Result<u32, Status> {
     if depth > MAX_DEPTH {
         let message = format!("field depth is {depth}, expected at most {MAX_DEPTH}");
@@ -374,11 +434,7 @@ impl peer_server::Peer for PeerService {
             slot,
             attempt: _,
         } = request.into_inner();
-        if session == 0 {
-            return Err(Status::invalid_argument(
-                "field session is 0, expected a session ID",
-            ));
-        }
+        let session = checked_session(session)?;
         // The wait comes first: a judgement holds for a moment only.
         let turn = self.shared.throttles.turn_out().await;
         let (_, held) = self.judge(stamp, slot, session, true).await?;
@@ -417,16 +473,7 @@ impl peer_server::Peer for PeerService {
         let source = self.source_stamp(stamp, 0, false)?;
         // No conversion begins beside a wave.
         let held = self.shared.coordinates.hold().await;
-        let judged = self.shared.guard.admit_fenced(Slot(slot), source).await;
-        judged.map_err(|refusal| refused(&refusal))?;
-        // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
-        let fenced = self.shared.board.has_fenced(wave);
-        if !fenced {
-            let message = format!(
-                "this node has not fenced and drained handover batch {wave}; retry shortly"
-            );
-            return Err(Status::unavailable(message));
-        }
+        self.admit_fenced(Slot(slot), source, wave).await?;
         let from = from.map(Position::from);
         self.stream(held, None, move |store| {
             Ok((store.tail(Slot(slot), from)?, None))
@@ -558,9 +605,7 @@ impl peer_server::Peer for PeerService {
             attempt: _,
         } = request.into_inner();
         let (asker, _held) = self.judge(stamp, slot, session, false).await?;
-        let cut = convert::required("cut", cut)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (slot, cut) = (Slot(slot), Position::from(cut));
+        let (slot, cut) = (Slot(slot), required_cut(cut)?);
         let adopted = self.shared.board.adopted_epoch();
         let scan = self.shared.scans.acquire().await;
         let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
@@ -570,31 +615,21 @@ impl peer_server::Peer for PeerService {
             .call(move |store| store.digest(slot, Copy::Live, Some(cut)))
             .await
             .map_err(|error| broken(&error))?;
-        let session = if session == 0 {
-            LIVE
-        } else {
-            SessionId(session)
-        };
-        // A comparison of live copies proves nothing of an epoch that it is older than, and the report
-        // would say that it is not. Said here, as the asker would else wait for a proof that never comes.
-        if session == LIVE && self.shared.board.adopted_epoch() != adopted {
-            let overtaken = "the epoch changed while the digest was computed; retry";
-            return Err(Status::out_of_range(overtaken));
-        }
-        // Told to the leader from this side too: neither end's word alone is evidence.
-        let board = &self.shared.board;
-        board.source_digest(session, slot, asker, at);
-        let digest = bytes::Bytes::copy_from_slice(&at.digest);
-        Ok(Response::new(v1::DigestResponse {
-            digest,
-            records: at.records,
-        }))
+        report_digest(&self.shared, session, slot, asker, adopted, at).map(Response::new)
+    }
+
+    async fn read_batch(
+        &self,
+        request: Request<v1::ReadBatchRequest>,
+    ) -> Result<Response<v1::ReadBatchResponse>, Status> {
+        self.serve_batch(request.into_inner())
+            .await
+            .map(Response::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use annulus_ring::Epoch;
     use bytes::Bytes;
 
     use super::*;

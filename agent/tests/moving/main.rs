@@ -8,6 +8,7 @@
 use annulus_agent::Place;
 use annulus_ring::{Epoch, Slot};
 
+mod batching;
 mod begin_empty;
 mod c50_clean_up;
 mod c52_missing_data;
