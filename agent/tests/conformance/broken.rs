@@ -1,13 +1,14 @@
 //! The store in memory, and what a bug makes of it.
 
 use std::sync::{
-    Arc, MutexGuard,
+    Arc, Mutex, MutexGuard,
     atomic::{AtomicU64, Ordering},
 };
 
 use annulus_agent::{
     Copy, Cut, DigestAt, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray, Versions,
     Watermark, digest,
+    store::{Finish, Finished},
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
@@ -24,6 +25,8 @@ pub struct Broken {
     pub disk: Arc<Disk>,
     /// Writes that its disk still takes.
     pub writes: AtomicU64,
+    /// A `finish` that runs only after the next `promote`.
+    pub deferred: Mutex<Option<(Finish, Finished)>>,
 }
 
 /// Who may go on with a call.
@@ -358,6 +361,21 @@ impl RangeStore for Broken {
         self.store().merge(slot, copy, records, through)
     }
 
+    // Bypasses the bugs of `merge` and `mark_complete`, which have checks of their own.
+    fn finish(&self, mut finish: Finish, done: Finished) {
+        finish.completes |= self.has(Bug::FinishAlwaysCompletes);
+        if self.has(Bug::FinishSkipsTheSync) {
+            self.bent().unsynced.push((finish.slot, finish.copy));
+        }
+        match self.bug {
+            Some(Bug::FinishHidesErrors) => self.store().finish(finish, Box::new(|_| done(Ok(())))),
+            Some(Bug::FinishIsOvertaken) if finish.records.len() > 1 => {
+                *self.deferred.lock().unwrap() = Some((finish, done));
+            }
+            _ => self.store().finish(finish, done),
+        }
+    }
+
     fn mark_complete(
         &self,
         slot: Slot,
@@ -499,7 +517,11 @@ impl RangeStore for Broken {
                 bent.marks.insert((*slot, Copy::Live), None);
             }
         }
-        self.store().promote(session, slots)
+        self.store().promote(session, slots)?;
+        if let Some((finish, done)) = self.deferred.lock().unwrap().take() {
+            self.store().finish(finish, done);
+        }
+        Ok(())
     }
 
     fn demote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {

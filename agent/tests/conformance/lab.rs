@@ -33,6 +33,8 @@ pub struct Bent {
     pub values: BTreeMap<(Slot, Bytes), Option<Bytes>>,
     /// Copies in which a record came after a newer one.
     pub disordered: BTreeSet<(Slot, Copy)>,
+    /// Replicas whose watermark a crash loses.
+    pub unsynced: Vec<(Slot, Copy)>,
     /// Positions begin anew.
     pub restarted: bool,
 }
@@ -71,6 +73,7 @@ impl MemoryLab {
             bug: self.bug,
             disk: self.disk(dir),
             writes: AtomicU64::new(writes),
+            deferred: Mutex::default(),
         }
     }
 }
@@ -90,6 +93,9 @@ impl Lab for MemoryLab {
                 Copy::Live | Copy::Retained(_) => None,
             });
             bent.unmarked.extend(staging);
+        }
+        for replica in std::mem::take(&mut bent.unsynced) {
+            bent.marks.insert(replica, None);
         }
         bent.restarted = self.bug == Some(Bug::AssignsPositionsAnew);
         drop(bent);

@@ -25,6 +25,7 @@ mod copies;
 mod crash;
 mod cuts;
 mod digests;
+mod finish;
 mod hidden;
 mod order;
 mod sessions;
@@ -201,6 +202,10 @@ pub const CHECKS: &[Check] = &[
     check("split_is_of_every_copy", "retained replicas are split as live ones are", splits::of_every_copy),
     check("split_only_once", "a split into the current number of slots does nothing, even after a crash", splits::only_once),
     check("split_is_whole_or_not_at_all", "a split is atomic across a crash", splits::whole_or_not_at_all),
+    check("finish_merges_and_marks", "finish stores its records, advances the watermark, and sets the marker only if asked", finish::merges_and_marks),
+    check("finish_needs_a_replica", "finish reports Missing for a replica that does not exist", finish::needs_a_replica),
+    check("finish_is_not_overtaken", "a later call takes effect after a queued finish", finish::is_not_overtaken),
+    check("finish_is_durable", "a finish that reported Ok survives a crash", finish::is_durable),
     check("each_call_twice", "every call is idempotent", again::each_call_twice),
     check("crash_after_each_call", "a call that returned Ok survives a crash", crash::after_each_call),
     check("crash_inside_each_call", "every call is atomic across a crash", crash::inside_each_call),
