@@ -1,7 +1,7 @@
 //! The order of one slot's writes at its owner, and those that are not acknowledged yet.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
 };
 
@@ -175,9 +175,24 @@ impl Lane {
 #[derive(Default)]
 pub(crate) struct Lanes {
     by_slot: RwLock<HashMap<Slot, Arc<Lane>>>,
+    /// Slots in which a write failed, so that their lanes must be opened again.
+    failed: Mutex<BTreeSet<Slot>>,
 }
 
 impl Lanes {
+    pub fn failed(&self) -> MutexGuard<'_, BTreeSet<Slot>> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The existing lanes of these slots.
+    pub fn among(&self, slots: &[Slot]) -> Vec<Arc<Lane>> {
+        let by_slot = self.by_slot.read().unwrap_or_else(PoisonError::into_inner);
+        slots
+            .iter()
+            .filter_map(|slot| by_slot.get(slot).cloned())
+            .collect()
+    }
+
     pub fn of(&self, slot: Slot) -> Arc<Lane> {
         if let Some(lane) = self
             .by_slot

@@ -6,7 +6,10 @@
 //! be acknowledged is pending again, and is sent again, before the slot is served. And the copy may
 //! be older than what this node acknowledged: [`crate::older`].
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use annulus_agent::{
     guard::{Admission, Intent, NodeView, Stamp},
@@ -64,11 +67,19 @@ impl Node {
         }
         // A copy that was never told came whole from its owner, acknowledged.
         let from = acknowledged.unwrap_or(held);
-        let store = self.store.clone();
-        let records = simulated::spawn_blocking(move || store.above(slot, Some(from)))
-            .await
-            .map_err(|error| refuse(Cause::Unavailable(error.to_string())))?
-            .map_err(|error| refuse(error.into()))?;
+        let records = if self
+            .store
+            .highest(slot)
+            .is_some_and(|highest| highest <= from)
+        {
+            Vec::new()
+        } else {
+            let store = self.store.clone();
+            simulated::spawn_blocking(move || store.above(slot, Some(from)))
+                .await
+                .map_err(|error| refuse(Cause::Unavailable(error.to_string())))?
+                .map_err(|error| refuse(error.into()))?
+        };
         let open_ends: Vec<_> = records
             .into_iter()
             .map(|record| Write::new(lane.clone(), record, admission.clone()))
@@ -99,17 +110,27 @@ impl Node {
     /// Follows the view: pending writes of changed slots are stamped anew, owned slots opened.
     pub(crate) async fn follow(self: Arc<Self>) {
         let mut changes = self.guard.changes();
+        let mut previous: Option<Arc<NodeView>> = None;
+        let mut unopened = BTreeSet::new();
         loop {
             let view = changes.borrow_and_update().clone();
-            for lane in self.lanes.all() {
+            let changed = previous
+                .replace(view.clone())
+                .and_then(|previous| changed_slots(&previous, &view));
+            let (lanes, slots) = match changed {
+                Some(slots) => (self.lanes.among(&slots), slots),
+                None => (self.lanes.all(), all_slots(&view).collect()),
+            };
+            for lane in lanes {
                 lane.pending().iter().for_each(|write| self.restamp(write));
             }
             self.look_again(&view);
-            let slots =
-                (0..view.slot_count()).filter_map(|slot| u32::try_from(slot).ok().map(Slot));
-            let owned: Vec<Slot> = slots
-                .filter(|slot| view.owns(*slot) && !self.lanes.of(*slot).is_open(view.reign(*slot)))
-                .collect();
+            unopened.extend(slots.into_iter().filter(|slot| view.owns(*slot)));
+            unopened.append(&mut self.lanes.failed());
+            unopened.retain(|slot| {
+                view.owns(*slot) && !self.lanes.of(*slot).is_open(view.reign(*slot))
+            });
+            let owned: Vec<Slot> = unopened.iter().copied().collect();
             // Members that hang may keep this waiting, and a new view must not wait for them.
             let proven = tokio::select! {
                 biased;
@@ -167,4 +188,28 @@ impl Node {
             }
         }
     }
+}
+
+fn all_slots(view: &NodeView) -> impl Iterator<Item = Slot> {
+    (0..).map(Slot).take(view.slot_count())
+}
+
+/// The slots whose replica sets or ownership term differ between two views. `None` if every slot
+/// must be treated as changed.
+fn changed_slots(old: &NodeView, new: &NodeView) -> Option<Vec<Slot>> {
+    let basis = |view: &NodeView| {
+        (
+            view.own,
+            view.generation(),
+            view.converted,
+            view.slot_count(),
+        )
+    };
+    if basis(old) != basis(new) {
+        return None;
+    }
+    let differs = |slot: &Slot| {
+        old.last_change(*slot) != new.last_change(*slot) || old.reign(*slot) != new.reign(*slot)
+    };
+    Some(all_slots(new).filter(differs).collect())
 }

@@ -290,6 +290,9 @@ impl Node {
 
     fn settle(&self, write: &Arc<Write>, failed: bool) {
         write.lane.settle(write, failed);
+        if failed {
+            self.lanes.failed().insert(write.lane.slot);
+        }
         self.pending.fetch_sub(1, Ordering::Relaxed);
         write.settled.notify_waiters();
     }

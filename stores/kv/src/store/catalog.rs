@@ -155,6 +155,13 @@ pub(super) struct Catalog {
 impl Catalog {
     /// Adds an area, or puts it in the place of its former state.
     pub fn put(&mut self, id: AreaId, area: Area) {
+        // Most updates only move the watermark, which no index depends on.
+        if let Some(known) = self.areas.get_mut(&id)
+            && (known.slot, known.role) == (area.slot, area.role)
+        {
+            *known = area;
+            return;
+        }
         let former = self
             .areas
             .get(&id)
