@@ -19,6 +19,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Status, transport::Channel};
 
+pub(crate) use self::batch::Progress;
 use crate::{
     limits::{self, LimitError, MAX_MESSAGE_BYTES},
     pb::{self, kv_client::KvClient as Stub},

@@ -38,6 +38,7 @@ pub mod metrics;
 pub mod refused;
 pub mod store;
 
+mod backpressure;
 mod lane;
 mod node;
 mod older;

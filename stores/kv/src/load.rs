@@ -40,7 +40,7 @@ use self::{
     history::{History, Values},
     writer::Writer,
 };
-use crate::client::{BatchItem, Error, KvClient, WriteOptions};
+use crate::client::{BatchItem, Error, KvClient, Progress, WriteOptions};
 
 /// Violations kept in words; all are counted.
 const VIOLATIONS_KEPT: usize = 20;
@@ -289,6 +289,7 @@ impl Load {
         // Several owners' messages are under way at once within one call, and several calls keep
         // every owner busy while others answer.
         const CHUNK: usize = 12_000;
+        const CHUNK_BYTES: usize = 16 << 20;
         const AT_ONCE: usize = 3;
         // Once patience was spent on an owner, the rest is not held up by it as long again.
         const SPENT: Duration = Duration::from_secs(1);
@@ -296,10 +297,13 @@ impl Load {
         let begun = Instant::now();
         let (client, values) = (&self.client, &self.values);
         let mut all: Vec<&mut History> = self.histories.iter_mut().flatten().collect();
+        all.sort_by_cached_key(|history| client.write_order(&history.key));
         let keys = all.len();
+        let chunk_keys = CHUNK.min(CHUNK_BYTES / self.config.value_bytes);
+        let progress = &Progress::default();
         let gave_up = AtomicBool::new(false);
         let gave_up = &gave_up;
-        let chunks = all.chunks_mut(CHUNK).map(|chunk| async move {
+        let chunks = all.chunks_mut(chunk_keys).map(|chunk| async move {
             let mut items = Vec::with_capacity(chunk.len());
             let mut writes = Vec::with_capacity(chunk.len());
             for history in chunk.iter_mut() {
@@ -324,7 +328,7 @@ impl Load {
             let tell = |count| {
                 written.fetch_add(count, Relaxed);
             };
-            let results = client.batch_while(&items, options, Some(patience), &tell);
+            let results = client.batch_while(&items, options, Some(patience), progress, &tell);
             let results = results.await;
             let (mut unknown, mut first) = (0, None);
             for ((history, write), result) in chunk.iter_mut().zip(writes).zip(results) {

@@ -16,12 +16,12 @@ use annulus_client::Dial;
 use annulus_daemon::Health;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
 use futures::FutureExt;
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use annulus_client::Channels;
 
-use crate::{lane::Lanes, metrics::Metrics, older::Found, peers::Link, store::Store};
+use crate::{backpressure, lane::Lanes, metrics::Metrics, older::Found, peers::Link, store::Store};
 
 /// Settings of the data path.
 #[derive(Default)]
@@ -73,6 +73,8 @@ pub(crate) struct Node {
     pub metrics: Metrics,
     /// Writes not acknowledged yet.
     pub pending: AtomicUsize,
+    /// Room for batched writes; see [`backpressure`].
+    pub batch_window: Semaphore,
     pub health: Health,
     links: RwLock<HashMap<NodeId, Arc<Link>>>,
     tasks: TaskTracker,
@@ -94,6 +96,7 @@ impl Node {
             lanes: Lanes::default(),
             metrics: Metrics::default(),
             pending: AtomicUsize::new(0),
+            batch_window: Semaphore::new(backpressure::WINDOW),
             links: RwLock::default(),
             tasks: TaskTracker::new(),
             health: Health::new(stop.clone()),

@@ -33,8 +33,9 @@ use crate::{
     write::Write,
 };
 
-/// Writes and payload bytes of one message.
-const MESSAGE_ITEMS: usize = 1_000;
+/// Writes and payload bytes of one message. It takes as many writes as a local commit, so that
+/// replication keeps up with the owner.
+const MESSAGE_ITEMS: usize = 4_096;
 const MESSAGE_BYTES: usize = 2 << 20;
 /// Writes and payload bytes that wait for one peer before acknowledged ones are left to repair.
 const QUEUE_ITEMS: usize = 32_768;
@@ -72,14 +73,20 @@ struct Queue {
     later: VecDeque<(Instant, Arc<Write>)>,
     /// Payload bytes of both.
     bytes: usize,
+    /// Pushes before the queue may be shortened again. Shortening can leave it over its limits, and
+    /// repeating that at every push would take quadratic time.
+    shorten_after: usize,
 }
 
 impl Queue {
     fn push(&mut self, write: Arc<Write>) {
         self.bytes += write.record.payload_bytes();
         self.ready.push_back(write);
-        if self.ready.len() + self.later.len() > QUEUE_ITEMS || self.bytes > QUEUE_BYTES {
+        self.shorten_after = self.shorten_after.saturating_sub(1);
+        let full = self.ready.len() + self.later.len() > QUEUE_ITEMS || self.bytes > QUEUE_BYTES;
+        if full && self.shorten_after == 0 {
             self.shorten();
+            self.shorten_after = self.ready.len() / 64;
         }
     }
 

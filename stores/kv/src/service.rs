@@ -423,9 +423,15 @@ impl Kv for KvService {
             Ok(head)
         });
         let mut results = vec![None; items.len()];
-        match head {
+        let admitted = async {
+            let head = head?;
+            let permit = self.0.admit_batch(&items, head.deadline).await?;
+            Ok::<_, Refused>((head, permit))
+        }
+        .await;
+        match admitted {
             Err(refused) => results.fill(Some(Err(refused))),
-            Ok(head) => {
+            Ok((head, _permit)) => {
                 let mut by_slot: std::collections::BTreeMap<Place, Vec<(usize, Item)>> =
                     std::collections::BTreeMap::new();
                 for (ordinal, item) in items.into_iter().enumerate() {

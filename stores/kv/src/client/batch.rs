@@ -1,10 +1,14 @@
 //! Many writes at once, in one message an owner.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use annulus_client::{Deadline, Stamp, Target};
 use annulus_ring::{
-    Endpoint, Epoch, NodeId,
+    Endpoint, Epoch, NodeId, Slot,
     forward::{Hint, MAX_HOPS},
 };
 use annulus_util::Backoff;
@@ -42,6 +46,22 @@ enum Came {
     Over(Error),
 }
 
+/// When a write was last acknowledged. The concurrent calls of a bulk load share one, so that a call
+/// does not give up while it is queued behind the others.
+#[derive(Default)]
+pub(crate) struct Progress(Mutex<Option<Instant>>);
+
+impl Progress {
+    fn record(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    fn idle_since(&self, started: Instant) -> Instant {
+        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        last.map_or(started, |last| last.max(started))
+    }
+}
+
 impl KvClient {
     /// Makes many writes; one result each, in order. Not atomic, and writes of one key are in the
     /// order of the list only where all go well: do not list a key twice.
@@ -53,7 +73,8 @@ impl KvClient {
         items: &[BatchItem],
         options: WriteOptions,
     ) -> Vec<Result<Written, Error>> {
-        self.batch_while(items, options, None, &|_| {}).await
+        self.batch_while(items, options, None, &Progress::default(), &|_| {})
+            .await
     }
 
     /// [`Self::batch`] that also gives up when nothing was acknowledged for `patience`, and calls
@@ -63,10 +84,18 @@ impl KvClient {
         items: &[BatchItem],
         options: WriteOptions,
         patience: Option<Duration>,
+        progress: &Progress,
         tell: &(dyn Fn(usize) + Sync),
     ) -> Vec<Result<Written, Error>> {
         let last = Deadline::from(options.deadline.unwrap_or(self.deadline)).at();
-        let mut progress = Instant::now();
+        let started = Instant::now();
+        let next_deadline = &|| {
+            patience.map_or(last, |patience| {
+                last.min(progress.idle_since(started) + patience)
+            })
+        };
+        // Attempts that may have been applied; a later rejection does not undo them.
+        let mut unknown = BTreeMap::new();
         let mut results: Vec<Option<Result<Written, Error>>> = items
             .iter()
             .map(|item| limits::check_write(&item.key, item.value.as_deref()).err())
@@ -75,7 +104,7 @@ impl KvClient {
         let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
         let mut hints = Hints::new();
         loop {
-            let deadline = patience.map_or(last, |patience| last.min(progress + patience));
+            let deadline = next_deadline();
             let left: Vec<usize> = (0..items.len())
                 .filter(|place| is_open(results[*place].as_ref()))
                 .collect();
@@ -90,7 +119,8 @@ impl KvClient {
                 }
             };
             let mut rounds = stream::iter(lots)
-                .map(|lot| async move {
+                .map(|mut lot| async move {
+                    lot.target.deadline = next_deadline();
                     let came = self.send_lot(items, &lot).await;
                     (lot, came)
                 })
@@ -101,7 +131,7 @@ impl KvClient {
                 let written = came.iter().filter(|came| matches!(came, Came::Written(_)));
                 let written = written.count();
                 if written > 0 {
-                    progress = Instant::now();
+                    progress.record();
                     tell(written);
                 }
                 let Lot { target, places } = lot;
@@ -124,7 +154,7 @@ impl KvClient {
             let again = results
                 .iter()
                 .any(|result| goes_on(result.as_ref(), options.idempotent));
-            let deadline = patience.map_or(last, |patience| last.min(progress + patience));
+            let deadline = next_deadline();
             let pause = backoff.next_ceiling();
             if !again || Instant::now() + pause >= deadline {
                 break;
@@ -141,10 +171,17 @@ impl KvClient {
                 // What is sent now has no time for an answer, and would be told as unknown.
                 break;
             }
-            for result in &mut results {
-                if goes_on(result.as_ref(), options.idempotent) {
-                    *result = None;
+            for (place, result) in results.iter_mut().enumerate() {
+                if goes_on(result.as_ref(), options.idempotent)
+                    && let Some(Err(Error::Unknown(text))) = result.take()
+                {
+                    unknown.insert(place, text);
                 }
+            }
+        }
+        for (place, text) in unknown {
+            if let Some(Err(error)) = &mut results[place] {
+                *error = Error::Unknown(text);
             }
         }
         results
@@ -163,6 +200,12 @@ impl KvClient {
         worth_it.then(|| named.clone())
     }
 
+    /// Sort key for bulk writes. A node stores a slot's records together, so writes that are grouped
+    /// by slot rewrite far fewer pages.
+    pub(crate) fn write_order(&self, key: &[u8]) -> Option<Slot> {
+        self.ring().lookup(key).ok().map(|route| route.slot)
+    }
+
     /// The open writes by owner, in messages within the limits.
     async fn lots(
         &self,
@@ -177,7 +220,9 @@ impl KvClient {
             .map_err(|error| error.to_string())?;
         let mut lots: Vec<Lot> = Vec::new();
         let mut open: BTreeMap<(NodeId, Endpoint, u8), (usize, usize)> = BTreeMap::new();
-        for place in places {
+        let mut places = places.to_vec();
+        places.sort_by_cached_key(|place| self.write_order(&items[*place].key));
+        for place in &places {
             let item = &items[*place];
             let route = self
                 .ring()

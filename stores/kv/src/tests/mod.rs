@@ -2,5 +2,6 @@
 
 mod cluster;
 mod older;
+mod overload;
 mod paths;
 mod stories;
