@@ -45,6 +45,12 @@ pub(crate) struct Batches {
     pub succeeded: BTreeMap<u64, Vec<NodeId>>,
 }
 
+impl Batches {
+    fn len(&self) -> usize {
+        self.sealed.len() + self.confirmed.len() + self.fenced.len() + self.succeeded.len()
+    }
+}
+
 /// A report, whole or what changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct News {
@@ -172,11 +178,17 @@ impl Board {
 
     /// Forgets the batches that are over.
     pub(crate) fn keep_batches(&self, is_open: impl Fn(&u64) -> bool) {
-        let batches = &mut self.facts().batches;
+        let mut facts = self.facts();
+        let batches = &mut facts.batches;
+        let before = batches.len();
         batches.sealed.retain(|id, _| is_open(id));
         batches.confirmed.retain(|id, _| is_open(id));
         batches.fenced.retain(&is_open);
         batches.succeeded.retain(|id, _| is_open(id));
+        if batches.len() < before {
+            facts.news = true;
+            self.changed.notify_one();
+        }
     }
 
     pub(crate) fn released(&self, session: SessionId, slots: &[Slot]) {
@@ -251,6 +263,10 @@ impl Board {
             drop(facts);
             self.changed.notify_one();
         }
+    }
+
+    pub(crate) fn behind_count(&self) -> u32 {
+        self.facts().behind
     }
 
     /// Owners that this node cannot reach itself.
@@ -394,6 +410,17 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn the_end_of_a_batch_is_reported() {
+        let board = Board::default();
+        board.progress(|batches| batches.fenced.extend([1]));
+        board.take(false);
+        board.keep_batches(|_| true);
+        assert_eq!(board.changed(false).now_or_never(), None);
+        board.keep_batches(|_| false);
+        assert_eq!(board.changed(false).now_or_never(), Some(true));
+    }
 
     #[test]
     fn a_new_link_is_told_everything_and_an_open_one_the_news() {

@@ -189,3 +189,59 @@ async fn nobody_waits_for_a_silent_owner_once_another_reigns() {
         live(ring.node("b"), SLOT)
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_end_out_of_order_and_a_stale_directive_changes_no_seal() {
+    let ring = three().await;
+    let direct = |ids: &[u64], last_wave| {
+        let mut waves = ids.iter().map(|id| v1::Wave {
+            id: *id,
+            owner: ["a", "b"][*id as usize - 1].into(),
+            successor: ["b", "a"][*id as usize - 1].into(),
+            slots: vec![*id as u32 - 1],
+            silent_owner: true,
+            ..Default::default()
+        });
+        let directive = v1::Directive {
+            wave: waves.next(),
+            more_waves: waves.collect(),
+            last_wave,
+            ..Default::default()
+        };
+        ring.leader.direct("g", directive);
+    };
+    let guard = &ring.node("g").guard;
+    let sealed = async || {
+        let (view, mut sealed) = (guard.view(), Vec::new());
+        for slot in [0, 1].map(annulus_ring::Slot) {
+            sealed.push(
+                guard
+                    .confirm_reign(slot, view.reign(slot), view.epoch())
+                    .await
+                    .is_err(),
+            );
+        }
+        sealed
+    };
+    let reaches = async |wanted: [bool; 2]| {
+        let wait = async {
+            while sealed().await != wanted {
+                ring.some_renewals("g").await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(20), wait)
+            .await
+            .unwrap();
+    };
+    direct(&[1, 2], 2);
+    reaches([true, true]).await;
+    direct(&[1], 2);
+    reaches([true, false]).await;
+    for (ids, last_wave) in [(&[][..], 1), (&[1, 2], 2)] {
+        direct(ids, last_wave);
+        ring.some_renewals("g").await;
+        assert_eq!(sealed().await, [true, false]);
+    }
+    direct(&[], 2);
+    reaches([false, false]).await;
+}
