@@ -71,6 +71,8 @@ enum Next {
     Wait,
     /// Look again then, or when they change.
     Until(Instant),
+    /// Look again when the ring is resumed.
+    Paused,
     /// Look again at once.
     Now,
 }
@@ -123,14 +125,8 @@ impl Gain {
         Copy::Staging(self.session)
     }
 
-    pub(super) async fn run(mut self) {
-        let mut views = self.shared.guard.changes();
-        let mut directives = self.shared.directive.subscribe();
-        let mut doubts = self.shared.doubts.subscribe();
+    pub(super) async fn run(mut self, wake: Arc<tokio::sync::Notify>) {
         loop {
-            doubts.mark_unchanged();
-            views.mark_unchanged();
-            directives.mark_unchanged();
             let view = self.shared.guard.view();
             let running = view.session() == Some(self.session);
             let step = view.step().filter(|step| running && *step < Step::Switched);
@@ -140,8 +136,10 @@ impl Gain {
             let done = if self.shared.doubts.take(self.session, self.slot) {
                 let begun = self.begin_anew().await;
                 begun.map(|()| Next::Now).map_err(FetchError::from)
-            } else if step < Step::Copying || (paused && !self.complete) {
+            } else if step < Step::Copying {
                 Ok(Next::Wait)
+            } else if paused && !self.complete {
+                Ok(Next::Paused)
             } else if terms.is_cache() {
                 // Warmed up while the step lasts; nothing is compared, and nothing merged up to.
                 if self.complete || !terms.copies || step > Step::Copying {
@@ -169,6 +167,11 @@ impl Gain {
             };
             let until = match next {
                 Next::Now => continue,
+                Next::Paused => {
+                    let mut directives = self.shared.directive.subscribe();
+                    drop(directives.wait_for(|directive| !directive.paused).await);
+                    continue;
+                }
                 Next::Until(at) => Some(at),
                 Next::Wait => None,
             };
@@ -180,9 +183,7 @@ impl Gain {
             };
             tokio::select! {
                 biased;
-                changed = views.changed() => if changed.is_err() { return },
-                changed = directives.changed() => if changed.is_err() { return },
-                changed = doubts.changed() => if changed.is_err() { return },
+                () = wake.notified() => {}
                 () = timer => {}
             }
         }
@@ -199,7 +200,7 @@ impl Gain {
             copied = self.copy_whole() => copied,
             Ok(_) = directives.wait_for(|directive| directive.paused) => {
                 debug!(slot = %self.slot, session = %self.session, "slot transfer is waiting: the ring is paused");
-                return Ok(Next::Wait);
+                return Ok(Next::Paused);
             }
         };
         match copied {

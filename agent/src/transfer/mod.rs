@@ -20,6 +20,7 @@ mod failover;
 mod handover;
 mod repair;
 mod usage;
+mod wake;
 
 pub(crate) use catch_up::tend;
 pub(crate) use cleanup::release;
@@ -37,6 +38,7 @@ pub(crate) struct Work {
 struct Running {
     id: SessionId,
     stop: CancellationToken,
+    wakers: wake::Wakers,
     gains: BTreeMap<Slot, tokio::task::JoinHandle<()>>,
 }
 
@@ -59,11 +61,17 @@ impl Work {
         holding: Option<&Holding>,
         kept: Option<SessionId>,
     ) {
-        let stop = self.shared.stop.child_token();
-        let running = self.session.get_or_insert_with(|| Running {
-            id: session,
-            stop,
-            gains: BTreeMap::new(),
+        let running = self.session.get_or_insert_with(|| {
+            let (stop, wakers) = (self.shared.stop.child_token(), wake::Wakers::default());
+            let waking = wakers.clone().run(self.shared.clone());
+            self.tasks
+                .spawn(stop.clone().run_until_cancelled_owned(waking));
+            Running {
+                id: session,
+                stop,
+                wakers,
+                gains: BTreeMap::new(),
+            }
         });
         debug_assert_eq!(
             running.id, session,
@@ -77,11 +85,11 @@ impl Work {
             return;
         }
         let gain = copy::Gain::new(self.shared.clone(), session, slot, holding, kept);
-        let stop = running.stop.clone();
+        let (stop, wake) = (running.stop.clone(), running.wakers.of(slot));
         let task = self.tasks.spawn(async move {
             // Dropped half way at worst: what was merged stays merged, and no call of the store
             // is torn, as it ends on its own thread.
-            let _over = stop.run_until_cancelled(gain.run()).await;
+            let _over = stop.run_until_cancelled(gain.run(wake)).await;
         });
         running.gains.insert(slot, task);
     }

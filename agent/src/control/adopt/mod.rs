@@ -36,6 +36,7 @@ use crate::{
 
 mod convert;
 mod direct;
+mod owners;
 mod seals;
 
 /// How long after a failure of the disk the same thing is tried again.
@@ -102,8 +103,10 @@ pub(crate) struct Adopter {
     retry: Option<Wait<()>>,
     /// The copies were given new names since the last ack: the leader forgot what it knew of them.
     renamed: bool,
-    /// The store was searched for leftover staging. None appears until the next transition.
-    scanned: bool,
+    /// The session, step and own handle for which staging replicas and transfers are set up.
+    reconciled: Option<(Option<SessionId>, Option<Step>, Option<Handle>)>,
+    /// Replicas with a new term since the last acknowledgment. `None` if more than owners changed.
+    new_terms: Option<BTreeSet<Slot>>,
 }
 
 #[derive(Clone)]
@@ -128,7 +131,8 @@ impl Adopter {
             seals: seals::Seals::default(),
             retry: None,
             renamed: false,
-            scanned: false,
+            reconciled: None,
+            new_terms: None,
         }
     }
 
@@ -286,6 +290,7 @@ impl Adopter {
             Some(from) => {
                 // Its slots have other numbers.
                 self.drains.clear();
+                (self.new_terms, self.reconciled) = (None, None);
                 self.convert(from, &view).await
             }
             None => self.swap(&view).await,
@@ -307,7 +312,10 @@ impl Adopter {
             .map(|member| member.handle);
         self.remember_cut(view).await?;
         let mut unheld = BTreeSet::new();
-        if let Some(own) = own {
+        if !self.prepare_owners(view, own).await?
+            && let Some(own) = own
+        {
+            self.reconciled = None;
             unheld = self.prepare(view, own, known.held).await?;
         }
         for slot in unheld.difference(&self.unheld) {
@@ -466,14 +474,13 @@ impl Adopter {
         };
         let known = self.shared.identity.get();
         let epoch = view.epoch();
-        let mut held = self.held().await?;
-        let lost = own
-            .map(|own| view.told().given_up(own, &held))
-            .unwrap_or_default();
-        if !lost.is_empty() {
-            self.retain(lost, epoch).await?;
-            held = self.held().await?;
-        }
+        let behind = match self.new_terms.take() {
+            Some(slots) => {
+                let lacking = self.lacking_base(&view, Vec::from_iter(slots)).await?;
+                self.shared.board.behind_count().max(lacking.len() as u32)
+            }
+            None => self.retain_unassigned(&view, own).await?,
+        };
         // Before the ack is synced, so that a failure here is made up for with it.
         self.joint(&view, own).await?;
         let snapshot = view.lookup.snapshot().clone();
@@ -484,17 +491,14 @@ impl Adopter {
             known.cluster_id = Some(cluster_id);
         })
         .await?;
-        if !held.retained.is_empty() {
-            self.note_retained().await?;
-        }
         let changed = changed_since(&view.last_changes, known.adopted)
             .into_iter()
             .collect();
         self.shared.board.outlive(&changed);
         // With the ack of the epoch that began a reign, not a look later.
-        let behind = own.map_or(0, |own| view.told().behind(own, &held));
         self.shared.board.behind(behind);
         self.shared.board.adopted(epoch);
+        self.new_terms = Some(BTreeSet::new());
         self.shared
             .metrics
             .epoch
@@ -510,6 +514,26 @@ impl Adopter {
             self.shared.rejected.notify_one();
         }
         Ok(())
+    }
+
+    /// Retains the replicas that `view` took away, and returns how many of the others lag.
+    async fn retain_unassigned(
+        &mut self,
+        view: &View,
+        own: Option<Handle>,
+    ) -> Result<u32, StepError> {
+        let mut held = self.held().await?;
+        let lost = own
+            .map(|own| view.told().given_up(own, &held))
+            .unwrap_or_default();
+        if !lost.is_empty() {
+            self.retain(lost, view.epoch()).await?;
+            held = self.held().await?;
+        }
+        if !held.retained.is_empty() {
+            self.note_retained().await?;
+        }
+        Ok(own.map_or(0, |own| view.told().behind(own, &held)))
     }
 
     /// Keeps copies that nobody reads any more, apart from those that are read.
@@ -593,10 +617,10 @@ impl Adopter {
             .as_ref()
             .map(|transition| SessionId::from(transition.id));
         let step = transition.as_ref().map(|transition| transition.step);
-        if session.is_none() && self.session.is_none() && self.scanned {
+        if self.reconciled == Some((session, step, own)) {
             return Ok(());
         }
-        self.scanned = false;
+        self.reconciled = None;
         if session != self.session {
             self.work.close_session().await;
             self.shared.board.session(session);
@@ -608,7 +632,6 @@ impl Adopter {
                 self.gone.entry(over).or_insert(view.epoch());
             }
         }
-        self.scanned = true;
         if let (Some(session), Some(own), Some(step)) = (session, own, step)
             && step < Step::Switched
         {
@@ -617,6 +640,7 @@ impl Adopter {
         } else {
             self.work.close_session().await;
         }
+        self.reconciled = Some((session, step, own));
         Ok(())
     }
 
