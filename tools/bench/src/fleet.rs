@@ -3,6 +3,10 @@
 //! `ANNULUS_BIN` names the binary to measure. If `ANNULUS_BASELINE` names another, the join and
 //! the drain are repeated with it and the times are compared.
 
+mod agents;
+mod lightweight;
+mod views;
+
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -26,6 +30,7 @@ use crate::{
 };
 
 const RING: &str = "fleet";
+const ZONES: [&str; 3] = ["z1", "z2", "z3"];
 /// The default time after which an unresponsive node is down, in seconds.
 const DETECTION: f64 = 10.0;
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -42,6 +47,9 @@ pub fn measure(report: &mut Report, _quick: bool) {
             if report.wants(group) {
                 changes(report, size, &binary, baseline.as_deref()).await;
             }
+        }
+        if report.wants("1000") {
+            lightweight::measure(report, &binary).await;
         }
         if report.wants("pause") {
             pause(report, &binary).await;
@@ -166,20 +174,31 @@ struct Fleet {
 
 impl Fleet {
     async fn start(binary: &Path, size: usize) -> Self {
+        let (mut cluster, dir) = Self::control_plane(binary).await;
+        let names: Vec<_> = (0..size).map(node).collect();
+        let zones = ZONES.into_iter().cycle();
+        let nodes: Vec<_> = names.iter().map(String::as_str).zip(zones).collect();
+        cluster.bootstrap(RING, &nodes).await;
+        cluster.add_nodes(RING, &[("spare", "z2")]).await;
+        Self::connect(cluster, dir).await
+    }
+
+    /// Three servers with an empty ring, and the directory that links to their binary.
+    async fn control_plane(binary: &Path) -> (Cluster, tempfile::TempDir) {
         let dir = tempfile::tempdir().expect("a directory");
         let link = dir.path().join(moving::ANNULUS);
         std::os::unix::fs::symlink(binary, &link).expect("a link to the binary");
-        let mut cluster = Cluster::start(link.to_str().expect("a UTF-8 path")).await;
-        let names: Vec<_> = (0..size).map(node).collect();
-        let zones = ["z1", "z2", "z3"].into_iter().cycle();
-        let nodes: Vec<_> = names.iter().map(String::as_str).zip(zones).collect();
+        let cluster = Cluster::start(link.to_str().expect("a UTF-8 path")).await;
         let plan = RingPlan {
             slot_bits: 14,
             soak: "0s",
             ..RingPlan::small(RING)
         };
-        cluster.founded_ring(plan, &nodes).await;
-        cluster.add_nodes(RING, &[("spare", "z2")]).await;
+        cluster.create_ring(plan).await;
+        (cluster, dir)
+    }
+
+    async fn connect(cluster: Cluster, dir: tempfile::TempDir) -> Self {
         let client = KvClient::new(cluster.client(RING).await);
         Self {
             keys: moving::keys(&client),

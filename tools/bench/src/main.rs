@@ -1,6 +1,6 @@
 //! `cargo run --release -p annulus-bench -- ring`: every figure that the ring promises; `-- moving`:
 //! what clients feel of a hand-over and of a join, on real processes; `-- watch`: from a commit to
-//! everybody who watches; `-- fleet`: join, drain and failover at 6 and 120 nodes.
+//! everybody who watches; `-- fleet`: join, drain and failover at 6, 120 and 1,000 nodes.
 //!
 //! One table: what was measured, the goal, their ratio, and MET or MISSED. Times are compared
 //! within one run, by interleaved repetitions and their medians, as machines are noisy.
@@ -9,7 +9,9 @@
 #![allow(missing_docs)]
 
 mod bound;
+mod bulk;
 mod bytes;
+mod commit;
 mod crowd;
 mod etcd;
 mod fleet;
@@ -29,10 +31,11 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|fleet [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|fleet|commit|bulk [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch: '2 KB to 1000', '250 KB to 10000' and the like;
-  of fleet: six 120 pause
+  of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
+  of commit: latency throughput killed frozen; of bulk: sizes in MB
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
 
 /// Measures one group of rows; quickly, if asked.
@@ -48,6 +51,8 @@ fn main() {
         Some("ring") => None,
         Some("moving") => Some(moving::measure),
         Some("fleet") => Some(fleet::measure),
+        Some("commit") => Some(commit::measure),
+        Some("bulk") => Some(bulk::measure),
         Some("watch") => Some(watch::measure),
         Some(crowd::NAME) => crowd::read(arguments),
         Some(floor::NAME) => {

@@ -5,13 +5,13 @@
 mod support;
 
 use annulus_proto::v1;
-pub use support::{Admin, Agent, create, found, hello};
+pub use support::{Admin, Agent, channel, create, found, hello};
 
 /// The only ring that they know.
 pub const RING: &str = "r";
 
 pub fn admin(endpoint: &str) -> Admin {
-    Admin::new(support::channel(endpoint))
+    Admin::new(channel(endpoint))
 }
 
 pub async fn epoch(admin: &Admin) -> u64 {
