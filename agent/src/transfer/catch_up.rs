@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Copies repaired or compared at once. They share syncs.
-const AT_ONCE: usize = 32;
+const AT_ONCE: usize = 128;
 /// Between a new view and the look at live copies. Ranges that it handed over get their new owner's first writes
 /// now; those would wait for the disk behind the repair that joins the reign.
 const CALM: std::time::Duration = std::time::Duration::from_millis(25);

@@ -10,7 +10,7 @@ use tracing::{debug, warn};
 use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
 /// Slots brought up to F at once.
-const AT_ONCE: usize = 16;
+const AT_ONCE: usize = 128;
 /// Pauses between tries; a seal refuses writes meanwhile, so they stay short.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 

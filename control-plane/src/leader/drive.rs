@@ -31,6 +31,8 @@ const BEAT: Duration = Duration::from_millis(100);
 const BATCH_BEAT: Duration = Duration::from_millis(5);
 /// Rests between two looks so many times as long as the last look took: many reports are one look.
 const REST: u32 = 4;
+/// The rest per running batch. After each look, every agent's stream rebuilds its directive.
+const REST_PER_BATCH: Duration = Duration::from_micros(40);
 /// A shorter rest than this is none: ranges that are being handed over wait for it, and the timer
 /// would make it as long.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
@@ -67,7 +69,7 @@ struct Pace {
     since: Instant,
     in_flight: bool,
     planning: bool,
-    has_batches: bool,
+    batches: u32,
     /// What planning came to, until it is proposed or of no use any more.
     planned: Option<Planned>,
     not_before: Instant,
@@ -112,7 +114,11 @@ pub(crate) async fn run(context: Arc<Context>) {
     loop {
         let began = Instant::now();
         driver.look(news);
-        let rest = began.elapsed() * REST;
+        let rest = match driver.rings.values().map(|pace| pace.batches).sum() {
+            0_u32 => began.elapsed() * REST,
+            // Sealed slots wait for the next look.
+            batches => began.elapsed() + REST_PER_BATCH * batches,
+        };
         if rest >= SHORTEST_REST {
             tokio::select! {
                 biased;
@@ -153,7 +159,7 @@ impl Driver {
         let waits = self
             .rings
             .values()
-            .filter_map(|pace| match pace.has_batches {
+            .filter_map(|pace| match pace.batches > 0 {
                 true => Some(BATCH_BEAT),
                 false => (pace.not_before > now).then(|| pace.not_before - now),
             });
@@ -239,7 +245,7 @@ impl Driver {
                 since: now - interval,
                 in_flight: false,
                 planning: false,
-                has_batches: false,
+                batches: 0,
                 planned: None,
                 not_before: now,
             });
@@ -251,7 +257,7 @@ impl Driver {
             let rests = pace.in_flight || now < pace.not_before;
             let due = self.context.node.shared().read(|state, _| {
                 let ring = state.rings.get(&name)?;
-                pace.has_batches = !ring.waves.is_empty();
+                pace.batches = ring.waves.len() as u32;
                 self.context.links.with_reports(&name, |reports| {
                     if rests {
                         // Links tell their nodes what follows from this look.
@@ -264,7 +270,7 @@ impl Driver {
             match due {
                 Some((Next::Propose(command), _)) if paced && may_wait(&command) => {
                     // Running batches keep slots sealed, so their commits must not wait with it.
-                    pace.not_before = if pace.has_batches {
+                    pace.not_before = if pace.batches > 0 {
                         now
                     } else {
                         pace.since + interval
