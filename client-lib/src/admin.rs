@@ -41,6 +41,7 @@ use crate::{
 mod changes;
 mod error;
 mod failover;
+mod pauses;
 mod plans;
 mod upgrade;
 
@@ -67,7 +68,7 @@ pub struct AdminConfig {
     /// Lower it to pass a black hole faster, at the price of more doubled calls.
     pub patience: Duration,
     /// Ceilings of the pauses after every server failed: first and largest. Default 100 ms
-    /// and 1 s.
+    /// and 1 s. Pauses start at half the first and grow more slowly during an election.
     pub pause: (Duration, Duration),
     /// Seed of request ids, jitter and order; only for simulations that run twice.
     pub seed: Option<u64>,

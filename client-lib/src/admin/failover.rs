@@ -8,7 +8,6 @@ use std::{
 
 use annulus_proto::grpc::STANDARD_ERRORS;
 use annulus_ring::Endpoint;
-use annulus_util::Backoff;
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
@@ -18,6 +17,7 @@ use tonic::{Request, Response, Status, metadata::MetadataValue};
 use super::{
     AdminClient, AdminError, Wire,
     error::{NOT_INITIALISED, Verdict, judge},
+    pauses::Pauses,
 };
 use crate::deadline::Deadline;
 
@@ -132,7 +132,8 @@ impl AdminClient {
         call: &Call<'_>,
     ) -> Result<(Endpoint, AnyResponse), AdminError> {
         let deadline = Deadline::from(self.config.deadline);
-        let mut backoff = Backoff::new(self.config.pause.0, self.config.pause.1);
+        let started = Instant::now();
+        let mut pauses = Pauses::new(self.config.pause);
         let mut tried = Tried::default();
         let mut under_way = FuturesUnordered::new();
         let mut busy: Vec<Endpoint> = Vec::new();
@@ -165,7 +166,8 @@ impl AdminClient {
                     if !queue.is_empty() {
                         next_at = Some(Instant::now());
                     } else if next_at.is_none() && rounds < manner.rounds(&tried) {
-                        next_at = Some(Instant::now() + self.chance.up_to(backoff.next_ceiling()));
+                        let ceiling = pauses.next_ceiling(started.elapsed(), tried.running);
+                        next_at = Some(Instant::now() + self.chance.up_to(ceiling));
                     } else if next_at.is_none() && under_way.is_empty() {
                         return Err(tried.into_error(manner));
                     }

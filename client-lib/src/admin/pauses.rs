@@ -1,0 +1,46 @@
+//! How long a call waits after every server has failed.
+
+use std::time::Duration;
+
+use annulus_util::Backoff;
+
+pub(super) struct Pauses {
+    backoff: Backoff,
+    shortest: Duration,
+}
+
+impl Pauses {
+    pub(super) fn new((first, largest): (Duration, Duration)) -> Self {
+        Self {
+            backoff: Backoff::new(first, largest),
+            shortest: first / 2,
+        }
+    }
+
+    /// A running server that cannot serve a call is usually waiting for an election. Doubling
+    /// could oversleep it by its whole length, so the pause is then an eighth of the time waited.
+    pub(super) fn next_ceiling(&mut self, waited: Duration, server_running: bool) -> Duration {
+        let ceiling = self.backoff.next_ceiling();
+        if server_running {
+            ceiling.min((waited / 8).max(self.shortest))
+        } else {
+            ceiling
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_stay_short_during_an_election_and_double_when_no_server_runs() {
+        let ms = Duration::from_millis;
+        let ceilings = |running| {
+            let mut pauses = Pauses::new((ms(100), ms(1_000)));
+            [0, 100, 400, 800, 20_000].map(|waited| pauses.next_ceiling(ms(waited), running))
+        };
+        assert_eq!(ceilings(true), [50, 50, 50, 100, 1_000].map(ms));
+        assert_eq!(ceilings(false), [100, 200, 400, 800, 1_000].map(ms));
+    }
+}
