@@ -145,17 +145,14 @@ impl Client {
     /// one is set; [`LookupError::NoOwner`] where the range has no owner.
     #[inline(always)]
     pub fn lookup(&self, key: &[u8]) -> Result<Route, LookupError> {
-        Route::find(self.shared.current.swap(), key).map_err(|error| self.why(error))
+        Route::find(&self.shared.current, key)
     }
 
-    /// Nothing is found where nothing is held, and where what is held is withheld.
+    /// Why no table is published.
     #[cold]
-    pub(crate) fn why(&self, error: LookupError) -> LookupError {
-        let withheld = || self.shared.current.is_withheld();
-        match error {
-            LookupError::NoSnapshot if withheld() => LookupError::TooOld,
-            error => error,
-        }
+    #[inline]
+    pub(crate) fn no_table(&self) -> LookupError {
+        self.shared.current.no_table()
     }
 
     /// A cached way in for one thread's hot loop.

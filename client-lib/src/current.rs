@@ -16,10 +16,9 @@ use annulus_proto::{
 use annulus_ring::{
     Checksum, ClusterId, Epoch, Generation, Lookup, RingName, Snapshot, SnapshotError,
 };
-use arc_swap::ArcSwapOption;
 use tokio::sync::watch;
 
-use crate::PlacedTable;
+use crate::{LookupError, PlacedTable, published::Published};
 
 /// A place in a ring's history: which snapshot, and what its bytes hash to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +117,7 @@ impl SnapshotRefused {
 #[derive(Debug)]
 pub(crate) struct Current {
     ring: RingName,
-    swap: Arc<ArcSwapOption<Lookup>>,
+    swap: Arc<Published>,
     door: Mutex<Door>,
     epochs: watch::Sender<Option<EpochRef>>,
     /// What is held is too old for its user: the swap is empty.
@@ -170,6 +169,17 @@ impl Current {
         self.withheld.load(Ordering::Relaxed)
     }
 
+    /// Why no table is published.
+    #[cold]
+    #[inline]
+    pub(crate) fn no_table(&self) -> LookupError {
+        if self.is_withheld() {
+            LookupError::TooOld
+        } else {
+            LookupError::NoSnapshot
+        }
+    }
+
     /// Takes the table away from lookups, or gives it back. Deltas go on from it meanwhile.
     pub(crate) fn withhold(&self, withhold: bool) {
         let door = self.door();
@@ -183,7 +193,8 @@ impl Current {
     }
 
     /// The one pointer of the hot path.
-    pub(crate) fn swap(&self) -> &Arc<ArcSwapOption<Lookup>> {
+    #[inline]
+    pub(crate) fn swap(&self) -> &Arc<Published> {
         &self.swap
     }
 

@@ -67,6 +67,7 @@ mod error;
 pub mod explain;
 mod file;
 mod placement;
+mod published;
 mod route;
 mod stale;
 mod status;

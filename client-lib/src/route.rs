@@ -1,11 +1,16 @@
 //! A key's answer: which slot, who owns it, at which epoch. Lock-free and allocation-free.
 
-use std::sync::Arc;
+use std::{mem::ManuallyDrop, sync::Arc};
 
 use annulus_ring::{Epoch, Generation, Handle, Lookup, Member, Slot, TokenRange};
-use arc_swap::{ArcSwapOption, Cache, Guard};
+use arc_swap::Guard;
 
-use crate::{client::Client, error::LookupError};
+use crate::{
+    client::Client,
+    current::Current,
+    error::LookupError,
+    published::{Cached, Published},
+};
 
 /// Where a key lives, with the table that says so: everything it tells is of one epoch, however
 /// many snapshots arrive meanwhile (APPLY-ATOMIC).
@@ -22,16 +27,24 @@ pub struct Route {
 }
 
 impl Route {
-    /// One wait-free load (some 15 ns), the hash, one load from the table.
+    /// One wait-free load, the hash, one load from the table.
     #[inline(always)]
-    pub(crate) fn find(swap: &ArcSwapOption<Lookup>, key: &[u8]) -> Result<Self, LookupError> {
-        let guard = swap.load();
-        let route = guard
-            .as_deref()
-            .ok_or(LookupError::NoSnapshot)?
-            .route(key)?;
-        let (hash, slot) = (route.hash, route.slot);
-        Ok(Self { guard, hash, slot })
+    pub(crate) fn find(current: &Current, key: &[u8]) -> Result<Self, LookupError> {
+        // A destructor here would force the guard onto the stack, and copying it from there stalls
+        // on store forwarding. Both exits take the guard out again.
+        let guard = ManuallyDrop::new(current.swap().load());
+        let error = match guard.as_deref() {
+            Some(table) => match table.route(key) {
+                Ok(annulus_ring::Route { hash, slot, .. }) => {
+                    let guard = ManuallyDrop::into_inner(guard);
+                    return Ok(Self { guard, hash, slot });
+                }
+                Err(error) => LookupError::NoOwner(error),
+            },
+            None => current.no_table(),
+        };
+        release(ManuallyDrop::into_inner(guard));
+        Err(error)
     }
 
     /// The compiled snapshot that this answer is from.
@@ -88,22 +101,28 @@ impl Route {
     }
 }
 
-/// One thread's own way to the table, for loops that look up millions of keys: the load costs
-/// 1 to 4 ns instead of some 15, as the thread keeps the table it saw last.
+#[cold]
+#[inline(never)]
+fn release(guard: Guard<Option<Arc<Lookup>>>) {
+    drop(guard);
+}
+
+/// One thread's handle for loops that look up millions of keys. It caches the table, which saves
+/// the two atomic writes of [`Client::lookup`].
 ///
 /// An idle `Reader` keeps an old table in memory until its next lookup; it never answers from
 /// it, for each lookup first asks whether it is still the newest.
 #[derive(Clone)]
 pub struct Reader {
-    cache: Cache<Arc<ArcSwapOption<Lookup>>, Option<Arc<Lookup>>>,
+    cache: Cached,
     // The watch goes on as long as anybody reads.
     client: Client,
 }
 
 impl Reader {
-    pub(crate) fn new(client: Client, swap: Arc<ArcSwapOption<Lookup>>) -> Self {
+    pub(crate) fn new(client: Client, swap: Arc<Published>) -> Self {
         Self {
-            cache: Cache::new(swap),
+            cache: Cached::new(swap),
             client,
         }
     }
@@ -114,10 +133,10 @@ impl Reader {
     /// As [`Client::lookup`].
     #[inline(always)]
     pub fn lookup(&mut self, key: &[u8]) -> Result<annulus_ring::Route<'_>, LookupError> {
-        let Some(lookup) = self.cache.load().as_deref() else {
-            return Err(self.client.why(LookupError::NoSnapshot));
+        let Some(lookup) = self.cache.load() else {
+            return Err(self.client.no_table());
         };
-        Ok(lookup.route(key)?)
+        lookup.route(key).map_err(LookupError::NoOwner)
     }
 
     /// Where many keys live, all at the newest epoch held when the call begins: whether the
@@ -132,8 +151,8 @@ impl Reader {
         keys: &[K],
         each: impl FnMut(usize, Result<annulus_ring::Route<'a>, annulus_ring::LookupError>),
     ) -> Result<(), LookupError> {
-        let Some(lookup) = self.cache.load().as_deref() else {
-            return Err(self.client.why(LookupError::NoSnapshot));
+        let Some(lookup) = self.cache.load() else {
+            return Err(self.client.no_table());
         };
         lookup.lookup_batch(keys, each);
         Ok(())

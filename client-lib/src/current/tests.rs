@@ -64,19 +64,19 @@ fn c46_lookups_see_one_ring_while_ten_thousand_are_swapped() {
         for reader in 0..READERS {
             let (current, over, looked_up) = (&current, &over, &looked_up);
             scope.spawn(move || {
-                let mut cache = arc_swap::Cache::new(Arc::clone(current.swap()));
+                let mut cache = crate::published::Cached::new(Arc::clone(current.swap()));
                 let (mut last, mut key) = (Epoch(0), reader as u64);
                 while !over.load(Ordering::Relaxed) {
                     key = key.wrapping_add(READERS as u64);
                     let key = key.to_be_bytes();
-                    let route = Route::find(current.swap(), &key).unwrap();
+                    let route = Route::find(current, &key).unwrap();
                     let epoch = route.epoch();
                     assert!(epoch >= last, "WATCH-MONOTONE: {epoch} after {last}");
                     last = epoch;
                     check(epoch, route.members(), u64::from(route.slot.0) + epoch.0);
                     assert_eq!(route.owner().handle, route.handles()[0]);
 
-                    let cached = cache.load().as_deref().unwrap().route(&key).unwrap();
+                    let cached = cache.load().unwrap().route(&key).unwrap();
                     let epoch = cached.epoch();
                     assert!(
                         epoch >= last,

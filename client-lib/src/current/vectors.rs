@@ -79,7 +79,7 @@ fn every_snapshot_of_the_vectors_is_taken_and_routes_as_written() {
         let lookups = case["lookups"].as_array().unwrap();
         assert!(!lookups.is_empty(), "{name}");
         for lookup in lookups {
-            let nodes: Vec<String> = match Route::find(current.swap(), &unhex(&lookup["key"])) {
+            let nodes: Vec<String> = match Route::find(&current, &unhex(&lookup["key"])) {
                 Ok(route) => {
                     assert_eq!(format!("{:016x}", route.hash), lookup["hash"], "{name}");
                     assert_eq!(u64::from(route.slot.0), lookup["slot"], "{name}");
@@ -148,7 +148,7 @@ fn strategies_and_tokens_match_the_vectors() {
         }
         let lookups = case["lookups"].as_array().unwrap();
         for lookup in lookups {
-            let route = Route::find(current.swap(), &unhex(&lookup["key"])).unwrap();
+            let route = Route::find(&current, &unhex(&lookup["key"])).unwrap();
             let nodes: Value = route.members().map(|one| one.node_id.as_str()).collect();
             assert_eq!(nodes, lookup["nodes"], "{name}");
         }

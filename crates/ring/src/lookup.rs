@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`Lookup::route`] on a table in hand | the hash, one load of 8 or 16 bytes |
 //! | the same through a thread's cached handle (`annulus_client::Reader`) | and one load to see that the table is still the newest |
-//! | the same through a shared handle (`annulus_client::Client`) | and a wait-free guard, some 15 ns |
+//! | the same through a shared handle (`annulus_client::Client`) | and a wait-free guard: two atomic writes |
 //! | [`Lookup::lookup_batch`] | per key as `route`; cache misses of a block overlap |
 //!
 //! No access allocates, locks or counts. Readers keep the table by one `Arc` per thread, not
@@ -40,6 +40,8 @@ pub struct Lookup {
     // What the hot path needs is here and not behind the snapshot's pointer.
     hash: HashName,
     bits: u8,
+    /// 32 - `bits`: turns the upper half of a hash into its slot.
+    shift: u32,
     seed: u64,
     /// Read sets: O, or N of a changed slot from the switch on.
     read: Cells,
@@ -141,6 +143,7 @@ impl Lookup {
         Self {
             hash: layout.hash,
             bits: layout.slots.bits(),
+            shift: 32 - u32::from(layout.slots.bits()),
             seed: layout.seed,
             read,
             by_handle: by_handle.into(),
@@ -223,7 +226,9 @@ impl Lookup {
     /// As [`Lookup::route`].
     #[inline(always)]
     pub fn route_hash(&self, hash: u64) -> Result<Route<'_>, LookupError> {
-        let slot = Slot::of(hash, self.bits);
+        // Equal to `Slot::of`, but does not wait for XXH3's last step, which changes only the
+        // lower half.
+        let slot = Slot((hash >> 32) as u32 >> self.shift);
         let replicas = self.read.list(slot.index());
         if replicas.is_empty() {
             return Err(LookupError::NoOwner {
@@ -271,6 +276,7 @@ impl Lookup {
     }
 }
 
+#[cold]
 #[inline(never)]
 fn called(hash: HashName, seed: u64, key: &[u8]) -> u64 {
     hash.hash(seed, key)

@@ -27,8 +27,9 @@ impl<const N: usize> Cell<N> {
 
     #[inline(always)]
     pub fn list(&self) -> &[Handle] {
-        // The length is below N already; saying so again is cheaper than a branch that panics.
-        let length = usize::from(self.0[N - 1].0).min(N - 1);
+        const { assert!(N.is_power_of_two()) };
+        // The length is already below N; the mask only removes the bounds check.
+        let length = usize::from(self.0[N - 1].0) & (N - 1);
         &self.0[..length]
     }
 }
@@ -38,40 +39,56 @@ pub(super) const SHORT: usize = 4;
 /// Places of a long one: lists of up to [`MAX_RF`].
 pub(super) const LONG: usize = MAX_RF as usize + 1;
 
-/// One list per slot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Cells {
-    Short(Box<[Cell<SHORT>]>),
-    Long(Box<[Cell<LONG>]>),
+/// One list per slot. One of the two tables is empty, so the bounds check also selects the cell
+/// size; an enum would cost a second branch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Cells {
+    short: Box<[Cell<SHORT>]>,
+    long: Box<[Cell<LONG>]>,
 }
 
 impl Cells {
     /// Lays out lists of at most `rf` handles, in order.
     pub fn new<'a>(rf: u8, lists: impl Iterator<Item = &'a [Handle]>) -> Self {
+        let mut cells = Self::default();
         if usize::from(rf) < SHORT {
-            Self::Short(lists.map(Cell::new).collect())
+            cells.short = lists.map(Cell::new).collect();
         } else {
-            Self::Long(lists.map(Cell::new).collect())
+            cells.long = lists.map(Cell::new).collect();
         }
+        cells
     }
 
     /// # Panics
     /// If there are not so many.
     #[inline(always)]
     pub fn list(&self, at: usize) -> &[Handle] {
-        match self {
-            Self::Short(cells) => cells[at].list(),
-            Self::Long(cells) => cells[at].list(),
+        match self.short.get(at) {
+            // Three replicas is the default. A constant length removes the caller's length checks.
+            Some(Cell([three @ .., Handle(3)])) => three,
+            Some(cell) => {
+                unlikely();
+                cell.list()
+            }
+            None => {
+                unlikely();
+                self.long[at].list()
+            }
         }
     }
 
     pub fn set(&mut self, at: usize, list: &[Handle]) {
-        match self {
-            Self::Short(cells) => cells[at] = Cell::new(list),
-            Self::Long(cells) => cells[at] = Cell::new(list),
+        match self.short.get_mut(at) {
+            Some(cell) => *cell = Cell::new(list),
+            None => self.long[at] = Cell::new(list),
         }
     }
 }
+
+/// Moves the calling branch off the straight-line path. Compiles to nothing.
+#[cold]
+#[inline]
+fn unlikely() {}
 
 #[cfg(test)]
 mod tests {
