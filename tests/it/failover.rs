@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use annulus_ring::{Handle, NodeId, Snapshot};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, RingPlan},
+    cluster::{CHANGE, Cluster, RingPlan, SOON, wide},
     history::servers_agree,
     load::{Load, Outcome, Plan},
     probe::{self, Probe},
+    process::Process,
     timeline::Timeline,
     wait::until,
 };
+use serde_json::Value;
 
 const RING: &str = "failover";
 /// Down is said after ten seconds of silence; the rest is for a busy machine.
@@ -61,8 +63,12 @@ impl Scene {
 
     /// Until `node` owns nothing; writes go on in what it owned.
     async fn fails_over(&self, node: &str) {
-        let before = self.timeline.snapshot();
-        let orphans = owned(&before, node);
+        self.loses_slots(node, &self.timeline.snapshot()).await;
+    }
+
+    /// [`Self::fails_over`] for slots that may already have moved since `before`.
+    async fn loses_slots(&self, node: &str, before: &Snapshot) {
+        let orphans = owned(before, node);
         assert!(!orphans.is_empty(), "{node} owns nothing to take over");
         self.timeline
             .until(FAILED_OVER, "another owner for everything", |snapshot| {
@@ -84,7 +90,7 @@ impl Scene {
                 list.sort_unstable();
                 list
             };
-            assert_eq!(set(&before), set(&now), "slot {slot}: no data moves");
+            assert_eq!(set(before), set(&now), "slot {slot}: no data moves");
         }
     }
 
@@ -179,10 +185,7 @@ async fn a_successor_and_the_leader_die_during_concurrent_batches() {
         "{refused:?}"
     );
     // The frozen successor must stay up, so that its batches keep starting.
-    let _ = cluster
-        .annulus(&["ring", "liveness", RING, "--down-after", "1h"])
-        .await
-        .done();
+    set_down_time(cluster, "1h").await;
     assert_eq!(cluster.show(RING).await["down_ms"], "3600000");
     let leader = cluster.leader().await;
     let before = owned(&scene.timeline.snapshot(), "n1").len();
@@ -212,11 +215,9 @@ async fn a_successor_and_the_leader_die_during_concurrent_batches() {
         .await;
     cluster.servers[leader].start();
     cluster.leader().await;
-    let _ = cluster
-        .annulus(&["ring", "liveness", RING, "--down-after", "8s"])
-        .await
-        .done();
-    scene.fails_over("n2").await;
+    let before = scene.timeline.snapshot();
+    set_down_time(cluster, "8s").await;
+    scene.loses_slots("n2", &before).await;
     scene
         .timeline
         .until(CHANGE, "the rest of the handover", |snapshot| {
@@ -225,4 +226,98 @@ async fn a_successor_and_the_leader_die_during_concurrent_batches() {
         .await;
     scene.cluster.nodes.get_mut("n2").unwrap().process.start();
     scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn every_party_dies_during_concurrent_handovers() {
+    let mut scene = Scene::start().await;
+    let (cluster, before) = (&mut scene.cluster, scene.timeline.snapshot());
+    set_down_time(cluster, "1h").await;
+    // Frozen successors confirm nothing, which keeps the batches open.
+    for successor in ["n2", "n3"] {
+        cluster.nodes[successor].process.pause();
+    }
+    let maintain = ["node", "maintain", RING, "n1", "--for", "10m", "--accept"];
+    let _ = cluster.annulus(&maintain).await.done();
+    kill_during_batches(cluster, "handover", "n1", "n3").await;
+    cluster.nodes["n2"].process.resume();
+    for node in ["n1", "n3"] {
+        cluster.nodes.get_mut(node).unwrap().process.start();
+    }
+    scene.loses_slots("n1", &before).await;
+    scene.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn every_party_dies_during_concurrent_failovers() {
+    let mut scene = Scene::start().await;
+    let (cluster, before) = (&mut scene.cluster, scene.timeline.snapshot());
+    set_down_time(cluster, "1h").await;
+    cluster.nodes["n1"].process.pause();
+    until(SOON, "n1 to miss heartbeats for 10 s", || async {
+        let n1 = cluster.show(RING).await["nodes"][0].take();
+        let heard = &n1["heard_ms_ago"];
+        (heard.is_null() || wide(heard) >= 10_000)
+            .then_some(())
+            .ok_or_else(|| n1.to_string())
+    })
+    .await;
+    // Now n1 goes down at once. n3 stays up but fences nothing, which keeps the batches open.
+    cluster.nodes["n3"].process.pause();
+    set_down_time(cluster, "10s").await;
+    kill_during_batches(cluster, "failover", "n1", "n3").await;
+    cluster.nodes.get_mut("n3").unwrap().process.start();
+    scene.loses_slots("n1", &before).await;
+    scene.cluster.nodes.get_mut("n1").unwrap().process.start();
+    scene.end().await;
+}
+
+async fn set_down_time(cluster: &Cluster, time: &str) {
+    let _ = cluster
+        .annulus(&["ring", "liveness", RING, "--down-after", time])
+        .await
+        .done();
+}
+
+/// Kills the leader and both nodes while their batch and another of this kind are open, and
+/// restarts the server. The followers are frozen from the check to the kills, so no batch can end.
+async fn kill_during_batches(cluster: &mut Cluster, kind: &str, owner: &str, successor: &str) {
+    let are_open = |status: Value| {
+        let text = status.to_string();
+        let prefix = format!("{kind} batch");
+        let mut batches = text.split('"').filter(|line| line.starts_with(&prefix));
+        let open = status["batches"].as_u64() > Some(1)
+            && batches.any(|batch| batch.contains(owner) && batch.contains(successor));
+        if open { Ok(()) } else { Err(text) }
+    };
+    let followers = |leader: usize| [1, 2].map(|offset| (leader + offset) % 3);
+    let leader = until(SOON, format!("several {kind} batches"), || async {
+        let leader = cluster.leader().await;
+        are_open(cluster.show(RING).await)?;
+        let followers = followers(leader).map(|at| &cluster.servers[at]);
+        followers.into_iter().for_each(Process::pause);
+        let show = ["ring", "show", RING, "--local", "-o", "json"];
+        let local = cluster
+            .annulus_at(&cluster.endpoints[leader..=leader], &show)
+            .await;
+        are_open(local.json()).inspect_err(|_| followers.into_iter().for_each(Process::resume))?;
+        Ok(leader)
+    })
+    .await;
+    cluster.servers[leader].kill().await;
+    for node in [owner, successor] {
+        cluster
+            .nodes
+            .get_mut(node)
+            .expect("a node")
+            .process
+            .kill()
+            .await;
+    }
+    for follower in followers(leader) {
+        cluster.servers[follower].resume();
+    }
+    cluster.servers[leader].start();
 }

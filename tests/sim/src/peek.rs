@@ -40,6 +40,28 @@ impl Place {
     }
 }
 
+/// A ring's owners and their pending changes.
+#[derive(Clone, Debug)]
+pub struct Ownership {
+    /// The nodes that own a slot.
+    pub owners: BTreeSet<String>,
+    /// The open batches, oldest first.
+    pub batches: Vec<Batch>,
+}
+
+/// An open handover or failover batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// Unique within the ring.
+    pub id: u64,
+    /// The outgoing owner.
+    pub owner: String,
+    /// The incoming owner.
+    pub successor: String,
+    /// Whether the replicas fence the owner.
+    pub is_failover: bool,
+}
+
 impl Peek {
     fn open(&self) -> MutexGuard<'_, Option<Open>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -72,6 +94,27 @@ impl Peek {
         let open = self.open();
         let standing = open.as_ref().map(|open| open.standings.borrow());
         standing.map_or_else(BTreeSet::new, |standing| voting(&standing))
+    }
+
+    /// The ring's owners and open batches, if the server is running and has the ring.
+    #[must_use]
+    pub fn ownership(&self, ring: &RingName) -> Option<Ownership> {
+        let open = self.open().clone()?;
+        open.shared.read(|state, _| {
+            let ring = state.rings.get(ring)?;
+            let owner = |slot| ring.by_handle(*ring.slots.list(slot).first()?);
+            let owners = ring.slots.slots().filter_map(owner);
+            let batches = ring.waves.values().map(|wave| Batch {
+                id: wave.id.0,
+                owner: wave.owner.to_string(),
+                successor: wave.successor.to_string(),
+                is_failover: wave.intent.is_some(),
+            });
+            Some(Ownership {
+                owners: owners.map(|member| member.node_id.to_string()).collect(),
+                batches: batches.collect(),
+            })
+        })
     }
 
     /// Where it has the ring.

@@ -263,7 +263,10 @@ fn trouble(
 }
 
 /// Nothing is wrong any more: everything comes to its end in time.
-fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), String> {
+///
+/// # Errors
+/// A deadline passed, or the audit failed.
+pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), String> {
     schedule.heal(world);
     world.desk.with(|notes| notes.enough = true);
     until(world, LEADER_WITHIN, "a leader", |world| {
@@ -303,7 +306,11 @@ fn step(world: &mut World<'_>) -> Result<bool, String> {
         .map_err(|error| format!("a process ended: {error}"))
 }
 
-fn until(
+/// Steps the simulation until the condition holds.
+///
+/// # Errors
+/// The time ran out, or a process failed.
+pub fn until(
     world: &mut World<'_>,
     patience: Duration,
     what: &str,

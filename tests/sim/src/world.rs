@@ -21,7 +21,7 @@ use crate::{
     load::{ClientPlan, key},
     net,
     operator::{Desk, OperatorPlan},
-    peek::{Peek, Place},
+    peek::{Ownership, Peek, Place},
     prober::Prober,
     process::{NodePlan, ServerPlan},
     record::Record,
@@ -273,6 +273,13 @@ impl World<'_> {
     pub fn leader(&self) -> Option<String> {
         let leader = self.servers.iter().find(|server| server.peek.leads())?;
         Some(leader.host())
+    }
+
+    /// The leader's owners and open batches, if there is a leader.
+    #[must_use]
+    pub fn ownership(&self) -> Option<Ownership> {
+        let leader = self.servers.iter().find(|server| server.peek.leads())?;
+        leader.peek.ownership(&self.ring)
     }
 
     /// Where the ring is, as the foremost server has it.
