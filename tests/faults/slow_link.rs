@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_tests::{
-    cluster::{Cluster, RingPlan, SOON, Setup, wide},
+    cluster::{Cluster, RingPlan, Setup, wide},
     entries,
     proxy::{Link, Proxy},
     wait::{by_night, night_percent, until},
@@ -22,7 +22,10 @@ const LINK: Link = Link {
 };
 /// Beyond what the log keeps: a server that lacks so many gets the log snapshot.
 const ENTRIES: usize = 16_000;
-const CONFIG: &str = "[log]\nsnapshot_every = 1000\n";
+/// The election timeout must cover two round trips, and one with a lost packet takes 400 ms.
+const CONFIG: &str = "[log]\nsnapshot_every = 1000\n[raft]\nelection_timeout_ms = 1000\n";
+/// Only catches a hang. Installing the snapshot is CPU-bound, so the link's rate does not bound it.
+const TRANSFER: Duration = Duration::from_secs(600);
 /// Plans are kept in the state, with every list that they would change: 15 MB of them a ring at most.
 const PLANS: (usize, usize) = (6, 30);
 const RINGS: (usize, usize) = (1, 4);
@@ -68,7 +71,15 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
         for weight in 0..by_night(PLANS.0, PLANS.1) {
             let weight = format!("{ring}-n1={}", 200 + weight * 10);
             let plan = [
-                "plan", "make", ring, "join", &guest, "weight", &weight, "-o", "json",
+                "plan",
+                "make",
+                ring,
+                "join",
+                &guest,
+                "weight",
+                &weight,
+                "--timeout",
+                "60s",
             ];
             let _ = cluster.annulus_at(&near, &plan).await.done();
         }
@@ -90,15 +101,17 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
     carries(&link, half + size).await;
     cluster.servers[2].kill().await;
     cluster.servers[2].start();
-    let lasts = Duration::from_secs(size / LINK.bytes_per_s);
     let direct = [direct];
-    until(SOON + lasts * 3, "the state to arrive", || async {
+    until(TRANSFER, "the state to arrive", || async {
         // 3: all the while others change the ring.
         entries::write(&near[0], &rings[0], 2).await;
         let newest = wide(&status(&cluster, &near[0]).await["last_log_index"]);
         let ran = cluster
             .annulus_at(&direct, &["cluster", "status", "--local", "-o", "json"])
             .await;
+        // Half, then a whole that was interrupted, then at most another whole: no loop.
+        let carried = link.carried() - before;
+        assert!(carried < size * 3 + (4 << 20), "{carried} bytes for {size}");
         if ran.code != 0 {
             return Err(format!("{ran:?}"));
         }
@@ -115,15 +128,13 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
         "arrived after {:?}, {carried} bytes carried",
         began.elapsed()
     );
-    // Half, then a whole that was interrupted, then at most another whole: no loop.
-    assert!(carried < size * 3 + (4 << 20), "{carried} bytes for {size}");
     let now = wide(&status(&cluster, &near[0]).await["term"]);
     assert_eq!(now, term, "the leader was unseated by a slow follower");
     cluster.nobody_panicked();
 }
 
 async fn carries(link: &Proxy, bytes: u64) {
-    until(SOON * 10, format!("{bytes} bytes on the link"), || async {
+    until(TRANSFER, format!("{bytes} bytes on the link"), || async {
         let carried = link.carried();
         if carried >= bytes {
             Ok(())

@@ -295,9 +295,9 @@ async fn annulus_log_works_or_complains() {
             .run_by(&["env", &format!("ANNULUS_LOG={setting}")]);
         daemon.process.start();
         daemon.logs("listening on").await;
-        if !info {
-            daemon.logs(&unreachable).await;
-        }
+        // Log records are written by another thread, and may follow that line.
+        daemon.logs("cannot open a control stream").await;
+        daemon.logs(&unreachable).await;
         let log = daemon.process.log();
         assert_eq!(log.contains("INFO"), info, "{log}");
         assert_eq!(log.contains("ignoring ANNULUS_LOG"), complaint, "{log}");

@@ -51,7 +51,9 @@ async fn the_guide_runs_through_grpcurl_alone() {
         &["true\ntrue", "\"join\"", "\"drain\""],
     )
     .await;
-    check(follower, watch, 0, &["\"full\"", "checksum"]).await;
+    // On a busy machine, the guide's short deadline can expire before the first event.
+    let watch = format!("until ({watch}) | grep -E 'full|checksum'; do sleep 1; done");
+    check(follower, &watch, 0, &["\"full\"", "checksum"]).await;
 
     // A proposal, a forwarded call, a local read and a stream.
     for (method, request, expected) in [

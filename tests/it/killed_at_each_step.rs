@@ -146,8 +146,11 @@ impl Scene {
     async fn disrupt(&mut self, wish: Wish, step: Step, party: Party, harm: Harm) {
         println!("{wish}, step {step}: {harm:?} {party:?}");
         self.guest_is_up().await;
-        let change = self.admin.change(&wish).await;
-        let snapshot = self.timeline.at_step(CHANGE, step).await;
+        // The first steps may be over before the request and its repeat return.
+        let (change, snapshot) = tokio::join!(
+            self.admin.change(&wish),
+            self.timeline.at_step(CHANGE, step)
+        );
         let name = match party {
             Party::Leader => None,
             Party::Gainer | Party::Owner | Party::Loser => Some(party_of(&snapshot, party)),

@@ -133,7 +133,10 @@ async fn an_unreachable_member_fails_over_without_traffic_and_recovers() {
     }
     let status = status_says(&cluster, &format!("reach n1 at {closed}")).await;
     assert!(!status.contains("check the network"), "{status}");
-    assert!(cluster.nodes["n2"].process.log().contains(&closed));
+    until_true(SOON, "n2 to log the address", || {
+        cluster.nodes["n2"].process.log().contains(&closed)
+    })
+    .await;
 
     let open = cluster.node_endpoint("n1");
     advertise(&mut cluster, "n1", &open).await;

@@ -97,8 +97,11 @@ async fn changes_can_be_awaited_and_repeated() {
         ("node join r n4", 3, "already a member (AlreadyMember)"),
         ("node join r n4 --zone z2 --if-needed", 3, "z1, not z2"),
         ("node abort r 2 --if-needed", 3, "it completed"),
+        // The pause keeps the drain from ending before the next command.
+        ("ring pause r --reason test", 0, "paused"),
         ("node drain r n1 --detach", 0, "change 3"),
         ("node join r n1 --if-needed", 3, "leaving"),
+        ("ring resume r", 0, "moving"),
         ("change wait r 3", 0, "is done"),
         ("change list r", 0, "drain"),
         ("node drain r n1", 3, "already drained"),

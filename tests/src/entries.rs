@@ -7,7 +7,9 @@ use annulus_proto::v1::{
 };
 use annulus_ring::{Endpoint as Address, FeatureLevel, Member, RingName};
 use futures::{StreamExt, TryStreamExt, stream};
-use tonic::transport::Endpoint;
+use tonic::{Code, transport::Endpoint};
+
+use crate::{cluster::SOON, wait::until};
 
 /// Calls under way at once.
 const AT_ONCE: usize = 64;
@@ -23,14 +25,28 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
     let admin = AdminClient::new(address.connect_lazy());
     let written = stream::iter(0..count)
         .map(|number| {
-            let mut admin = admin.clone();
+            let admin = &admin;
             async move {
                 let request = AutoRemoveRequest {
                     request_id: fastrand::u128(..).to_be_bytes().to_vec().into(),
                     ring: ring.to_owned(),
                     after_ms: Some(HOURS + number as u64),
                 };
-                admin.set_auto_remove(request).await
+                // A stall or an election is no refusal, and the request ID makes a retry safe.
+                until(SOON, "an entry to be committed", || async {
+                    match admin.clone().set_auto_remove(request.clone()).await {
+                        Err(status)
+                            if matches!(
+                                status.code(),
+                                Code::Unavailable | Code::DeadlineExceeded
+                            ) =>
+                        {
+                            Err(status.to_string())
+                        }
+                        answer => Ok(answer),
+                    }
+                })
+                .await
             }
         })
         .buffer_unordered(AT_ONCE)
