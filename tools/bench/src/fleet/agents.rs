@@ -123,23 +123,24 @@ impl Agent {
         let (mut seq, mut last, mut digests) = (0, None, Vec::new());
         loop {
             tokio::select! {
-                message = incoming.message() => match message.ok()??.message? {
-                    In::Welcome(welcome) => self.hello.incarnation = welcome.incarnation,
-                    In::View(view) => self.adopt(view),
-                    In::Directive(directive) => self.directive = directive,
-                    In::Leader(leader) => return Some(leader.endpoint).filter(|at| !at.is_empty()),
-                    In::Refused(_) => return None,
-                    In::RenewAck(_) => continue,
-                },
-                _ = self.inbox.recv_many(&mut digests, usize::MAX) => {}
-                _ = heartbeat.tick() => {
-                    seq += 1;
-                    send(Out::Renew(v1::Renew { seq }))?;
-                    // An owner may have answered before it adopted the epoch.
-                    self.ask_owners();
-                    continue;
-                }
-            }
+                            message = incoming.message() => match message.ok()??.message? {
+                                In::Welcome(welcome) => self.hello.incarnation = welcome.incarnation,
+                                In::View(view) => self.adopt(view),
+                                In::Directive(directive) => self.directive = directive,
+                                In::Leader(leader) => return Some(leader.endpoint).filter(|at| !at.is_empty()),
+                                In::Refused(refused) if refused.r#final => std::future::pending().await,
+            In::Refused(_) => return None,
+                                In::RenewAck(_) => continue,
+                            },
+                            _ = self.inbox.recv_many(&mut digests, usize::MAX) => {}
+                            _ = heartbeat.tick() => {
+                                seq += 1;
+                                send(Out::Renew(v1::Renew { seq }))?;
+                                // An owner may have answered before it adopted the epoch.
+                                self.ask_owners();
+                                continue;
+                            }
+                        }
             let Some(mut report) = self.report() else {
                 continue;
             };

@@ -1,9 +1,17 @@
 //! Epoch counts at 1,000 lightweight agents. The goal is the count at 120 of the same agents.
 
-use std::{path::Path, time::Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
-use super::{Cost, Fleet, RING, ZONES, agents::Agents, node, owned_by};
+use annulus_tests::{cluster::wide, wait::until};
+
+use super::{Cost, Fleet, RING, TIMEOUT, ZONES, agents::Agents, node, owned_by};
 use crate::report::{Goal, Report};
+
+/// Longer than the ring's grace period.
+const IDLE: Duration = Duration::from_secs(2);
 
 pub async fn measure(report: &mut Report, binary: &Path) {
     let reference = costs(binary, 120).await;
@@ -44,7 +52,10 @@ async fn costs(binary: &Path, size: usize) -> Vec<(&'static str, Cost)> {
 
     let mut costs = Vec::new();
     for kind in ["join", "drain"] {
-        costs.push((kind, fleet.change(kind, "spare").await));
+        let (before, start) = (fleet.snapshot(), Instant::now());
+        fleet.cluster.change_to_its_end(kind, RING, "spare").await;
+        idle(&fleet).await;
+        costs.push((kind, Cost::since(start + IDLE, &before, &fleet.snapshot())));
     }
     let zone: Vec<_> = members.iter().step_by(ZONES.len()).cloned().collect();
     for (event, victims) in [("node death", &zone[..1]), ("zone death", &zone[1..])] {
@@ -54,6 +65,29 @@ async fn costs(binary: &Path, size: usize) -> Vec<(&'static str, Cost)> {
             .wait_for(event, |now| owned_by(now, victims).is_empty())
             .await;
         costs.push((event, Cost::since(start, &before, &after)));
+        if victims.len() == 1 {
+            idle(&fleet).await;
+        }
     }
     costs
+}
+
+/// Waits until the log stops growing. Deletions precede rebalancing and create no epoch, so a
+/// pause in the epochs would charge the rest of one event to the next.
+async fn idle(fleet: &Fleet) {
+    let index = async || {
+        let status = fleet
+            .cluster
+            .annulus(&["cluster", "status", "-o", "json"])
+            .await;
+        wide(&status.json()["last_log_index"])
+    };
+    until(TIMEOUT, "an idle log", || async {
+        let before = index().await;
+        tokio::time::sleep(IDLE).await;
+        (index().await == before)
+            .then_some(())
+            .ok_or_else(|| format!("entries after {before}"))
+    })
+    .await;
 }
