@@ -47,6 +47,20 @@ struct Create {
     start_revision: i64,
 }
 
+#[derive(Clone, PartialEq, prost::Message)]
+struct MemberStatus {
+    #[prost(message, optional, tag = "1")]
+    header: Option<Header>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Header {
+    #[prost(uint64, tag = "2")]
+    member_id: u64,
+}
+
 /// Whether there is an etcd to compare with.
 pub fn is_here() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -60,7 +74,7 @@ pub async fn push(readers: usize, bytes: [usize; 2]) -> Option<Push> {
         return None;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let (servers, endpoints) = start(dir.path());
+    let (servers, endpoints) = start(dir.path(), &[]);
     let leader = channel(&endpoints[0]);
     let begun = Instant::now();
     let [first, second] = bytes.map(|bytes| Bytes::from(vec![7; bytes]));
@@ -85,7 +99,7 @@ pub async fn push(readers: usize, bytes: [usize; 2]) -> Option<Push> {
 }
 
 /// They end when they are dropped, or when this process is killed: nothing else would end them then.
-fn start(dir: &Path) -> (Vec<Child>, Vec<String>) {
+pub fn start(dir: &Path, flags: &[String]) -> (Vec<Child>, Vec<String>) {
     let url = |_| format!("http://{}", ports::free_endpoint());
     let peers: Vec<String> = (0..SERVERS).map(url).collect();
     let named = peers.iter().enumerate();
@@ -111,6 +125,7 @@ fn start(dir: &Path) -> (Vec<Child>, Vec<String>) {
                 "--advertise-client-urls",
                 &client,
             ])
+            .args(flags)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .kill_on_drop(true)
@@ -120,14 +135,31 @@ fn start(dir: &Path) -> (Vec<Child>, Vec<String>) {
     started.unzip()
 }
 
-async fn put(channel: &Channel, value: Bytes) -> Result<(), tonic::Status> {
+async fn unary<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Result<A, tonic::Status>
+where
+    Q: prost::Message + 'static,
+    A: prost::Message + Default + 'static,
+{
     let mut client = Grpc::new(channel.clone());
     let ready = client.ready().await;
     ready.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
-    let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
-    let codec = ProstCodec::<Put, ()>::default();
-    let put = Request::new(Put { key: KEY, value });
-    client.unary(put, path, codec).await.map(|_| ())
+    let (path, codec) = (
+        PathAndQuery::from_static(path),
+        ProstCodec::<Q, A>::default(),
+    );
+    let response = client.unary(Request::new(request), path, codec).await?;
+    Ok(response.into_inner())
+}
+
+pub async fn put(channel: &Channel, value: Bytes) -> Result<(), tonic::Status> {
+    unary(channel, "/etcdserverpb.KV/Put", Put { key: KEY, value }).await
+}
+
+pub async fn is_leader(channel: &Channel) -> Result<bool, tonic::Status> {
+    let status: MemberStatus = unary(channel, "/etcdserverpb.Maintenance/Status", ()).await?;
+    Ok(status
+        .header
+        .is_some_and(|header| header.member_id == status.leader))
 }
 
 /// Watches the key from its first value on.
