@@ -90,7 +90,9 @@ impl RingState {
             let leaves = running.is_some_and(|one| one.draining.contains(id));
             member.weight.get() > 0 && !joins && (member.state != MemberState::Draining || leaves)
         };
-        self.members.values().filter(counts).count()
+        // Only a count below w matters, and the leader asks once per batch.
+        let w = usize::from(self.config.replication.w);
+        self.members.values().filter(counts).take(w).count()
     }
 
     /// How far the lists are from what the members allow.
