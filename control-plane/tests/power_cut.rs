@@ -226,7 +226,14 @@ async fn cut(
                     model = after(&model, step);
                     states.push(model.clone());
                 }
-                if !states[acknowledged..].contains(&held) {
+                let allowed = &states[acknowledged..];
+                // An unacknowledged append may leave only its first entries.
+                let partial_append = allowed.windows(2).any(|pair| {
+                    (held.vote, held.purged) == (pair[0].vote, pair[0].purged)
+                        && held.entries.starts_with(&pair[0].entries)
+                        && pair[1].entries.starts_with(&held.entries)
+                });
+                if !allowed.contains(&held) && !partial_append {
                     findings.lost.push(format!(
                         "cut at {point}: steps up to {acknowledged} were acknowledged, vote {:?}, \
                          last entry {:?}, expected at least {:?}",

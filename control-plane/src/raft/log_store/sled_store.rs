@@ -414,6 +414,16 @@ impl SledStore {
         tree.apply_batch(batch).map_err(|error| self.failed(error))
     }
 
+    /// Any prefix of unacknowledged entries is a valid log, so only multi-part entries need a batch.
+    fn append(&self, records: Writes) -> Result<(), StoreError> {
+        let is_first_part = |key: &[u8]| key.try_into().is_ok_and(|key| record::split(key).1 == 0);
+        if records.iter().all(|(key, _)| is_first_part(key)) {
+            self.apply_in_turn(&self.log, records)
+        } else {
+            self.apply(&self.log, records)
+        }
+    }
+
     /// Removes entries from `from` on, from the end backwards.
     fn truncate(&mut self, from: u64) -> Result<(), StoreError> {
         let removed = self.parts.split_off(&from);
@@ -446,14 +456,14 @@ impl Store for SledStore {
                 }
                 Change::TruncateFrom(from) => {
                     // What came before it in this group goes first.
-                    self.apply(&self.log, std::mem::take(&mut log))?;
+                    self.append(std::mem::take(&mut log))?;
                     self.truncate(*from)?;
                 }
                 // A vote goes before the entries that follow it, and a purge too, as they may
                 // begin behind a gap that only the purge explains. Two trees are not written at once, so
                 // the order is kept by writing them in order.
                 Change::Vote(_) | Change::Purged(_) => {
-                    self.apply(&self.log, std::mem::take(&mut log))?;
+                    self.append(std::mem::take(&mut log))?;
                     match change {
                         Change::Vote(vote) => {
                             self.put_meta(&mut meta, VOTE, &stored::Vote::from(*vote))?
@@ -481,14 +491,16 @@ impl Store for SledStore {
                 Change::Level(level) => self.raise_format(*level)?,
             }
         }
-        self.apply(&self.log, log)?;
-        // Last: whoever finds this number finds all that was written before it.
-        self.sequence += 1;
-        self.put_meta(&mut meta, SEQUENCE, &self.sequence)?;
+        self.append(log)?;
         self.apply_in_turn(&self.meta, meta)
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
+        // Written last, so a store that has this number has every write before it.
+        self.sequence += 1;
+        let mut meta = Writes::new();
+        self.put_meta(&mut meta, SEQUENCE, &self.sequence)?;
+        self.apply_in_turn(&self.meta, meta)?;
         self.db.flush().map_err(|error| self.failed(error))?;
         self.mark.set(self.sequence).map_err(|error| StoreError {
             path: self.dir.join("mark"),
