@@ -22,7 +22,7 @@ use super::divergence::{self, Attestation};
 use super::log_snapshot::{self, LogSnapshots};
 use super::log_store::LogStore;
 use super::shared::Inner;
-use super::state_hash::CHECKPOINT_EVERY;
+use super::state_hash::is_checkpoint;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, no_outcome};
 use super::{Applied, Divergence, Shared};
 
@@ -224,7 +224,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if logged.entry().command == Command::Checkpoint);
-            if requested || self.index().is_multiple_of(CHECKPOINT_EVERY) {
+            if requested
+                || self
+                    .shared
+                    .read(|state, _| is_checkpoint(self.index(), state))
+            {
                 let state = self.shared.read(|state, _| state.clone());
                 self.shared.hashes.checkpoint(self.index(), state);
             }

@@ -11,11 +11,18 @@ use sha2::{Digest, Sha256};
 use super::{Shared, spawn_blocking};
 
 /// Busy servers are rarely at the same index, so all of them also hash at multiples of this.
-pub(super) const CHECKPOINT_EVERY: u64 = 64;
+const CHECKPOINT_EVERY: u64 = 64;
 /// Copies of the state that may wait to be hashed.
 const PENDING: usize = 3;
 /// Hashes kept.
 const KEPT: usize = 32;
+
+/// Whether to hash the state at `index`. A checkpoint copies every remembered response, so the
+/// interval grows with their number, up to 2,048 entries. It depends only on replicated state.
+pub(super) fn is_checkpoint(index: u64, state: &State) -> bool {
+    let scaled = (state.answers.order.len() as u64 / 8).next_power_of_two();
+    index.is_multiple_of(scaled.clamp(CHECKPOINT_EVERY, 2_048))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct StateHashes {
@@ -103,6 +110,16 @@ mod tests {
         state.answers.by_id.insert(RequestId(1), outcome);
         state.answers.order.push_back((0, RequestId(1)));
         hash(state)
+    }
+
+    #[test]
+    fn checkpoints_thin_out_as_responses_accumulate() {
+        for (responses, interval) in [(0, 64), (512, 64), (1_024, 128), (100_000, 2_048)] {
+            let mut state = State::new();
+            state.answers.order.resize(responses, (0, RequestId(1)));
+            let first = (1..=4_096).find(|index| is_checkpoint(*index, &state));
+            assert_eq!(first, Some(interval));
+        }
     }
 
     #[test]
