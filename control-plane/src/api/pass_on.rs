@@ -15,7 +15,11 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Status, metadata::MetadataMap, transport::Channel};
 
 use super::status::ApiError;
-use crate::{config::ms, raft::Leader, server::context::Context};
+use crate::{
+    config::ms,
+    raft::{Leader, dial::was_refused},
+    server::context::Context,
+};
 
 /// Set on a call that was passed on: it goes no further.
 const PASSED_ON: &str = "annulus-passed-on";
@@ -180,22 +184,10 @@ fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError 
         Code::Unimplemented => return ApiError::LeaderTooOld(leader),
         _ => status.message().to_owned(),
     };
-    if mutates && !never_sent(&status) {
+    if mutates && !was_refused(&status) {
         return ApiError::Unknown(format!("the leader at {leader}: {reason}"));
     }
     ApiError::LeaderSilent { leader, reason }
-}
-
-/// The connection was never made.
-fn never_sent(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if let Some(error) = error.downcast_ref::<std::io::Error>() {
-            return error.kind() == std::io::ErrorKind::ConnectionRefused;
-        }
-        source = error.source();
-    }
-    false
 }
 
 /// Replaces "no leader" by who does not answer.

@@ -64,6 +64,13 @@ pub fn endpoint(address: &str) -> Result<Endpoint, DialError> {
         .keep_alive_while_idle(true))
 }
 
+/// Whether a call failed because its connection was refused, so that nothing was sent.
+pub(crate) fn was_refused(status: &tonic::Status) -> bool {
+    std::iter::successors(std::error::Error::source(status), |error| error.source())
+        .find_map(|error| error.downcast_ref::<std::io::Error>())
+        .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+}
+
 impl Default for Dial {
     fn default() -> Self {
         Self::tcp()

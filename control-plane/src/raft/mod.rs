@@ -14,9 +14,11 @@
 //! the few of this file. Read on in `propose` (how a request becomes an entry), `machine` (what
 //! a committed entry does), `log_store` (what "on disk" means here).
 
+mod coalesce;
 mod codec;
 pub(crate) mod compare;
 mod divergence;
+mod early_election;
 mod error;
 mod fatal;
 #[cfg(test)]

@@ -9,13 +9,16 @@ use annulus_proto::v1;
 use annulus_proto::v1::raft_client::RaftClient;
 use annulus_ring::FeatureLevel;
 use bytes::Bytes;
+use futures::{Stream, future::BoxFuture, stream::BoxStream};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{
+    RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
+};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use prost::Message as _;
@@ -23,6 +26,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::coalesce::coalesce;
 use super::dial::{Dial, DialError};
 use super::log_store::Name;
 use super::outages::Outages;
@@ -282,6 +286,20 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let call = async move { client.append(request).await };
         let response = self.call(RPCTypes::AppendEntries, deadline, call).await?;
         wire::appended_in(response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
+    >
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        stream_append_sequential(self, Box::pin(coalesce(input)), option)
     }
 
     async fn vote(

@@ -27,7 +27,7 @@ use super::standing::{Role, Voter};
 use super::types::{Raft, TypeConfig};
 use super::{
     Applied, Dial, InitError, Leader, ProposeError, ReadError, Shared, Standing, StartError,
-    Timing, propose, wire,
+    Timing, early_election, propose, wire,
 };
 
 /// How often the standing is looked at when nothing wakes.
@@ -201,6 +201,7 @@ impl Node {
         }
         node.inner.standing.send_replace(node.standing());
         tokio::spawn(observe(Arc::downgrade(&node.inner)));
+        tokio::spawn(monitor_leader(Arc::downgrade(&node.inner)));
         Ok(node)
     }
 
@@ -610,6 +611,17 @@ fn raft_config(
     config.map(Arc::new).map_err(|error| StartError::Raft {
         reason: error.to_string(),
     })
+}
+
+/// Runs [`early_election::check`] until the node stops.
+async fn monitor_leader(node: Weak<Inner>) {
+    loop {
+        let wait = match node.upgrade().map(|inner| Node { inner }) {
+            Some(node) if node.fatal_reason().is_none() => early_election::check(&node).await,
+            _ => return,
+        };
+        tokio::time::sleep(wait).await;
+    }
 }
 
 /// Keeps the standing fresh, rings the bell when raft ends by itself, and names the store after

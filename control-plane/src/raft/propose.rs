@@ -11,6 +11,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::dial::was_refused;
 use super::network::Lane;
 use super::node::Node;
 use super::runtime::apart;
@@ -135,28 +136,33 @@ pub(super) async fn propose(
 
 /// One try as leader.
 ///
-/// The lease check comes first and does three things: a leader that was deposed without knowing
-/// does not answer from an old state; a fresh one, which refuses writes until its first
-/// heartbeat was acknowledged although it is known as the leader already, is waited for; and
-/// what was committed before is applied before the request is judged by it.
+/// An appended entry is decided again when it is applied, so it may be checked against a stale
+/// state. A rejection has no entry, so it is given only from a state that a majority confirmed as
+/// current. The lease cannot confirm that, because an early election cuts it short.
 pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Attempt {
     if node.shared().wrong_at().is_some() {
         return Attempt::NotAppended("the leader has diverged".to_owned());
     }
     let raft = node.raft();
-    let lease = raft.ensure_linearizable(ReadPolicy::LeaseRead);
-    match tokio::time::timeout(left(until), lease).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(RaftError::APIError(error))) => return Attempt::NotAppended(error.to_string()),
-        Ok(Err(RaftError::Fatal(error))) => return fatal(node, &error),
-        Err(_elapsed) => return Attempt::NotAppended("the lease was not confirmed".to_owned()),
-    }
-    let names_ranges = names_ranges(&request.command);
-    let prepared = apart(names_ranges, {
+    let check = || {
         let (node, request) = (node.clone(), request.clone());
-        move || prepare(&node, request)
-    });
-    let entry = match prepared.await {
+        apart(names_ranges(&request.command), move || {
+            prepare(&node, request)
+        })
+    };
+    let mut prepared = check().await;
+    if matches!(prepared, Ok(Err(Attempt::Done(Outcome::Rejected(_))))) {
+        let confirm = raft.ensure_linearizable(ReadPolicy::ReadIndex);
+        match tokio::time::timeout(left(until), confirm).await {
+            Ok(Ok(_)) => prepared = check().await,
+            Ok(Err(RaftError::APIError(error))) => return Attempt::NotAppended(error.to_string()),
+            Ok(Err(RaftError::Fatal(error))) => return fatal(node, &error),
+            Err(_elapsed) => {
+                return Attempt::NotAppended("leadership was not confirmed".to_owned());
+            }
+        }
+    }
+    let entry = match prepared {
         Ok(Ok(entry)) => entry,
         Ok(Err(attempt)) => return attempt,
         Err(error) => return Attempt::NotAppended(error.to_string()),
@@ -274,20 +280,10 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
 
 /// The leader said so, or nobody was there to take the call.
 fn nothing_happened(status: &Status) -> bool {
-    if status.metadata().contains_key(NOT_APPENDED)
+    status.metadata().contains_key(NOT_APPENDED)
         || status.code() == tonic::Code::FailedPrecondition
         || status.code() == tonic::Code::InvalidArgument
-    {
-        return true;
-    }
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if let Some(io) = error.downcast_ref::<std::io::Error>() {
-            return io.kind() == std::io::ErrorKind::ConnectionRefused;
-        }
-        cause = error.source();
-    }
-    false
+        || was_refused(status)
 }
 
 /// The index a linearizable read must wait for, as leader; a majority confirmed since the call.

@@ -27,6 +27,18 @@ impl Timing {
         self.elections(1)
     }
 
+    /// After this long without a heartbeat, a follower checks that the leader still listens.
+    pub(super) fn heartbeat_overdue(self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms.into()) * 3 / 2
+    }
+
+    /// The wait before an early election, for a follower with `rank` followers ahead of it. It lets
+    /// the others notice the failure too, and differs by rank to avoid a split vote.
+    pub(super) fn campaign_delay(self, rank: usize) -> Duration {
+        let heartbeat = Duration::from_millis(self.heartbeat_ms.into());
+        heartbeat / 4 + heartbeat * rank as u32
+    }
+
     /// Time for a new connection, one round trip and a disk sync.
     #[must_use]
     pub fn vote_timeout(self) -> Duration {

@@ -1,6 +1,7 @@
 //! Three servers over loopback: founding, proposing from anywhere, and what failures do.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::servers::{Cluster, PATIENCE, applied, eventually, ring_time, tick, write_ticks};
@@ -80,6 +81,23 @@ async fn a_founded_cluster_decides_wherever_it_is_asked() {
         assert_eq!(rings, 3);
         assert_eq!(node.applied().borrow().epochs.len(), 3);
     }
+    cluster.stop_all().await;
+}
+
+/// An early election may replace a leader whose lease has not expired.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_isolated_leader_rejects_nothing_under_its_lease() {
+    let mut cluster = Cluster::new(3).await;
+    let cables = Arc::clone(cluster.cables.insert(Arc::default()));
+    cluster.found().await;
+    let leader = cluster.node(cluster.leader().await);
+    let invalid = tick(1, u64::MAX);
+    let outcome = leader.propose(invalid.clone(), PATIENCE).await;
+    assert!(matches!(outcome, Ok(Outcome::Rejected(_))), "{outcome:?}");
+    cables.cut_off(leader.server_id());
+    let outcome = leader.propose(invalid, Duration::from_millis(200)).await;
+    assert!(outcome.is_err(), "{outcome:?}");
+    cables.cut_off(0);
     cluster.stop_all().await;
 }
 
