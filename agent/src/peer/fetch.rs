@@ -1,6 +1,6 @@
 //! What this node takes from a range's owner: the other end of [`crate::peer`].
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use annulus_client::explain;
 use annulus_proto::{
@@ -271,7 +271,7 @@ impl Shared {
         begun: &mut bool,
     ) -> Result<Position, FetchError> {
         let copied = self.pull_from_owner(slot, session, attempt, begun);
-        self.of_its_owner(slot, copied).await
+        self.of_its_owner(slot, pin!(copied)).await
     }
 
     async fn pull_from_owner(
@@ -294,7 +294,7 @@ impl Shared {
                 let turn = self.throttles.turn_in(&source.node).await;
                 // The view may have changed during the wait.
                 source = self.source(slot)?;
-                let response = self.asked(&source)?.pull(request(&source)).await;
+                let response = Box::pin(self.asked(&source)?.pull(request(&source))).await;
                 (source.chunks(response)?, Some(turn))
             }
         };
@@ -565,14 +565,14 @@ impl Shared {
                 Some((Outcome::Digest(digest), _)) => Ok(digest),
                 Some(_) => Err(source.torn()),
                 None => {
-                    let answer = self.asked(&source)?.digest(request).await;
+                    let answer = Box::pin(self.asked(&source)?.digest(request)).await;
                     answer
                         .map(Response::into_inner)
                         .map_err(|status| source.answered(&status))
                 }
             }
         };
-        let answer = self.of_its_owner(slot, answer).await?;
+        let answer = self.of_its_owner(slot, pin!(answer)).await?;
         let digest = digest("digest", &answer.digest).map_err(|error| source.misspoke(error))?;
         Ok(DigestAt {
             cut,

@@ -125,6 +125,7 @@ impl Gain {
         Copy::Staging(self.session)
     }
 
+    /// There is one such task per slot, so large futures are boxed and take memory only while they run.
     pub(super) async fn run(mut self, wake: Arc<tokio::sync::Notify>) {
         loop {
             let view = self.shared.guard.view();
@@ -145,12 +146,12 @@ impl Gain {
                 if self.complete || !terms.copies || step > Step::Copying {
                     Ok(Next::Wait)
                 } else {
-                    self.pull().await
+                    Box::pin(self.pull()).await
                 }
             } else if !self.complete {
-                self.pull().await
+                Box::pin(self.pull()).await
             } else {
-                self.follow(step).await
+                Box::pin(self.follow(step)).await
             };
             let next = match done {
                 Ok(next) => {
@@ -236,14 +237,14 @@ impl Gain {
     async fn copy_whole(&mut self) -> Result<Position, FetchError> {
         let compares = !self.shared.guard.terms().is_cache();
         if let Some(kept) = self.kept.filter(|_| compares) {
-            let seeded = self.seed(kept).await;
+            let seeded = Box::pin(self.seed(kept)).await;
             self.kept = None;
             if let Some(cut) = seeded? {
                 return Ok(cut);
             }
         }
         if self.begun && compares {
-            if let Some(cut) = self.shared.go_on(self.slot, self.session).await? {
+            if let Some(cut) = Box::pin(self.shared.go_on(self.slot, self.session)).await? {
                 return Ok(cut);
             }
             self.begin_anew().await?;
@@ -362,7 +363,7 @@ impl Gain {
         let short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
         self.lag = 0;
         if base_missing || short || (mark.pending && verify) {
-            let cut = self.shared.repair(slot, copy, mark.held).await?;
+            let cut = Box::pin(self.shared.repair(slot, copy, mark.held)).await?;
             // Positions are counted within a reign only.
             let held = mark.held.filter(|held| held.reign == cut.reign);
             self.lag = cut.seq.saturating_sub(held.map_or(0, |held| held.seq));
@@ -448,7 +449,7 @@ impl Gain {
                 "staging replica differs from the owner at the same position"
             );
             self.shared.metrics.digests_differed.inc();
-            if !self.mend().await? {
+            if !Box::pin(self.mend()).await? {
                 self.begin_anew().await?;
             }
             return Ok(Next::Now);
