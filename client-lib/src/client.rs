@@ -36,6 +36,7 @@ struct Shared {
     current: Arc<Current>,
     board: Arc<Board>,
     chance: Arc<Chance>,
+    endpoints: Endpoints,
     /// The newest epoch that a data node was seen at and that somebody wants here.
     wanted: watch::Sender<Epoch>,
     _stop: DropGuard,
@@ -68,6 +69,7 @@ impl Client {
         let current = Arc::new(Current::new(config.ring.clone(), config.cluster_id));
         let board = Arc::new(Board::default());
         let chance = Arc::new(Chance::new(config.seed));
+        let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&chance));
         let wanted = watch::Sender::new(Epoch(0));
         let stop = CancellationToken::new();
 
@@ -88,7 +90,7 @@ impl Client {
             runtime.spawn(until(&stop, file.follow()));
         } else {
             let watcher = Watcher {
-                endpoints: Endpoints::new(config.endpoints.clone(), Arc::clone(&chance)),
+                endpoints: endpoints.clone(),
                 config,
                 current: Arc::clone(&current),
                 board: Arc::clone(&board),
@@ -102,6 +104,7 @@ impl Client {
             current,
             board,
             chance,
+            endpoints,
             wanted,
             _stop: stop.drop_guard(),
         };
@@ -114,6 +117,12 @@ impl Client {
     #[must_use]
     pub fn ring(&self) -> &RingName {
         self.shared.current.ring()
+    }
+
+    /// Copies the servers that another client of the same cluster has learned. A new client can
+    /// then connect even if all its configured servers have been replaced.
+    pub fn learn_servers_from(&self, other: &Self) {
+        self.shared.endpoints.learn_from(&other.shared.endpoints);
     }
 
     /// Waits for the first verified snapshot, from disk or from a server.

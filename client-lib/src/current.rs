@@ -198,6 +198,10 @@ impl Current {
         &self.swap
     }
 
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.door().cluster_id
+    }
+
     pub(crate) fn held(&self) -> Option<EpochRef> {
         self.door().held.as_ref().map(|held| held.reference)
     }

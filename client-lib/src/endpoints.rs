@@ -1,7 +1,7 @@
 //! The control plane's endpoints: in which order they are tried, and which failed lately.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -9,7 +9,10 @@ use std::{
 use annulus_ring::Endpoint;
 use tokio::time::Instant;
 
-use crate::chance::Chance;
+use crate::{chance::Chance, config::parse_endpoint};
+
+/// The most servers taken from one list.
+const MAX_LEARNED: usize = 16;
 
 /// First and longest time that a failed endpoint is tried after the others.
 const SHUNNED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -21,8 +24,17 @@ const SHUNNED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoints {
     list: Arc<[Endpoint]>,
+    learned: Arc<Mutex<Learned>>,
     failures: Arc<Mutex<BTreeMap<Endpoint, Failures>>>,
     chance: Arc<Chance>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Learned {
+    /// The servers that the cluster last listed.
+    current: BTreeSet<Endpoint>,
+    /// Configured endpoints that it listed before, but no longer does.
+    removed: BTreeSet<Endpoint>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -35,32 +47,77 @@ impl Endpoints {
     pub(crate) fn new(list: Vec<Endpoint>, chance: Arc<Chance>) -> Self {
         Self {
             list: list.into(),
+            learned: Arc::default(),
             failures: Arc::default(),
             chance,
         }
     }
 
+    /// The number of configured endpoints.
     pub(crate) fn len(&self) -> usize {
         self.list.len()
+    }
+
+    fn learned(&self) -> MutexGuard<'_, Learned> {
+        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the learned servers, unless the list is empty.
+    pub(crate) fn learn<'a>(&self, servers: impl Iterator<Item = &'a str>) {
+        let servers = servers.filter_map(|server| parse_endpoint(server).ok());
+        let current: BTreeSet<_> = servers.take(MAX_LEARNED).collect();
+        if current.is_empty() {
+            return;
+        }
+        self.failures()
+            .retain(|endpoint, _| self.list.contains(endpoint) || current.contains(endpoint));
+        let mut learned = self.learned();
+        let mut removed = &learned.removed | &learned.current;
+        removed.retain(|endpoint| self.list.contains(endpoint) && !current.contains(endpoint));
+        *learned = Learned { current, removed };
+    }
+
+    pub(crate) fn learn_from(&self, other: &Self) {
+        let learned = other.learned().clone();
+        if !learned.current.is_empty() {
+            *self.learned() = learned;
+        }
+    }
+
+    /// The configured endpoints, then the learned ones.
+    pub(crate) fn all(&self) -> Vec<Endpoint> {
+        let learned = self.learned();
+        let added = learned
+            .current
+            .iter()
+            .filter(|one| !self.list.contains(one));
+        self.list.iter().chain(added).cloned().collect()
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Failures>> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Every endpoint once, at random, those that failed lately after the others.
+    /// Every endpoint once, at random, those that failed lately after the others. Configured
+    /// endpoints may be proxies, so they precede learned ones unless the cluster removed them.
     pub(crate) fn order(&self) -> Vec<Endpoint> {
         self.order_at(Instant::now())
     }
 
     fn order_at(&self, now: Instant) -> Vec<Endpoint> {
-        let mut order = self.list.to_vec();
+        let mut order = self.all();
+        let removed = self.learned().removed.clone();
         self.chance.shuffle(&mut order);
         let failures = self.failures();
         order.sort_by_key(|endpoint| {
-            failures
+            let failed = failures
                 .get(endpoint)
-                .is_some_and(|failed| failed.last_until > now)
+                .is_some_and(|failed| failed.last_until > now);
+            (
+                failed,
+                removed.contains(endpoint),
+                !self.list.contains(endpoint),
+            )
         });
         order
     }
@@ -71,7 +128,7 @@ impl Endpoints {
 
     pub(crate) fn note_bad(&self, endpoint: &Endpoint) {
         // Endpoints that a server merely hinted at are not remembered: bounded by the list.
-        if !self.list.contains(endpoint) {
+        if !self.all().contains(endpoint) {
             return;
         }
         let now = Instant::now();
@@ -126,6 +183,16 @@ mod tests {
         endpoints.note_bad(&bad);
         endpoints.note_good(&bad);
         assert!((0..50).any(|_| endpoints.order()[0] == bad));
+    }
+
+    #[test]
+    fn learned_servers_follow_configured_ones_and_precede_removed_ones() {
+        let endpoints = endpoints(1);
+        endpoints.learn(["a:1", "b:1", "d:1"].into_iter());
+        endpoints.learn(["b:1", "e:1", "not an endpoint"].into_iter());
+        endpoints.learn(std::iter::empty());
+        let order: Vec<_> = endpoints.order().iter().map(Endpoint::to_string).collect();
+        assert_eq!(order[2..], ["e:1", "a:1"]);
     }
 
     #[test]

@@ -9,8 +9,8 @@
 
 use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use annulus_proto::{MAX_MESSAGE_BYTES, v1};
-use annulus_ring::{Endpoint, Epoch, Generation};
+use annulus_proto::{MAX_MESSAGE_BYTES, convert, v1};
+use annulus_ring::{ClusterId, Endpoint, Epoch, Generation};
 use annulus_util::Backoff;
 use futures::FutureExt;
 use tokio::{
@@ -82,6 +82,13 @@ enum End {
     Refused,
     #[error("has not reached epoch {0}, which a data node reported")]
     Late(Epoch),
+    #[error("belongs to cluster {found}, expected {expected}; check the endpoints")]
+    OtherCluster {
+        found: ClusterId,
+        expected: ClusterId,
+    },
+    #[error("serves generation {found} of the ring, which generation {held} has replaced")]
+    OlderHistory { found: Generation, held: Generation },
 }
 
 fn explain(answer: &Answer) -> String {
@@ -122,6 +129,8 @@ struct Memory {
     sent_away: usize,
     /// So did every one that is known: the next is asked to keep it.
     patient: bool,
+    /// Generation and log index of the newest server list.
+    servers_version: (u64, u64),
 }
 
 impl Memory {
@@ -168,6 +177,7 @@ impl Watcher {
             chased_in_vain: 0,
             sent_away: 0,
             patient: false,
+            servers_version: (0, 0),
         };
         loop {
             let hinted = hints.pop_front();
@@ -188,7 +198,7 @@ impl Watcher {
                 outage.clear();
                 let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
                 tracing::info!(%ring, %endpoint, %epoch, why = %end, "watch ended");
-            } else if let Some(errors) = outage.fail(&self.config.endpoints, &endpoint, &end) {
+            } else if let Some(errors) = outage.fail(&self.endpoints.all(), &endpoint, &end) {
                 tracing::warn!(%ring, %endpoint, errors, "cannot watch the ring on any server");
             } else {
                 tracing::debug!(%ring, %endpoint, why = %end, "watch failed");
@@ -259,11 +269,16 @@ impl Watcher {
             client = client.accept_compressed(CompressionEncoding::Gzip);
         }
         let held = self.current.held().filter(|_| !memory.without_base);
+        let cluster_id = self.current.cluster_id();
         let request = v1::WatchRequest {
             ring: self.current.ring().to_string(),
             have: held.map(message),
             watcher: self.config.name.clone(),
             patient: memory.patient,
+            list_servers: true,
+            cluster_id: cluster_id
+                .map(|id| convert::id128_bytes(id.0))
+                .unwrap_or_default(),
             ..v1::WatchRequest::default()
         };
         // A black hole behind a listening port connects and never answers: the same bound
@@ -332,14 +347,16 @@ impl Watcher {
                 Err(_) => return End::Silent(silence),
             };
             silent_at = Instant::now() + silence;
-            if !worth.spoke {
+            // Servers that cannot serve the ring send their list too.
+            let is_list = matches!(event.event, Some(v1::watch_event::Event::Servers(_)));
+            if !worth.spoke && !is_list {
                 worth.spoke = true;
                 self.endpoints.note_good(endpoint);
             }
             if let Some(end) = self.take(event, endpoint, worth, memory) {
                 return end;
             }
-            worth.served = true;
+            worth.served |= !is_list;
         }
     }
 
@@ -390,6 +407,7 @@ impl Watcher {
                 let is_held = held.is_some_and(|held| held.order() == theirs);
                 self.board.told(behind, is_held);
             }
+            v1::watch_event::Event::Servers(list) => return self.learn(&list, memory),
             v1::watch_event::Event::Bye(bye) => {
                 let hints = bye.try_endpoints.iter().take(MAX_HINTS);
                 let hints = hints.filter_map(|hint| parse_endpoint(hint).ok());
@@ -402,6 +420,26 @@ impl Watcher {
                     retry_after: Duration::from_millis(bye.retry_after_ms.into()),
                 });
             }
+        }
+        None
+    }
+
+    /// Learns the servers, or ends a stream from another cluster or an older history.
+    fn learn(&self, list: &v1::ServerList, memory: &mut Memory) -> Option<End> {
+        let found = convert::cluster_id("cluster_id", &list.cluster_id).ok()?;
+        if let Some(expected) = self.current.cluster_id().filter(|own| *own != found) {
+            return Some(End::OtherCluster { found, expected });
+        }
+        let found = Generation(list.generation);
+        let held = self.current.held().map_or(found, |held| held.generation);
+        if found < held {
+            return Some(End::OlderHistory { found, held });
+        }
+        let version = (list.generation, list.log_index);
+        if version >= memory.servers_version {
+            memory.servers_version = version;
+            self.endpoints
+                .learn(list.endpoints.iter().map(String::as_str));
         }
         None
     }

@@ -122,6 +122,10 @@ pub(super) fn judge(status: &Status) -> Verdict {
         (Code::Unavailable, Some(cause)) if cause.name == NOT_INITIALISED => {
             Verdict::NotInitialised(cause.message)
         }
+        // Only an operator ends a recovery, so retrying would not help.
+        (Code::Unavailable, Some(v1::Refused { name, message })) if name == "Recovering" => {
+            Verdict::Final(AdminError::Refused { name, message })
+        }
         // By the servers' own table: no leader, no quorum, stopping. Nothing was appended.
         (Code::Unavailable, Some(_)) => Verdict::NotNow(explain::status(status)),
         (Code::Unavailable, None) | (Code::ResourceExhausted, None) => {

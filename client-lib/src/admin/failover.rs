@@ -160,7 +160,7 @@ impl AdminClient {
                     }
                     // `init` answers when every server that it reaches knows, so asking again would
                     // get the same answer.
-                    if let Some(error) = tried.not_initialised(self.endpoints.len()) {
+                    if let Some(error) = tried.not_initialised(self.endpoints.all().len()) {
                         return Err(error);
                     }
                     if !queue.is_empty() {

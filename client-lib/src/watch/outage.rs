@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 const WARN_EVERY: Duration = Duration::from_secs(30);
 
-/// The configured endpoints that have failed since a server last answered.
+/// The known endpoints that have failed since a server last answered.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     failed: BTreeMap<Endpoint, String>,

@@ -14,6 +14,7 @@ mod own_ring;
 mod panics;
 mod rings;
 mod router;
+mod servers;
 mod stalls;
 mod stub;
 mod watch;

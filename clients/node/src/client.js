@@ -10,6 +10,7 @@ import { Outage, parseEndpoints } from './endpoints.js';
 import { Keep, read } from './keep.js';
 import * as messages from './messages.js';
 import { Refused } from './refused.js';
+import { Servers } from './servers.js';
 import { endpointIsGood, nameIsGood } from './snapshot.js';
 import { Malformed } from './wire.js';
 
@@ -91,6 +92,7 @@ export class Client {
   #current;
   #keep;
   #outage;
+  #servers;
   #news = new EventEmitter().setMaxListeners(0);
   #closing = new AbortController();
   #watching = Promise.resolve();
@@ -119,6 +121,7 @@ export class Client {
     this.#endpoints = parseEndpoints(endpoints);
     this.#options = checked(this.#endpoints, ring, options);
     this.#outage = new Outage(ring, this.#endpoints);
+    this.#servers = new Servers(this.#endpoints);
     this.#ring = ring;
     const { clusterId, directory, file } = this.#options;
     this.#current = new Current(ring, clusterId);
@@ -281,9 +284,11 @@ export class Client {
   async #watch() {
     const { signal } = this.#closing;
     const [base, cap] = this.#options.backoffMs;
+    const order = () => this.#servers.groups().flatMap(shuffled);
     let ceiling = base, queue = [], hints = [], sentAway = 0;
     while (!signal.aborted) {
-      if (queue.length === 0) queue = shuffled(this.#endpoints);
+      if (queue.length === 0) queue = order();
+      const servers = this.#servers.version;
       const byHint = hints.length > 0;
       const endpoint = byHint ? hints.shift() : queue.shift();
       const accepted = this.#accepted, begun = performance.now();
@@ -299,6 +304,7 @@ export class Client {
       // Hints of a hinted server are not followed: two could name each other for ever.
       // Everybody is told the same, and must not go to the same place.
       if (!byHint) hints = shuffled(given.hints);
+      if (this.#servers.version !== servers) queue = order().filter((other) => other !== endpoint);
       if (this.#accepted !== accepted) {
         ceiling = base;
         queue = [];
@@ -330,7 +336,8 @@ export class Client {
     this.#behindMs = this.#assumed = this.#told = null;
     const have = this.#withoutBase ? null : this.#current.place;
     const asked = { ring: this.#ring, have, watcher: this.#options.name, patient: this.#patient };
-    const request = messages.WATCH_REQUEST.encode(asked);
+    const clusterId = Buffer.from(this.#current.table?.snapshot.clusterId ?? '', 'hex');
+    const request = messages.WATCH_REQUEST.encode({ ...asked, clusterId, listServers: true });
     // The scheme is said, or a host called "unix" would be taken for one.
     const channel = new grpc.Client(`dns:${endpoint}`, grpc.credentials.createInsecure(), CHANNEL);
     const call = channel.makeServerStreamRequest(WATCH, asIs, asIs, request);
@@ -349,7 +356,6 @@ export class Client {
         patience.extend(this.#options.silenceMs);
         const farewell = await this.#take(bytes, channel, endpoint);
         if (farewell !== null) return farewell;
-        this.#outage.clear();
       }
       throw new Error('ended the stream');
     } catch (error) {
@@ -366,6 +372,12 @@ export class Client {
   /** One event; throws `Refused`; answers it if it was a farewell. @returns {Promise<Farewell | null>} */
   async #take(bytes, channel, endpoint) {
     const event = decoded(messages.WATCH_EVENT, bytes);
+    if (event.servers !== null) {
+      this.#current.checkServer(event.servers);
+      this.#servers.learn(event.servers);
+      this.#outage.track(this.#servers.groups().flat());
+      return null;
+    }
     if (this.#isTaken(event, endpoint)) {
       this.#report(channel, endpoint);
       const stored = this.#keep?.store(this.#current.table.message, this.#age() ?? 0);
@@ -383,7 +395,10 @@ export class Client {
       // On a quiet ring no other epoch brings the word of this one.
       if (this.#told !== this.#current.table) this.#report(channel, endpoint);
     }
-    if (bye === null) return null;
+    if (bye === null) {
+      this.#outage.clear();
+      return null;
+    }
     const closed = new Error(`closed the watch: ${BYE.get(bye.reason) ?? 'no reason given'}`);
     this.#note(closed, endpoint);
     this.#outage.fail(endpoint, closed);

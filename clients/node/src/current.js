@@ -26,6 +26,21 @@ export class Current {
     return this.#table && { ...this.#table.place, checksum: this.#table.message.checksum };
   }
 
+  /**
+   * Throws if a server is of another cluster or an older history.
+   *
+   * @param {{ clusterId: Uint8Array, generation: bigint }} server
+   */
+  checkServer({ clusterId, generation }) {
+    const found = Buffer.from(clusterId).toString('hex');
+    if (this.#clusterId !== null && found !== this.#clusterId) {
+      throw new Refused('cluster', `belongs to cluster ${found}, expected ${this.#clusterId}; check the endpoints`);
+    }
+    if (this.#table !== null && generation < this.#table.place.generation) {
+      throw new Error(`serves the outdated generation ${generation} of the ring`);
+    }
+  }
+
   /** Checks, compiles, then swaps; throws `Refused`. @param {import('./messages.js').SnapshotBytes} message */
   offer(message) {
     const held = this.#table?.place ?? null;

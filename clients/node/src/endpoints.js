@@ -23,7 +23,7 @@ export function parseEndpoints(lists) {
   return endpoints;
 }
 
-/** The configured endpoints that have failed since a server last answered. */
+/** The known endpoints that have failed since a server last answered. */
 export class Outage {
   #ring;
   #endpoints;
@@ -35,6 +35,12 @@ export class Outage {
   constructor(ring, endpoints) {
     this.#ring = ring;
     this.#endpoints = new Set(endpoints);
+  }
+
+  /** Replaces the known endpoints. @param {readonly string[]} endpoints */
+  track(endpoints) {
+    this.#endpoints = new Set(endpoints);
+    this.#failed = new Map([...this.#failed].filter(([endpoint]) => this.#endpoints.has(endpoint)));
   }
 
   /** Records that a server answered. */

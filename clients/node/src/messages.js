@@ -145,11 +145,20 @@ const BYE = new Shape('Bye', {
   3: one('retryAfterMs', 'u32'),
 });
 
+const SERVER_LIST = new Shape('ServerList', {
+  1: one('clusterId', 'bytes'),
+  2: one('generation', 'u64'),
+  3: list('endpoints', 'text', MAX_HINTS),
+  4: one('logIndex', 'u64'),
+});
+
 export const WATCH_REQUEST = new Shape('WatchRequest', {
   1: one('ring', 'text'),
   2: one('have', EPOCH_REF),
   3: one('watcher', 'text'),
   6: one('patient', 'bool'),
+  7: one('listServers', 'bool'),
+  8: one('clusterId', 'bytes'),
 });
 
 export const WATCH_EVENT = new Shape('WatchEvent', {
@@ -157,6 +166,7 @@ export const WATCH_EVENT = new Shape('WatchEvent', {
   2: one('delta', DELTA),
   3: one('progress', PROGRESS),
   4: one('bye', BYE),
+  6: one('servers', SERVER_LIST),
 });
 
 export const REPORT_APPLIED_REQUEST = new Shape('ReportAppliedRequest', {

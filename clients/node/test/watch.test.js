@@ -259,3 +259,30 @@ test('endpoint lists are split and trimmed', async (t) => {
   t.after(() => client.close());
   assert.ok(await client.waitFor(7, 10_000));
 });
+
+function serversOf(snapshot, changed) {
+  const clusterId = Buffer.from(opened(snapshot).snapshot.clusterId, 'hex');
+  return { servers: { clusterId, generation: 1n, ...changed } };
+}
+
+test('it fails over to the newest server list', async (t) => {
+  const { second } = await setUp();
+  const other = await serve(t, [[{ full: second }]]);
+  const newer = serversOf(second, { logIndex: 9n, endpoints: [other.endpoint] });
+  const older = serversOf(second, { logIndex: 8n, endpoints: NOBODY });
+  const server = await serve(t, [[newer, older, Buffer.from([0xff])]]);
+  assert.ok(await clientOf(t, server.endpoint).waitFor(8, 10_000));
+});
+
+test('it leaves another cluster and an older history', async (t) => {
+  const { first, second } = await setUp();
+  const server = await serve(t, [
+    [{ full: first }, serversOf(first, { clusterId: Buffer.alloc(16) })],
+    [serversOf(first, { generation: 0n })],
+    [{ full: second }],
+  ]);
+  const client = clientOf(t, server.endpoint);
+  assert.ok(await client.waitFor(8, 10_000));
+  assert.deepEqual(client.status().refused, { cluster: 1 });
+  assert.match(client.status().lastError, /outdated generation 0/);
+});

@@ -9,6 +9,7 @@ from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Se
 from . import delta, keep, messages
 from .endpoints import Outage, parse_endpoints
 from .refused import Refused
+from .servers import Servers
 from .snapshot import EpochRef, Expect, endpoint_is_good, name_is_good
 from .table import Lookup, Table
 from .wire import Malformed
@@ -124,6 +125,7 @@ class Client:
         if not name_is_good(ring):
             raise ValueError("%r is not a valid ring name" % ring)
         endpoints = parse_endpoints(endpoints)
+        self._servers = Servers(endpoints)
         self._outage = Outage(ring, endpoints)
         if not endpoints and file is None:
             raise ValueError("neither an endpoint nor a file")
@@ -293,7 +295,8 @@ class Client:
         sent_away = 0
         while not self._closed.is_set():
             if not queue:
-                queue = random.sample(self._endpoints, len(self._endpoints))
+                queue = self._servers.order()
+            servers = self._servers.version
             by_hint = bool(hints)
             endpoint = hints.pop(0) if hints else queue.pop(0)
             accepted, given, begun = self._accepted, _Farewell(), time.monotonic()
@@ -308,6 +311,8 @@ class Client:
             if not by_hint:
                 # Everybody is told the same, and must not go to the same place.
                 hints = random.sample(given.hints, len(given.hints))
+            if self._servers.version != servers:
+                queue = [other for other in self._servers.order() if other != endpoint]
             if self._accepted != accepted:
                 ceiling, queue = self._backoff[0], []
             # A server that kept us for long without being asked to had a leader.
@@ -342,7 +347,9 @@ class Client:
             self._confirm(self._assumed)
         self._behind, self._assumed, self._told = None, None, None
         request = {"ring": self._ring, "watcher": self._name, "patient": self._patient}
+        request["list_servers"] = True
         if table is not None:
+            request["cluster_id"] = bytes.fromhex(table.snapshot.cluster_id)
             request["have"] = table.place._asdict()  # type: ignore[assignment]
         with grpc.insecure_channel(endpoint, options) as channel:
             watch = channel.unary_stream("/annulus.v1.Watch/Watch")
@@ -361,7 +368,6 @@ class Client:
                     farewell = self._take(raw, endpoint, report)
                     if farewell is not None:
                         return farewell
-                    self._outage.clear()
                 raise ConnectionError("ended the stream")
             except grpc.RpcError as error:
                 if patience.over:
@@ -378,6 +384,9 @@ class Client:
             event = messages.WATCH_EVENT.decode(raw)
         except Malformed as error:
             raise Refused("malformed", str(error)) from None
+        if event["servers"] is not None:
+            self._learn(event["servers"])
+            return None
         message = event["full"]
         if event["delta"] is not None:
             # Whatever is wrong with it, the next stream asks for the full snapshot.
@@ -426,7 +435,19 @@ class Client:
             tries = bye["try_endpoints"][:_FOLLOWED_HINTS]
             hints = [hint for hint in tries if endpoint_is_good(hint)]
             return _Farewell(hints, bye["retry_after_ms"] / 1000, bye["reason"] == _BEHIND)
+        self._outage.clear()
         return None
+
+    def _learn(self, servers: dict[str, Any]) -> None:
+        """Learns the servers; raises if they are of another cluster or an older history."""
+        cluster_id, generation = servers["cluster_id"].hex(), servers["generation"]
+        if self._cluster_id not in (None, cluster_id):
+            found = f"belongs to cluster {cluster_id}, expected {self._cluster_id}"
+            raise Refused("cluster", f"{found}; check the endpoints")
+        if self._table is not None and generation < self._table.place.generation:
+            raise ConnectionError(f"serves the outdated generation {generation} of the ring")
+        self._servers.learn((generation, servers["log_index"]), servers["endpoints"])
+        self._outage.track(self._servers.order())
 
     def _report(self, report: Callable, endpoint: str) -> None:
         """Tells the server what is applied: for adoption, and so that it can notice a fork."""

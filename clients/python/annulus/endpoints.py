@@ -24,13 +24,19 @@ def parse_endpoints(lists: str | Sequence[str]) -> list[str]:
 
 
 class Outage:
-    """The configured endpoints that have failed since a server last answered."""
+    """The known endpoints that have failed since a server last answered."""
 
     def __init__(self, ring: str, endpoints: Sequence[str]) -> None:
         self._ring = ring
         self._endpoints = set(endpoints)
         self._failed: dict[str, str] = {}
         self._next_warning = time.monotonic()
+
+    def track(self, endpoints: Sequence[str]) -> None:
+        """Replaces the known endpoints."""
+        if set(endpoints) != self._endpoints:
+            self._endpoints = set(endpoints)
+            self.clear()
 
     def clear(self) -> None:
         """Records that a server answered."""

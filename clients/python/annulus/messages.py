@@ -157,6 +157,16 @@ BYE = Shape(
     },
 )
 
+SERVER_LIST = Shape(
+    "ServerList",
+    {
+        1: Field("cluster_id", "bytes"),
+        2: Field("generation", "u64"),
+        3: Field("endpoints", "text", most=MAX_HINTS),
+        4: Field("log_index", "u64"),
+    },
+)
+
 WATCH_REQUEST = Shape(
     "WatchRequest",
     {
@@ -164,6 +174,8 @@ WATCH_REQUEST = Shape(
         2: Field("have", EPOCH_REF),
         3: Field("watcher", "text"),
         6: Field("patient", "bool"),
+        7: Field("list_servers", "bool"),
+        8: Field("cluster_id", "bytes"),
     },
 )
 
@@ -174,6 +186,7 @@ WATCH_EVENT = Shape(
         2: Field("delta", DELTA),
         3: Field("progress", PROGRESS),
         4: Field("bye", BYE),
+        6: Field("servers", SERVER_LIST),
     },
 )
 

@@ -143,3 +143,25 @@ class Watching(unittest.TestCase):
         endpoint = first.status().source
         with Client(f" {endpoint}, http://{endpoint}/,", "orders") as client:
             self.assertTrue(client.wait_for(7, timeout=10))
+
+    def servers(self, **changed):
+        cluster_id = bytes.fromhex(opened(self.first).snapshot.cluster_id)
+        return {"servers": {"cluster_id": cluster_id, "generation": 1, **changed}}
+
+    def test_it_fails_over_to_the_newest_server_list(self):
+        other, _ = self.client([{"full": self.second}], [{"full": self.second}])
+        self.assertTrue(other.wait_for(8, timeout=10))
+        newer = self.servers(log_index=9, endpoints=[other.status().source])
+        older = self.servers(log_index=8, endpoints=["127.0.0.1:1"])
+        client, _ = self.client([newer, older, b"\xff"])
+        self.assertTrue(client.wait_for(8, timeout=10))
+
+    def test_it_leaves_another_cluster_and_an_older_history(self):
+        client, _ = self.client(
+            [{"full": self.first}, self.servers(cluster_id=bytes(16))],
+            [self.servers(generation=0)],
+            [{"full": self.second}],
+        )
+        self.assertTrue(client.wait_for(8, timeout=10))
+        self.assertEqual(client.status().refused, {"cluster": 1})
+        self.assertIn("outdated generation 0", client.status().last_error)

@@ -262,7 +262,18 @@ impl Inner {
     /// The client that watches `ring` upstream, made if nobody has asked for it yet.
     fn take_up(self: &Arc<Self>, ring: &RingName) -> Result<Client, ConfigError> {
         let mut rings = self.rings();
+        // The configured upstream may have been replaced, even by another cluster. A ring without
+        // a snapshot therefore takes its servers and cluster ID from the most up-to-date ring.
+        let established = rings
+            .values()
+            .map(|known| &known.client)
+            .filter(|client| client.held().is_some())
+            .min_by_key(|client| client.age().unwrap_or(Duration::MAX))
+            .cloned();
         if let Some(known) = rings.get(ring) {
+            if let Some(established) = established.filter(|_| known.client.held().is_none()) {
+                known.client.learn_servers_from(&established);
+            }
             return Ok(known.client.clone());
         }
         if rings.len() >= MAX_RINGS {
@@ -281,8 +292,14 @@ impl Inner {
         if let Some(dir) = &self.config.cache_dir {
             builder = builder.cache_dir(dir);
         }
+        if let Some(table) = established.as_ref().and_then(Client::current) {
+            builder = builder.cluster_id(table.snapshot().cluster_id);
+        }
         let (readers, told) = watch::channel(BTreeMap::new());
         let client = builder.readers(told).connect_lazy()?;
+        if let Some(established) = &established {
+            client.learn_servers_from(established);
+        }
         let follows = Arc::clone(self).follow(ring.clone(), client.clone(), readers);
         let follows = self.health.spawn("ring publisher", follows);
         let known = Ring {
@@ -346,6 +363,11 @@ impl Inner {
             }
         }
         let decoded = client.current().map(|lookup| Arc::clone(lookup.snapshot()));
+        if let Some(snapshot) = &decoded {
+            self.publisher
+                .hub
+                .announce(snapshot.cluster_id, Vec::new(), 0);
+        }
         self.publisher.hub.offer(ring, held.order(), bytes, decoded);
     }
 }

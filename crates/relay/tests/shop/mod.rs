@@ -70,11 +70,15 @@ impl Shop {
         shop
     }
 
+    pub fn publisher(&self) -> &Publisher {
+        &self.shelf.0
+    }
+
     /// Answers with its checksum, which the next one names.
     pub fn offer(&self, snapshot: &Snapshot) -> Checksum {
         let encoded = encode(snapshot);
         let place = (snapshot.generation, snapshot.epoch);
-        let hub = &self.shelf.0.hub;
+        let hub = &self.publisher().hub;
         hub.offer(&snapshot.ring, place, (&encoded).into(), None);
         encoded.checksum
     }
