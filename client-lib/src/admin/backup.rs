@@ -1,0 +1,37 @@
+//! Downloads a backup of the control plane.
+
+use annulus_proto::v1;
+use tokio::time::timeout;
+
+use super::{AdminClient, AdminError, Manner, Read};
+use crate::explain;
+
+impl AdminClient {
+    /// The bytes of a backup file, which `annulus backup verify` checks. Holds them all in memory.
+    /// The client's deadline applies to each chunk, so a slow download can finish.
+    ///
+    /// # Errors
+    /// As [`Self::cluster_status`]; [`AdminError::Unavailable`] if the download is interrupted.
+    pub async fn save_backup(&self, read: Read) -> Result<Vec<u8>, AdminError> {
+        let request = v1::SaveBackupRequest { mode: read.into() };
+        let (endpoint, mut chunks) = self
+            .ask(Manner::Read, request, |mut wire, request| {
+                Box::pin(async move { wire.save_backup(request).await })
+            })
+            .await?;
+        let mut bytes = Vec::new();
+        let reason = loop {
+            match timeout(self.config.deadline, chunks.message()).await {
+                Ok(Ok(Some(chunk))) => bytes.extend_from_slice(&chunk.data),
+                Ok(Ok(None)) => return Ok(bytes),
+                Ok(Err(status)) => break explain::status(&status),
+                Err(_) => break format!("sent nothing for {:?}", self.config.deadline),
+            }
+        };
+        self.endpoints.note_bad(&endpoint);
+        let reason = format!("the backup stopped after {} bytes: {reason}", bytes.len());
+        Err(AdminError::Unavailable {
+            tried: vec![(endpoint, reason)],
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! Streams a backup of this server's state.
+
+use annulus_proto::v1;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tonic::Status;
+
+use super::Admin;
+use crate::{
+    api::{pass_on::Call, status::ApiError},
+    raft::{self, ReadError, backup::Backup},
+};
+
+/// Below gRPC's default message limit of 4 MiB.
+const CHUNK_BYTES: usize = 1 << 20;
+
+pub(super) type Chunks = BoxStream<'static, Result<v1::BackupChunk, Status>>;
+
+pub(super) async fn save(
+    admin: &Admin,
+    call: Call,
+    request: v1::SaveBackupRequest,
+) -> Result<Chunks, ApiError> {
+    admin.freshness(call, request.mode).await?;
+    let node = &admin.context.node;
+    let backup = Backup::of(node).map_err(|_| match node.shared().divergence() {
+        Some(divergence) => ReadError::Diverged(divergence),
+        None => ReadError::NotInitialised,
+    })?;
+    tracing::info!(index = backup.index(), "sending a backup");
+    // Encoding follows the response headers, so the client does not try other servers meanwhile.
+    let encoded = stream::once(raft::spawn_blocking(move || Bytes::from(backup.encode())));
+    let chunks = encoded
+        .map_err(|error| Status::internal(error.to_string()))
+        .map_ok(|bytes| stream::iter(split(&bytes)).map(Ok));
+    Ok(chunks.try_flatten().boxed())
+}
+
+fn split(bytes: &Bytes) -> Vec<v1::BackupChunk> {
+    let chunk = |part| v1::BackupChunk {
+        data: bytes.slice_ref(part),
+    };
+    bytes.chunks(CHUNK_BYTES).map(chunk).collect()
+}
