@@ -10,8 +10,9 @@ use annulus_ring::{
 use crate::{
     ANSWER_AGE_MS, Afterwards, Applied, Brake, ChangeId, ChangePhase, ChangeRecord, Command,
     Conversion, Event, KnownBirth, MAX_ANSWERS, MAX_BIRTHS, MAX_ENDED_CHANGES, MAX_FORMER,
-    Maintenance, Members, Outcome, Pins, Plan, PlanId, Registered, RequestId, RetainedCopies,
-    RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId, Waves,
+    Maintenance, Members, Outcome, Pins, Plan, PlanId, Recovery, Registered, RequestId,
+    RetainedCopies, RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId,
+    Waves,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
@@ -27,6 +28,7 @@ impl State {
             Command::Init { .. }
             | Command::Tick { .. }
             | Command::RaiseLevel { .. }
+            | Command::RetireServer { .. }
             | Command::Checkpoint => None,
         };
         let Some(name) = name else {
@@ -37,10 +39,7 @@ impl State {
             return (applied(&decision, Epoch(0)), None);
         };
         for event in &decision.events {
-            if let Event::RingCreated { config } = event {
-                self.rings
-                    .insert(name.clone(), RingState::new(config.clone()));
-            }
+            self.evolve_rings(&name, event);
         }
         let (wall_ms, now_ms) = (self.wall_ms, self.ring_time_ms);
         let Some(ring) = self.rings.get_mut(&name) else {
@@ -64,10 +63,31 @@ impl State {
         (applied(&decision, ring.epoch), publishes.then_some(name))
     }
 
+    /// Adds or removes a ring.
+    fn evolve_rings(&mut self, name: &RingName, event: &Event) {
+        match event {
+            Event::RingCreated { config } => {
+                self.rings
+                    .insert(name.clone(), self.new_ring(name, config.clone()));
+            }
+            Event::RecoveryBegun { .. } if !self.rings.contains_key(name) => {
+                self.rings.insert(name.clone(), self.placeholder(name));
+            }
+            Event::RingDeleted { generation } => {
+                self.rings.remove(name);
+                self.deleted.insert(name, *generation);
+            }
+            _ => {}
+        }
+    }
+
     fn evolve_cluster(&mut self, event: &Event) {
         match event {
             Event::Initialised { cluster_id } => self.cluster_id = Some(*cluster_id),
             Event::LevelRaised { level } => self.feature_level = *level,
+            Event::ServerRetired { id } => {
+                self.retired_servers.insert(*id);
+            }
             Event::Ticked { elapsed_ms } => {
                 self.ring_time_ms += elapsed_ms;
                 let now_ms = self.ring_time_ms;
@@ -95,7 +115,7 @@ impl State {
 }
 
 impl RingState {
-    fn new(config: RingConfig) -> Self {
+    pub(crate) fn new(config: RingConfig) -> Self {
         let slots = SlotTable::empty(config.slot_bits, config.replication.rf);
         let count = slots.slot_count();
         Self {
@@ -131,6 +151,10 @@ impl RingState {
             converted: Epoch(0),
             buckets: Vec::new(),
             chain: None,
+            recovery: None,
+            ancestors: BTreeMap::new(),
+            deleted_generation: Generation(0),
+            incarnation_floor: Incarnation(0),
         }
     }
 
@@ -140,7 +164,27 @@ impl RingState {
             Event::Initialised { .. }
             | Event::Ticked { .. }
             | Event::LevelRaised { .. }
+            | Event::ServerRetired { .. }
+            | Event::RingDeleted { .. }
             | Event::RingCreated { .. } => {}
+            Event::RecoveryBegun { reason, generation } => {
+                self.recovery = Some(Recovery::new(reason, wall_ms, *generation));
+            }
+            Event::AdoptionStaged { text } => {
+                if let Some(recovery) = &mut self.recovery {
+                    recovery.staged.clone_from(text);
+                }
+            }
+            Event::Adopted { ring } => self.clone_from(ring),
+            Event::TimesSet { soak_ms, grace_ms } => {
+                self.config.soak_ms = *soak_ms;
+                self.config.grace_ms = *grace_ms;
+            }
+            Event::NodeForgotten { node } => {
+                if let Some(entry) = self.roster.remove(node) {
+                    self.incarnation_floor = self.incarnation_floor.max(entry.incarnation);
+                }
+            }
             Event::Registered { node, registered } => self.register(node, registered),
             Event::EndpointChanged { node, endpoint } => {
                 if let Some(entry) = self.roster.get_mut(node)
@@ -349,7 +393,7 @@ impl RingState {
         }
     }
 
-    fn register(&mut self, node: &NodeId, registered: &Registered) {
+    pub(crate) fn register(&mut self, node: &NodeId, registered: &Registered) {
         let entry = self
             .roster
             .entry(node.clone())

@@ -20,6 +20,7 @@
 //! | `decide/`, `evolve.rs` | Validate a command, then apply its events |
 //! | `reconcile/` | The leader's next command ([`mod@due`]) and the agents' directives ([`wanted`]) |
 //! | `plan/` | Previews of changes ([`plan`]) |
+//! | `recovery/` | Rebuilding a ring from what its nodes hold ([`recovery`]) |
 //! | `query/` | Snapshots and status ([`view`]) |
 
 mod decide;
@@ -28,6 +29,7 @@ mod model;
 pub mod plan;
 mod query;
 mod reconcile;
+pub mod recovery;
 mod rules;
 
 // Modules are addressed from the crate root, so the folders are not part of the API.
@@ -49,11 +51,13 @@ pub use event::Event;
 pub use greet::{Greeting, Hello, greet};
 pub use kept::{Kept, Lack, why_kept};
 pub use members::Members;
+pub use model::deleted::DeletedRings;
 pub use model::waves::Waves;
 pub use outcome::{Applied, Effect, Outcome};
 pub use pins::{PinKind, Pins};
 pub use plan::{Plan, PlanId, plan_command};
 pub use query::risk::{check_abort, slots_at_risk};
+pub use recovery::Recovery;
 pub use rejection::{EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault, WaveFault};
 pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
 pub use restart::{Blocked, Restart};

@@ -11,6 +11,7 @@ mod convert;
 mod failover;
 mod found;
 mod hand_over;
+mod housekeeping;
 mod maintain;
 mod permit;
 mod plan;
@@ -33,7 +34,7 @@ use annulus_ring::{Checksum, Epoch, RingName};
 
 use crate::{
     Applied, Command, Effect, Entry, Event, MAX_RINGS, MAX_TICK_MS, Outcome, Rejection, Request,
-    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, window,
+    RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, recovery, window,
 };
 
 /// Events, and what the caller should be told.
@@ -112,6 +113,7 @@ impl State {
         match command {
             Command::RaiseLevel { level } => Ok(self.raise_level(*level)),
             Command::Checkpoint => Ok(Decision::default()),
+            Command::RetireServer { id } => Ok(vec![Event::ServerRetired { id: *id }].into()),
             Command::Init { cluster_id } => match self.cluster_id {
                 None => Ok(vec![Event::Initialised {
                     cluster_id: *cluster_id,
@@ -141,6 +143,9 @@ impl State {
                 }
                 if let RingCommand::Create { config, accept } = command {
                     return self.create(name, config, *accept);
+                }
+                if let RingCommand::BeginRecovery { reason, generation } = command {
+                    return recovery::begin(self, name, reason, *generation);
                 }
                 let ring = self
                     .rings
@@ -189,11 +194,19 @@ fn decide_ring(
     command: &RingCommand,
 ) -> Result<Decision, Rejection> {
     let now_ms = state.ring_time_ms;
+    if ring.recovery.is_some()
+        && !matches!(command, RingCommand::Adopt(_) | RingCommand::Delete { .. })
+    {
+        return Err(Rejection::Recovering { ring: name.clone() });
+    }
     if ring.conversion.is_some() && names_slots(command) {
         return Err(Rejection::Converting);
     }
     match command {
-        RingCommand::Create { .. } => Err(Rejection::RingExists { ring: name.clone() }),
+        // `State::decide` handles these, since they need no existing ring.
+        RingCommand::Create { .. } | RingCommand::BeginRecovery { .. } => {
+            Err(Rejection::RingExists { ring: name.clone() })
+        }
         RingCommand::Found {
             founders,
             accept,
@@ -291,6 +304,12 @@ fn decide_ring(
         ),
         RingCommand::CommitPlan { plan } => plan::commit(name, ring, *plan),
         RingCommand::DropPlan { plan } => plan::drop(ring, *plan),
+        RingCommand::SetTimes { soak_ms, grace_ms } => {
+            housekeeping::set_times(ring, *soak_ms, *grace_ms)
+        }
+        RingCommand::Forget { node } => housekeeping::forget(ring, node),
+        RingCommand::Delete { force } => housekeeping::delete(name, ring, *force),
+        RingCommand::Adopt(part) => recovery::adopt(state, name, ring, part),
     }
 }
 
@@ -319,6 +338,11 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Settle
+        | RingCommand::SetTimes { .. }
+        | RingCommand::Forget { .. }
+        | RingCommand::Delete { .. }
+        | RingCommand::BeginRecovery { .. }
+        | RingCommand::Adopt(_)
         | RingCommand::SetLiveness { .. }
         | RingCommand::Availability { .. }
         | RingCommand::Maintain { .. }

@@ -37,16 +37,9 @@ pub(super) fn register(
     free(ring, node, &registration.endpoint)?;
     let incarnation = entry
         .map_or(Incarnation(0), |entry| entry.incarnation)
+        .max(ring.incarnation_floor)
         .next();
-    let registered = Registered {
-        birth: registration.birth,
-        incarnation,
-        endpoint: registration.endpoint.clone(),
-        zone: registration.zone.clone(),
-        weight: registration.weight,
-        former_zones: Vec::new(),
-        former_weights: Vec::new(),
-    };
+    let registered = Registered::new(registration, incarnation);
     Ok(vec![Event::Registered {
         node: node.clone(),
         registered,

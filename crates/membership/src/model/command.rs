@@ -6,13 +6,13 @@
 use std::fmt;
 
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, Epoch, FeatureLevel, HashName, Incarnation, NodeId,
-    Position, Replication, RingKind, RingName, SessionId, Slot, SlotChange, Step, Strategy,
+    Availability, ClusterId, Endpoint, Epoch, FeatureLevel, Generation, HashName, Incarnation,
+    NodeId, Position, Replication, RingKind, RingName, SessionId, Slot, SlotChange, Step, Strategy,
     TransitionId, Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Liveness, PinKind, PlanId, Spans, WarmUp};
+use crate::{Liveness, PinKind, PlanId, Spans, WarmUp, recovery::Part};
 
 macro_rules! id128 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -57,6 +57,11 @@ id128!(
     /// Drawn at each start of an agent's process.
     Boot
 );
+
+impl Birth {
+    /// The directory of a node that did not report during recovery.
+    pub(crate) const UNKNOWN: Self = Self(u128::MAX);
+}
 
 /// Number of an accepted change within its ring, from 1.
 #[derive(
@@ -125,6 +130,11 @@ pub enum Command {
     },
     /// Changes nothing. Every server hashes its state at this entry.
     Checkpoint,
+    /// Records that a server ID must not be used again.
+    RetireServer {
+        /// The server.
+        id: u64,
+    },
     /// Something about one ring.
     Ring {
         /// Which.
@@ -360,6 +370,32 @@ pub enum RingCommand {
         /// Which.
         plan: PlanId,
     },
+    /// Changes soak and grace, including those that are running.
+    SetTimes {
+        /// See [`RingConfig::soak_ms`].
+        soak_ms: Option<u64>,
+        /// See [`RingConfig::grace_ms`].
+        grace_ms: Option<u64>,
+    },
+    /// Drops the records of a node that is not a member.
+    Forget {
+        /// The node.
+        node: NodeId,
+    },
+    /// Deletes the ring. Its nodes keep their data.
+    Delete {
+        /// Delete it even if it has members or is in recovery.
+        force: bool,
+    },
+    /// Freezes the ring because a node is ahead of the servers. The ring may be unknown to them.
+    BeginRecovery {
+        /// The cause, for display; truncated to [`crate::MAX_REASON`] bytes.
+        reason: String,
+        /// The generation that the node holds.
+        generation: Generation,
+    },
+    /// Ends a recovery; see [`crate::recovery::Assessment::adopt`].
+    Adopt(Part),
 }
 
 /// Settings of a ring. The seed, kind, cache settings and safety window never change.

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use annulus_ring::{
-    Availability, ClusterId, Endpoint, FeatureLevel, List, Member, NodeId, Slot, SlotChange, Step,
-    TransitionId, Weight,
+    Availability, ClusterId, Endpoint, FeatureLevel, Generation, List, Member, NodeId, Slot,
+    SlotChange, Step, TransitionId, Weight,
 };
 
 use crate::{
     Afterwards, Change, ChangeId, Coordinates, CopySet, Liveness, Plan, PlanId, Registered,
-    Rejection, Requorum, RingConfig, Wave, WaveId,
+    Rejection, Requorum, RingConfig, RingState, Wave, WaveId,
 };
 
 /// A fact about the whole control plane or one ring.
@@ -237,6 +237,45 @@ pub enum Event {
         /// Who.
         node: NodeId,
     },
+    /// A server ID is used up.
+    ServerRetired {
+        /// The server.
+        id: u64,
+    },
+    /// Soak and grace changed.
+    TimesSet {
+        /// The new soak.
+        soak_ms: u64,
+        /// The new grace.
+        grace_ms: u64,
+    },
+    /// A node left the roster.
+    NodeForgotten {
+        /// The node.
+        node: NodeId,
+    },
+    /// The ring was deleted.
+    RingDeleted {
+        /// The highest generation that its nodes may hold.
+        generation: Generation,
+    },
+    /// The ring is frozen.
+    RecoveryBegun {
+        /// The cause.
+        reason: String,
+        /// The generation that a node holds.
+        generation: Generation,
+    },
+    /// A part of an adoption arrived.
+    AdoptionStaged {
+        /// All parts so far.
+        text: String,
+    },
+    /// The recovery ended.
+    Adopted {
+        /// The new state.
+        ring: Box<RingState>,
+    },
 }
 
 impl Event {
@@ -257,12 +296,19 @@ impl Event {
             | Self::AvailabilityChanged { .. }
             | Self::ConversionBegun { .. }
             | Self::Converted
+            | Self::Adopted { .. }
             | Self::ConversionAborted
             | Self::MemberRemoved { .. } => true,
             Self::EndpointChanged { node, .. } => member(node),
             Self::Initialised { .. }
             | Self::Ticked { .. }
             | Self::LevelRaised { .. }
+            | Self::ServerRetired { .. }
+            | Self::TimesSet { .. }
+            | Self::NodeForgotten { .. }
+            | Self::RingDeleted { .. }
+            | Self::RecoveryBegun { .. }
+            | Self::AdoptionStaged { .. }
             | Self::Registered { .. }
             | Self::ChangeAccepted { .. }
             | Self::ChangeRefused { .. }

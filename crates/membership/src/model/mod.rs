@@ -1,6 +1,7 @@
 //! The replicated state and the commands, events and outcomes that refer to it.
 
 pub mod command;
+pub(crate) mod deleted;
 pub mod event;
 pub(crate) mod members;
 pub mod outcome;

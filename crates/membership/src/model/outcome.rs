@@ -44,6 +44,6 @@ pub struct Applied {
 pub struct Effect {
     /// The answer.
     pub outcome: Outcome,
-    /// A ring whose epoch rose; at most one, and at most by one.
+    /// A ring whose epoch rose; at most one, and by one unless it was recovered.
     pub published: Option<RingName>,
 }

@@ -13,8 +13,8 @@ use annulus_ring::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    Birth, Burial, Chain, Change, ChangeId, Conversion, Members, Outcome, Pins, Plan, PlanId,
-    Rejection, RequestId, RingConfig, WaveId, Waves,
+    Birth, Burial, Chain, Change, ChangeId, Conversion, DeletedRings, Members, Outcome, Pins, Plan,
+    PlanId, Recovery, Registration, Rejection, RequestId, RingConfig, WaveId, Waves,
 };
 
 /// Everything the control plane has decided.
@@ -33,6 +33,15 @@ pub struct State {
     /// Selects the rules and the allowed commands.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub feature_level: FeatureLevel,
+    /// The lowest generation of a new or recovered ring. Only a restore raises it, so it names the history.
+    #[serde(default, skip_serializing_if = "Generation::is_zero")]
+    pub generation_floor: Generation,
+    /// Server IDs that must not be used again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired_servers: BTreeSet<u64>,
+    /// Rings that were deleted.
+    #[serde(default, skip_serializing_if = "DeletedRings::is_empty")]
+    pub deleted: DeletedRings,
 }
 
 /// Answers by request id, oldest first out: see [`crate::MAX_ANSWERS`].
@@ -73,7 +82,7 @@ impl<'de> Deserialize<'de> for Answers {
 pub struct RingState {
     /// Settings.
     pub config: RingConfig,
-    /// Rises only on restore.
+    /// Rises when the ring is recovered, or its name is used again.
     pub generation: Generation,
     /// Of the newest snapshot.
     pub epoch: Epoch,
@@ -149,6 +158,18 @@ pub struct RingState {
     /// Set while more transitions are needed to reach the strategy's table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chain: Option<Chain>,
+    /// Set while the rest of this state may be outdated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+    /// Earlier generations, each with the epoch from which a recovery continued.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ancestors: BTreeMap<Generation, Epoch>,
+    /// Generations up to this one belong to deleted rings of the same name.
+    #[serde(default, skip_serializing_if = "Generation::is_zero")]
+    pub deleted_generation: Generation,
+    /// Incarnations up to this one may have been given to nodes that the roster lacks.
+    #[serde(default, skip_serializing_if = "Incarnation::is_zero")]
+    pub incarnation_floor: Incarnation,
 }
 
 /// An operator's word that a member will be stopped for a while.
@@ -169,7 +190,7 @@ pub struct Brake {
     pub since_ms: u64,
 }
 
-/// What is known of an id, for ever.
+/// What is known of an id, until it is forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RosterEntry {
     /// Highest incarnation ever given to the id.
@@ -211,6 +232,20 @@ pub struct Registered {
     /// The same of its weights.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_weights: Vec<Weight>,
+}
+
+impl Registered {
+    pub(crate) fn new(registration: &Registration, incarnation: Incarnation) -> Self {
+        Self {
+            birth: registration.birth,
+            incarnation,
+            endpoint: registration.endpoint.clone(),
+            zone: registration.zone.clone(),
+            weight: registration.weight,
+            former_zones: Vec::new(),
+            former_weights: Vec::new(),
+        }
+    }
 }
 
 /// An accepted change.
@@ -495,6 +530,13 @@ impl RingState {
     #[must_use]
     pub fn buried(&self, node: &NodeId) -> bool {
         self.burials().any(|(dead, _)| dead == node)
+    }
+
+    /// Whether a queued or running change makes this node a member.
+    pub(crate) fn joins(&self, node: &NodeId) -> bool {
+        self.changes
+            .values()
+            .any(|record| !record.phase.ended() && record.change.joiner() == Some(node))
     }
 
     /// The pins that hold now, as the assigner takes them.

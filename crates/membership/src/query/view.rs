@@ -14,7 +14,11 @@ impl State {
     /// The newest snapshot of a ring; none before the cluster and the ring exist. O(slots x rf).
     #[must_use]
     pub fn snapshot(&self, name: &RingName) -> Option<Snapshot> {
-        let ring = self.rings.get(name)?;
+        let ring = self.rings.get(name).filter(|ring| !ring.epoch.is_zero())?;
+        self.snapshot_of(name, ring)
+    }
+
+    pub(crate) fn snapshot_of(&self, name: &RingName, ring: &RingState) -> Option<Snapshot> {
         Some(Snapshot {
             format: self.rules().snapshot_format,
             cluster_id: self.cluster_id?,

@@ -2,7 +2,7 @@
 
 use annulus_ring::{Incarnation, NodeId, Weight, Zone};
 
-use crate::{Registered, Registration, Rejection, RingCommand, RingState};
+use crate::{Birth, Registered, Registration, Rejection, RingCommand, RingState};
 
 /// An agent's Hello, decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,6 +13,14 @@ pub struct Hello {
     pub incarnation: Incarnation,
     /// Its directory holds no record.
     pub empty: bool,
+}
+
+impl Hello {
+    /// Whether this is the directory of a roster record.
+    pub(crate) fn is_from(&self, birth: Birth, incarnation: Incarnation) -> bool {
+        birth == self.registration.birth
+            || (birth == Birth::UNKNOWN && incarnation == self.incarnation)
+    }
 }
 
 /// The answer.
@@ -32,7 +40,7 @@ pub enum Greeting {
     Refuse(Rejection),
 }
 
-/// Judges a Hello by the roster.
+/// Judges a Hello by the roster. The roster of a ring in recovery is outdated and must not be used.
 #[must_use]
 pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     let said = &hello.registration;
@@ -42,7 +50,7 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     if ring.buried(node) {
         return Greeting::Refuse(Rejection::TakenForDead { node: node.clone() });
     }
-    if let Some(living) = living.filter(|living| living.birth == said.birth) {
+    if let Some(living) = living.filter(|living| hello.is_from(living.birth, living.incarnation)) {
         let differs = |what: &str, registered: String, found: String| {
             Greeting::Refuse(Rejection::FactsDiffer {
                 node: node.clone(),
@@ -88,7 +96,12 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
             discard: false,
         };
     }
-    let known = entry.and_then(|entry| entry.births.iter().find(|known| known.birth == said.birth));
+    let known = entry.and_then(|entry| {
+        entry
+            .births
+            .iter()
+            .find(|known| hello.is_from(known.birth, known.incarnation))
+    });
     if let Some(known) = known {
         if known.aborted {
             return Greeting::Welcome {
@@ -109,6 +122,13 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     }
     if !hello.empty {
         return Greeting::Refuse(Rejection::ForeignData { node: node.clone() });
+    }
+    if !hello.incarnation.is_zero() && hello.incarnation <= ring.incarnation_floor {
+        // Its registration was forgotten or lost. It holds nothing, so it can start over.
+        return Greeting::Welcome {
+            incarnation: hello.incarnation,
+            discard: true,
+        };
     }
     Greeting::Propose(RingCommand::Register(said.clone()))
 }

@@ -126,6 +126,12 @@ fn joint(ring: &RingState, reports: &Reports, gained: &[Slot]) -> Vec<(Slot, Pos
 /// Empty when nothing is waited for.
 #[must_use]
 pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
+    if let Some(recovery) = &ring.recovery {
+        return vec![format!(
+            "the ring is in recovery ({}); see `annulus ring recover RING`",
+            recovery.reason
+        )];
+    }
     let mut sentences = Vec::new();
     if let Some(brake) = &ring.paused {
         sentences.push(format!(

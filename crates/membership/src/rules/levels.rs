@@ -77,7 +77,7 @@ impl Command {
         match self {
             Self::Init { .. } | Self::Tick { .. } => FeatureLevel::FIRST,
             Self::Ring { command, .. } => command.level(),
-            Self::Checkpoint => FeatureLevel(2),
+            Self::Checkpoint | Self::RetireServer { .. } => FeatureLevel(2),
             Self::RaiseLevel { level } => FeatureLevel(2).max(*level),
         }
     }
@@ -91,6 +91,11 @@ impl RingCommand {
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
             Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),
             Self::Realign { .. } | Self::HandOvers(_) | Self::SetLiveness { .. } => FeatureLevel(2),
+            Self::SetTimes { .. }
+            | Self::Forget { .. }
+            | Self::Delete { .. }
+            | Self::BeginRecovery { .. }
+            | Self::Adopt(_) => FeatureLevel(2),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

@@ -7,8 +7,8 @@ mod fault;
 mod layout;
 
 use annulus_ring::{
-    AssignError, Endpoint, Epoch, FeatureLevel, Incarnation, NodeId, Replication, ReplicationError,
-    RingName, Slot, Step, TransitionId, Weight, Zone,
+    AssignError, Endpoint, Epoch, FeatureLevel, Generation, Incarnation, NodeId, Replication,
+    ReplicationError, RingName, Slot, Step, TransitionId, Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -986,6 +986,90 @@ pub enum Rejection {
         change: ChangeId,
         /// The number of slots that would return to the node.
         ranges: usize,
+    },
+    /// The ring is frozen.
+    #[error("ring {ring} is in recovery; see `annulus ring recover {ring}`")]
+    Recovering {
+        /// The ring.
+        ring: RingName,
+    },
+    /// There is nothing to adopt.
+    #[error("ring {ring} is not in recovery")]
+    NotRecovering {
+        /// The ring.
+        ring: RingName,
+    },
+    /// Adoption needs a report or a confirmation for every member.
+    #[error(
+        "{} member(s) have not reported and may hold a newer layout; start them, or confirm that \
+         they are stopped (nodes {})",
+        .nodes.len(),
+        .nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(",")
+    )]
+    NodesAbsent {
+        /// All members that have not reported.
+        nodes: Vec<NodeId>,
+    },
+    /// The state to adopt is missing, inconsistent or outdated.
+    #[error("cannot recover the ring: {reason}")]
+    CannotAdopt {
+        /// What is wrong.
+        reason: String,
+    },
+    /// A node has seen epochs that a recovery left out.
+    #[error(
+        "node {node} holds epoch {epoch} of generation {generation}, which the ring was recovered \
+         without; keep its directory, and if other replicas have its data, run \
+         `annulus node remove RING {node} --dead` and join it with a new directory"
+    )]
+    AbandonedHistory {
+        /// The node.
+        node: NodeId,
+        /// Its generation.
+        generation: Generation,
+        /// Its epoch.
+        epoch: Epoch,
+    },
+    /// A node belongs to a deleted ring.
+    #[error(
+        "this node belongs to a ring {ring} that was deleted; its data is untouched, and it needs \
+         a new directory to join another ring"
+    )]
+    RingDeleted {
+        /// The ring.
+        ring: RingName,
+    },
+    /// Deletion was not forced.
+    #[error("ring {ring} still has {members} member(s), which would stop serving")]
+    RingHasMembers {
+        /// The ring.
+        ring: RingName,
+        /// How many.
+        members: usize,
+    },
+    /// A member cannot be forgotten.
+    #[error(
+        "node {node} is a member or is about to join; drain or remove it, or abort its join, first"
+    )]
+    StillMember {
+        /// The node.
+        node: NodeId,
+    },
+    /// The roster has no such node.
+    #[error("node {node} is not known to this ring")]
+    UnknownNode {
+        /// The node.
+        node: NodeId,
+    },
+    /// A soak or grace is out of range.
+    #[error("invalid {setting} of {found_ms} ms, expected at most {limit_ms} ms")]
+    TimeTooLong {
+        /// Which of the two.
+        setting: String,
+        /// As requested.
+        found_ms: u64,
+        /// The limit.
+        limit_ms: u64,
     },
 }
 

@@ -65,7 +65,10 @@ pub fn due(
 /// As [`due`], but without the planning of changes: of a large ring that takes longer than a leader may hold
 /// everybody up.
 pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) -> Option<Next> {
-    let ring = state.rings.get(name)?;
+    let ring = state
+        .rings
+        .get(name)
+        .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
     if let ControlFlow::Break(command) = under_way(state, ring, reports, now_ms) {
         return command.map(Next::Propose);
@@ -193,7 +196,8 @@ fn availability(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ring
 /// the leader's monotonic clock.
 #[must_use]
 pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
-    let left = state.rings.values().flat_map(|ring| {
+    let running = state.rings.values().filter(|ring| ring.recovery.is_none());
+    let left = running.flat_map(|ring| {
         let soak = ring
             .transition
             .as_ref()
@@ -237,6 +241,9 @@ pub fn founders(
         .rings
         .get(name)
         .ok_or_else(|| Rejection::UnknownRing { ring: name.clone() })?;
+    if ring.recovery.is_some() {
+        return Err(Rejection::Recovering { ring: name.clone() });
+    }
     if ring.founded {
         return Err(Rejection::AlreadyFounded { ring: name.clone() });
     }

@@ -1,0 +1,121 @@
+//! Recovers which data directories belong to a ring.
+//!
+//! A view names incarnations but no directory IDs. Nodes that report supply theirs. The others get
+//! [`Birth::UNKNOWN`] and are recognized by their incarnation.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Incarnation, NodeId, Weight, Zone};
+use serde::{Deserialize, Serialize};
+
+use crate::{Birth, Hello, KnownBirth, Registered, RingState, RosterEntry};
+
+/// Removed nodes in a manifest. Any others are still refused, as directories with unknown data.
+const MAX_ENDED: usize = 256;
+
+/// The roster's share of a manifest.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Roster {
+    highest: Incarnation,
+    /// Nodes without a registration: the last incarnation, and whether its join was aborted.
+    ended: BTreeMap<NodeId, (Incarnation, bool)>,
+    /// Earlier zones and weights that agents may still be configured with.
+    former: BTreeMap<NodeId, (Vec<Zone>, Vec<Weight>)>,
+}
+
+impl Roster {
+    pub(super) fn of(ring: &RingState) -> Self {
+        let ended = ring.roster.iter().filter_map(|(node, entry)| {
+            let last = entry.births.last().filter(|_| entry.registered.is_none())?;
+            Some((node.clone(), (last.incarnation, last.aborted)))
+        });
+        let former = ring.roster.iter().filter_map(|(node, entry)| {
+            let Registered {
+                former_zones: zones,
+                former_weights: weights,
+                ..
+            } = entry.registered.as_ref()?;
+            (zones.len() + weights.len() > 0)
+                .then(|| (node.clone(), (zones.clone(), weights.clone())))
+        });
+        Self {
+            highest: ring.highest_incarnation(),
+            ended: ended.take(MAX_ENDED).collect(),
+            former: former.collect(),
+        }
+    }
+
+    /// Fills the empty roster of a ring that has its members.
+    pub(super) fn restore(mut self, ring: &mut RingState) {
+        let birth = Birth::UNKNOWN;
+        ring.incarnation_floor = self.highest;
+        for (node, (incarnation, aborted)) in self.ended {
+            let births = vec![KnownBirth {
+                birth,
+                incarnation,
+                aborted,
+            }];
+            ring.roster.insert(
+                node,
+                RosterEntry {
+                    incarnation,
+                    births,
+                    registered: None,
+                },
+            );
+        }
+        for member in Vec::from_iter(ring.members.values().cloned()) {
+            let (former_zones, former_weights) =
+                self.former.remove(&member.node_id).unwrap_or_default();
+            let registered = Registered {
+                birth,
+                incarnation: member.incarnation,
+                endpoint: member.endpoint,
+                zone: member.zone,
+                weight: member.weight,
+                former_zones,
+                former_weights,
+            };
+            ring.register(&member.node_id, &registered);
+        }
+    }
+}
+
+impl RingState {
+    pub(super) fn highest_incarnation(&self) -> Incarnation {
+        self.roster
+            .values()
+            .map(|entry| entry.incarnation)
+            .fold(self.incarnation_floor, Ord::max)
+    }
+
+    /// Records a reporting node's directory ID, or its lost registration.
+    pub(super) fn recognize(&mut self, hello: &Hello) {
+        let (reported, incarnation) = (&hello.registration, hello.incarnation);
+        let node = &reported.node;
+        let mut last = Incarnation(0);
+        if let Some(entry) = self.roster.get_mut(node) {
+            last = entry.incarnation;
+            let births = entry
+                .births
+                .iter_mut()
+                .map(|one| (&mut one.birth, one.incarnation));
+            let current = entry
+                .registered
+                .as_mut()
+                .map(|one| (&mut one.birth, one.incarnation));
+            for (birth, of) in births.chain(current) {
+                if hello.is_from(*birth, of) {
+                    *birth = reported.birth;
+                }
+            }
+        }
+        // A join that returned to the queue leaves staging replicas on its node.
+        if incarnation > last
+            && !self.members.contains_key(node)
+            && (hello.empty || self.joins(node))
+        {
+            self.register(node, &Registered::new(reported, incarnation));
+        }
+    }
+}
