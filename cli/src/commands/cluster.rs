@@ -1,5 +1,6 @@
 //! `annulus cluster`: founding the control plane, and its servers.
 
+mod servers;
 pub mod upgrade;
 mod verify;
 
@@ -38,6 +39,11 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
         feature_level: Option<u32>,
     },
+    /// Change the servers
+    #[command(flatten)]
+    Servers(servers::ServerCommand),
+    /// Rebuild the control plane from one surviving server's directory (offline)
+    Recover(super::backup::RecoverArgs),
     /// Monitor and finalize a rolling upgrade
     #[command(subcommand)]
     Upgrade(upgrade::UpgradeCommand),
@@ -68,6 +74,8 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result {
             servers,
             feature_level,
         } => init(global, servers, feature_level.map(FeatureLevel)).await,
+        ClusterCommand::Servers(command) => servers::run(global, &command).await,
+        ClusterCommand::Recover(args) => super::backup::recover(global, &args),
         ClusterCommand::Upgrade(command) => upgrade::run(global, command).await,
         ClusterCommand::Verify => verify::run(global).await,
         ClusterCommand::Status { local } => {
@@ -122,12 +130,36 @@ pub async fn initialize(
     }
 }
 
+/// A wiped server does not know that it was a member, but the other `--endpoints` do.
+async fn refuse_second_cluster(global: &Global, servers: &[(u64, String)]) -> Result {
+    let is_listed = |address: &String| servers.iter().any(|(_, listed)| listed == address);
+    if !global.endpoints_given || global.endpoints.iter().all(is_listed) {
+        return Ok(());
+    }
+    let existing = survey::survey(&global.endpoints).await.stale;
+    let members = existing.map(|view| view.servers).unwrap_or_default();
+    let (listed, others): (Vec<_>, Vec<_>) = members
+        .iter()
+        .partition(|member| is_listed(&member.endpoint));
+    let (Some(member), Some(other)) = (listed.first(), others.first()) else {
+        return Ok(());
+    };
+    let message = format!(
+        "server {} at {} already belongs to a cluster with server {} at {}; if it lost its data \
+         directory, replace it (see `annulus cluster replace --help`)",
+        member.id, member.endpoint, other.id, other.endpoint
+    );
+    let name = "AlreadyInitialised".to_owned();
+    Err(AdminError::Refused { name, message }.into())
+}
+
 async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<FeatureLevel>) -> Result {
     let servers = if servers.is_empty() {
         (1..).zip(global.endpoints.iter().cloned()).collect()
     } else {
         servers
     };
+    refuse_second_cluster(global, &servers).await?;
     let cluster_id = initialize(&servers, level, global.timeout).await?;
     let server = |(id, endpoint): (u64, String)| FoundedServer {
         id: id.into(),

@@ -8,7 +8,7 @@ use std::{
 
 use annulus_control_plane::{
     Config, Ended, Server,
-    config::{LimitConfig, LinkConfig, LogConfig, RaftConfig, WatchConfig},
+    config::{InitialCluster, LimitConfig, LinkConfig, LogConfig, RaftConfig, WatchConfig},
 };
 use clap::Args;
 use serde::Deserialize;
@@ -41,6 +41,9 @@ pub struct ServeArgs {
     /// Directory for the Raft log and its snapshots
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
+    /// Initialize a cluster of these servers once all are running and empty; safe to leave set
+    #[arg(long, value_name = "ID=HOST:PORT,..")]
+    pub initial_cluster: Option<InitialCluster>,
     /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
@@ -107,6 +110,7 @@ struct File {
     listen: Option<SocketAddr>,
     advertise: Option<String>,
     data_dir: Option<PathBuf>,
+    initial_cluster: Option<InitialCluster>,
     insecure: Option<bool>,
     metrics_listen: Option<SocketAddr>,
     #[serde(default)]
@@ -143,6 +147,7 @@ fn settings(args: &ServeArgs) -> Result<Config> {
             .transpose()?,
         insecure: args.insecure || file.insecure.unwrap_or(false),
         metrics_listen: args.metrics.or(file.metrics_listen),
+        initial_cluster: args.initial_cluster.clone().or(file.initial_cluster),
         log: file.log,
         raft: file.raft,
         watch: file.watch,

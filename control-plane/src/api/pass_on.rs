@@ -288,7 +288,7 @@ fn trouble(
     if status.servers.is_empty() {
         return Some(
             "belongs to no cluster: it was started without its own data directory; restart it with \
-             that directory, and do not run `annulus cluster init`"
+             that directory or replace it, and do not run `annulus cluster init`"
                 .to_owned(),
         );
     }

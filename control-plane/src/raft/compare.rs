@@ -146,6 +146,7 @@ mod tests {
                     .collect(),
                 divergence: replay_failed.then(String::new),
                 replay_failed,
+                ..v1::InspectResponse::default()
             };
             reports.insert(id, report);
         }

@@ -70,7 +70,17 @@ pub(super) async fn init(
     name(node, id, until).await
 }
 
-fn is_named(node: &Node) -> bool {
+/// An empty server that a cluster counts on must not start a second cluster.
+pub(super) fn check_unclaimed(id: u64, report: &v1::InspectResponse) -> Result<(), String> {
+    match &report.claimed_by {
+        Some(cluster) => Err(format!(
+            "server {id} already belongs to cluster {cluster}; if it lost its data directory, replace it with a server that has a new ID"
+        )),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn is_named(node: &Node) -> bool {
     node.shared().read(|state, _| state.cluster_id.is_some())
 }
 
@@ -90,6 +100,7 @@ async fn initial_level(
                     endpoint: endpoint.clone(),
                     reason,
                 })?;
+        check_unclaimed(*id, &report).map_err(bad)?;
         let supported = report.build.unwrap_or_default().level();
         if wanted.is_some() && level > supported {
             return Err(bad(format!(
@@ -137,22 +148,37 @@ async fn enlist(
             endpoint: endpoint.clone(),
             reason,
         };
-        let client = node.peers().client(endpoint, Lane::Request);
-        let mut client = client.map_err(|error| silent(error.to_string()))?;
-        let message = v1::EnlistRequest {
-            cluster_id: Bytes::copy_from_slice(&id.0.to_be_bytes()),
-        };
         let left = until.saturating_duration_since(Instant::now());
-        let request = node.peers().addressed(*server, left, message);
-        match tokio::time::timeout(left, client.enlist(request)).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(status)) => return Err(silent(status.message().to_owned())),
-            Err(_elapsed) => return Err(silent("no response".to_owned())),
-        }
+        enlist_peer(node, *server, endpoint, id, None, left)
+            .await
+            .map_err(silent)?;
     }
-    let enlisted = node.enlist(id).await;
+    let enlisted = node.enlist(id, None).await;
     enlisted.map_err(|_| InitError::AlreadyInitialised)?;
     Ok(id)
+}
+
+/// Has an empty server record its cluster. `history` is absent at bootstrap.
+pub(super) async fn enlist_peer(
+    node: &Node,
+    server: u64,
+    endpoint: &str,
+    cluster: ClusterId,
+    history: Option<u64>,
+    deadline: Duration,
+) -> Result<(), String> {
+    let client = node.peers().client(endpoint, Lane::Request);
+    let mut client = client.map_err(|error| error.to_string())?;
+    let message = v1::EnlistRequest {
+        cluster_id: Bytes::copy_from_slice(&cluster.0.to_be_bytes()),
+        history,
+    };
+    let request = node.peers().addressed(server, deadline, message);
+    match tokio::time::timeout(deadline, client.enlist(request)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(status)) => Err(status.message().to_owned()),
+        Err(_elapsed) => Err("no response".to_owned()),
+    }
 }
 
 fn bad(reason: String) -> InitError {

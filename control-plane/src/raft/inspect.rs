@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_proto::v1;
+use annulus_proto::{convert, v1};
 use futures::future::join_all;
 use tonic::Code;
 
-use super::network::Lane;
+use super::network::{Lane, root_cause};
 use super::{Divergence, Node};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,6 +42,15 @@ impl Node {
         if id == self.server_id() {
             return Ok(self.report().await);
         }
+        self.inspect_at(id, endpoint).await
+    }
+
+    /// Always uses the network, so it also proves that server `id` listens at `endpoint`.
+    pub(super) async fn inspect_at(
+        &self,
+        id: u64,
+        endpoint: &str,
+    ) -> Result<v1::InspectResponse, String> {
         let mut client = self
             .peers()
             .client(endpoint, Lane::Request)
@@ -53,20 +62,39 @@ impl Node {
                 build: Some(v1::Build::unreported()),
                 ..v1::InspectResponse::default()
             }),
-            Ok(Err(status)) => Err(status.message().to_owned()),
+            Ok(Err(status)) => Err(root_cause(&status)),
             Err(_) => Err("no response".to_owned()),
         }
     }
 
     pub(super) async fn report(&self) -> v1::InspectResponse {
+        let cluster_id = self.log().name().get().map(|id| convert::id128_bytes(id.0));
+        let identity = v1::InspectResponse {
+            build: Some(v1::Build::current()),
+            cluster_id: Some(cluster_id.unwrap_or_default()),
+            ..v1::InspectResponse::default()
+        };
+        if self.log().is_pristine() {
+            return v1::InspectResponse {
+                claimed_by: self.claimed_by().map(|id| id.to_string()),
+                ..identity
+            };
+        }
         let shared = self.shared();
+        let retired = shared.read(|state, _| state.retired_servers.clone());
+        let members = self.standing().servers;
         let hashes = shared.hashes.recent(shared).await;
         let divergence = shared.divergence();
         v1::InspectResponse {
-            build: Some(v1::Build::current()),
+            has_state: true,
+            removed_servers: retired
+                .into_iter()
+                .filter(|id| !members.contains_key(id))
+                .collect(),
             hashes,
             replay_failed: matches!(divergence, Some(Divergence::Replay { .. })),
             divergence: divergence.map(|divergence| divergence.to_string()),
+            ..identity
         }
     }
 }

@@ -14,6 +14,7 @@
 //! the few of this file. Read on in `propose` (how a request becomes an entry), `machine` (what
 //! a committed entry does), `log_store` (what "on disk" means here).
 
+pub(crate) mod bootstrap;
 mod coalesce;
 mod codec;
 pub(crate) mod compare;
@@ -32,6 +33,7 @@ mod network;
 mod node;
 mod outages;
 mod propose;
+mod reconfigure;
 mod runtime;
 mod service;
 mod shared;
@@ -42,6 +44,7 @@ mod timing;
 mod types;
 mod wire;
 
+pub mod backup;
 pub mod dial;
 #[doc(hidden)]
 pub mod testing;
@@ -52,6 +55,7 @@ pub use error::{InitError, ProposeError, ReadError, StartError};
 pub use log_store::MemoryStorage;
 pub use node::{Node, NodeConfig, Storage, WallClock};
 pub use propose::MAX_ENTRY_BYTES;
+pub(crate) use reconfigure::{ServerChange, ServerChangeError, Unfinished};
 pub use runtime::seed_this_thread;
 pub(crate) use runtime::{generator, spawn_blocking};
 pub use service::RaftService;

@@ -32,7 +32,7 @@ use super::log_store::Name;
 use super::outages::Outages;
 use super::runtime::TIMEOUT_FLOOR;
 use super::types::{Snapshot, TypeConfig, Vote};
-use super::{Shared, Timing, stored, wire};
+use super::{Shared, Timing, Voter, stored, wire};
 
 /// The metadata field that says whom a call is for, so that a server that took over another's
 /// address does not answer in its name.
@@ -46,6 +46,8 @@ pub(super) const LEVEL: &str = "annulus-level";
 pub(super) const MAX_LEVEL: &str = "annulus-max-level";
 /// The metadata field that says of which cluster the sender is, once it knows; 32 hex digits.
 pub(super) const CLUSTER: &str = "annulus-cluster";
+/// The sender's [`Name::history`]; absent means 0.
+pub(super) const HISTORY: &str = "annulus-history";
 /// Bytes of a log snapshot in one message.
 const CHUNK_BYTES: usize = 256 << 10;
 /// An append with entries may wait for a slow disk; the heartbeat's own deadline is shorter.
@@ -74,6 +76,8 @@ pub(super) struct Peers {
     pub(super) timing: Timing,
     outages: Arc<Outages>,
     channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
+    /// The current address of each server.
+    addresses: Arc<Mutex<BTreeMap<u64, String>>>,
 }
 
 impl Peers {
@@ -85,6 +89,23 @@ impl Peers {
             timing,
             outages: Arc::default(),
             channels: Arc::default(),
+            addresses: Arc::default(),
+        }
+    }
+
+    /// Records the servers' addresses. When they change, drops the channels to all other addresses.
+    pub(super) fn set_addresses(&self, servers: &BTreeMap<u64, Voter>) {
+        let current = servers.iter().map(|(id, server)| (id, &server.endpoint));
+        let mut addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if !current.clone().eq(addresses.iter()) {
+            *addresses = current
+                .map(|(id, endpoint)| (*id, endpoint.clone()))
+                .collect();
+            let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+            channels.retain(|(endpoint, _), _| addresses.values().any(|known| known == endpoint));
         }
     }
 
@@ -99,6 +120,9 @@ impl Peers {
         if let Some(name) = self.name.get() {
             let name = format!("{:032x}", name.0).parse();
             metadata.insert(CLUSTER, name.expect("hex digits are ASCII"));
+        }
+        if let Some(history) = self.name.history() {
+            metadata.insert(HISTORY, history.into());
         }
         request.set_timeout(deadline);
         request
@@ -186,14 +210,23 @@ fn before_cancellation(wanted: Duration, option: &RPCOption) -> Duration {
 }
 
 /// The innermost error, which tonic hides behind "transport error".
-fn root_cause(status: &Status) -> String {
+pub(super) fn root_cause(status: &Status) -> String {
     std::iter::successors(std::error::Error::source(status), |error| error.source())
         .last()
         .map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 impl Peer {
-    fn client(&self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
+    fn client(&mut self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
+        // openraft keeps a replication stream when the address of its target changes.
+        let addresses = &self.peers.addresses;
+        if let Some(current) = addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&self.target)
+        {
+            self.endpoint.clone_from(current);
+        }
         let client = self.peers.client(&self.endpoint, lane);
         client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
@@ -242,7 +275,7 @@ impl Peer {
     }
 
     async fn ask(
-        &self,
+        &mut self,
         request: VoteRequest<TypeConfig>,
         option: &RPCOption,
         pre_vote: bool,

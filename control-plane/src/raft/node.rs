@@ -130,8 +130,10 @@ struct Inner {
     last_stamp: AtomicU64,
     /// When the leader was last heard.
     heard: Mutex<Option<Instant>>,
-    /// It was said that this server's directory was lost.
-    lost: AtomicBool,
+    /// The last call from a cluster that has this server as a member, although it is empty.
+    lost: Mutex<Option<(ClusterId, Instant)>>,
+    /// Held while this server joins a cluster or changes its servers.
+    reconfiguring: tokio::sync::Mutex<()>,
     standing: watch::Sender<Standing>,
     bell: FatalBell,
     stopping: AtomicBool,
@@ -189,7 +191,8 @@ impl Node {
                 wall_clock,
                 last_stamp: AtomicU64::new(0),
                 heard: Mutex::new(None),
-                lost: AtomicBool::new(false),
+                lost: Mutex::new(None),
+                reconfiguring: tokio::sync::Mutex::new(()),
                 standing: watch::Sender::new(Standing::default()),
                 bell,
                 stopping: AtomicBool::new(false),
@@ -221,18 +224,51 @@ impl Node {
     ///
     /// # Errors
     /// The reason, if it has a history or another name.
-    pub(super) async fn enlist(&self, id: ClusterId) -> Result<(), String> {
+    pub(super) async fn enlist(&self, id: ClusterId, history: Option<u64>) -> Result<(), String> {
+        let _lock = self.reconfiguring().lock().await;
         let log = &self.inner.log;
         match log.name().get() {
-            Some(own) if own == id => Ok(()),
+            Some(own) if own == id => self.check_history(history.unwrap_or_default()),
             // Also where that cluster never began: two founders at once must not both succeed.
             Some(own) => Err(format!("it already belongs to cluster {:032x}", own.0)),
             None if !log.is_pristine() => Err("it has Raft state but no cluster ID yet".to_owned()),
             None => log
-                .name_cluster(id)
+                .name_cluster(id, history)
                 .await
                 .map_err(|error| error.to_string()),
         }
+    }
+
+    /// Refuses a server of this cluster whose log is from the other side of a restore.
+    pub(super) fn check_history(&self, theirs: u64) -> Result<(), String> {
+        let (id, own) = (
+            self.server_id(),
+            self.log().name().history().unwrap_or_default(),
+        );
+        if own == theirs {
+            return Ok(());
+        }
+        Err(format!(
+            "the cluster was restored: server {id} has history {own} and the caller has history {theirs}; stop the server with the lower number"
+        ))
+    }
+
+    /// The existing cluster that is adding this empty server, or that called it just now.
+    pub(super) fn claimed_by(&self) -> Option<ClusterId> {
+        let name = self.log().name();
+        let lost = *self
+            .inner
+            .lost
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let recent = lost.filter(|(_, at)| at.elapsed() < self.timing().leader_wait());
+        name.history()
+            .and(name.get())
+            .or(recent.map(|(cluster, _)| cluster))
+    }
+
+    pub(super) fn reconfiguring(&self) -> &tokio::sync::Mutex<()> {
+        &self.inner.reconfiguring
     }
 
     pub(super) fn log(&self) -> &LogStore {
@@ -241,7 +277,12 @@ impl Node {
 
     /// A cluster counts on this server, whose directory is empty: said once, loudly.
     pub(super) fn lost_directory(&self, cluster: ClusterId) {
-        if !self.inner.lost.swap(true, Ordering::Relaxed) {
+        let mut lost = self
+            .inner
+            .lost
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if lost.replace((cluster, Instant::now())).is_none() {
             tracing::error!(
                 server = self.inner.server_id,
                 cluster = %format_args!("{:032x}", cluster.0),
@@ -417,7 +458,7 @@ impl Node {
             .or_else(|| stopping.then(|| "shutdown was requested".to_owned()))
     }
 
-    pub(super) fn wall_ms(&self) -> u64 {
+    pub(crate) fn wall_ms(&self) -> u64 {
         self.inner.wall_clock.now_ms()
     }
 
@@ -634,6 +675,7 @@ async fn observe(node: Weak<Inner>) {
         {
             let Some(inner) = node.upgrade() else { return };
             let standing = inner.stand();
+            inner.peers.set_addresses(&standing.servers);
             inner.standing.send_if_modified(|known| {
                 let changed = *known != standing;
                 *known = standing;
@@ -649,7 +691,7 @@ async fn observe(node: Weak<Inner>) {
             if inner.log.name().get().is_none() {
                 let cluster = inner.shared.read(|state, _| state.cluster_id);
                 if let Some(cluster) = cluster
-                    && let Err(error) = inner.log.name_cluster(cluster).await
+                    && let Err(error) = inner.log.name_cluster(cluster, None).await
                 {
                     tracing::warn!(%error, "cannot record the cluster ID in the log store");
                 }

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::codec::CodecError;
 use super::log_snapshot;
-use super::network::{CLUSTER, LEVEL, MAX_LEVEL, TO, TO_SERVER};
+use super::network::{CLUSTER, HISTORY, LEVEL, MAX_LEVEL, TO, TO_SERVER};
 use super::node::Node;
 use super::propose::{self, Attempt};
 use super::runtime::{LARGE, apart};
@@ -53,6 +53,7 @@ impl RaftService {
             .map(ClusterId);
         let [level, max_level] = [LEVEL, MAX_LEVEL]
             .map(|key| number(&request, key).map(FeatureLevel).unwrap_or_default());
+        let history = number(&request, HISTORY).unwrap_or_default();
         let message = self.addressed(request)?;
         match (asked, self.node.log().name().get()) {
             (Some(asked), Some(own)) if asked != own => Err(Status::failed_precondition(format!(
@@ -68,7 +69,12 @@ impl RaftService {
                     asked.0
                 )))
             }
-            _ => self.check_levels(level, max_level).map(|()| message),
+            _ => {
+                self.node
+                    .check_history(history)
+                    .map_err(Status::failed_precondition)?;
+                self.check_levels(level, max_level).map(|()| message)
+            }
         }
     }
 
@@ -255,7 +261,7 @@ impl Service for RaftService {
             .map_err(|_| Status::invalid_argument("cluster_id must be 16 bytes long"))?;
         let id = ClusterId(u128::from_be_bytes(id));
         self.node
-            .enlist(id)
+            .enlist(id, request.history)
             .await
             .map_err(Status::failed_precondition)?;
         Ok(Response::new(v1::EnlistResponse {}))
@@ -268,12 +274,9 @@ impl Service for RaftService {
         // A server of no cluster reports its version for the bootstrap, and no state.
         if self.node.log().is_pristine() {
             self.addressed(request)?;
-            return Ok(Response::new(v1::InspectResponse {
-                build: Some(v1::Build::current()),
-                ..v1::InspectResponse::default()
-            }));
+        } else {
+            self.take(request)?;
         }
-        self.take(request)?;
         Ok(Response::new(self.node.report().await))
     }
 

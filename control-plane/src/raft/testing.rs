@@ -255,7 +255,7 @@ pub async fn write(node: &Node, command: Command) -> Result<(), String> {
 /// # Errors
 /// It belongs to another one.
 pub async fn enlist(node: &Node, cluster: ClusterId) -> Result<(), String> {
-    node.enlist(cluster).await
+    node.enlist(cluster, None).await
 }
 
 /// Adds a server that gets everything and votes for nobody, as leader, and waits until it has caught up.

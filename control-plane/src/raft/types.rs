@@ -65,6 +65,7 @@ impl fmt::Display for LogEntry {
             Command::Tick { elapsed_ms } => write!(f, "tick {elapsed_ms} ms"),
             Command::RaiseLevel { level } => write!(f, "raise the feature level to {level}"),
             Command::Checkpoint => f.write_str("checkpoint"),
+            Command::RetireServer { id } => write!(f, "retire server {id}"),
             Command::Ring { ring, .. } => write!(f, "command on ring {ring}"),
         }
     }

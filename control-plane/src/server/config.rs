@@ -10,6 +10,7 @@ use std::{
 use annulus_ring::{Endpoint, NameError};
 use serde::{Deserialize, Serialize};
 
+pub use super::initial_cluster::InitialCluster;
 use crate::raft::Timing;
 
 /// Settings of one control-plane server, as a TOML file holds them.
@@ -38,6 +39,10 @@ pub struct Config {
     pub advertise: Option<Endpoint>,
     /// The folder of log, votes and log snapshots. One server each.
     pub data_dir: PathBuf,
+    /// Initialize a cluster of these servers once all of them are running and empty. Has no effect
+    /// on a server that belongs to a cluster or is not listed.
+    #[serde(default)]
+    pub initial_cluster: Option<InitialCluster>,
     /// Allow listening on addresses that others than this machine reach, without TLS: whoever
     /// reaches the port may then change every ring. Default false.
     #[serde(default)]
@@ -205,6 +210,7 @@ pub const KEYS: &[&str] = &[
     "listen",
     "advertise",
     "data_dir",
+    "initial_cluster",
     "insecure",
     "metrics_listen",
     "log",
@@ -281,6 +287,7 @@ impl Config {
             listen,
             advertise: None,
             data_dir: data_dir.into(),
+            initial_cluster: None,
             insecure: false,
             metrics_listen: None,
             log: LogConfig::default(),
@@ -435,6 +442,23 @@ impl Config {
         Ok(())
     }
 
+    /// Refuses an `initial_cluster` that lists this server at an address it does not advertise.
+    pub(super) fn check_initial_address(&self, advertised: &Endpoint) -> Result<(), ConfigError> {
+        let Some(servers) = &self.initial_cluster else {
+            return Ok(());
+        };
+        match servers.0.get(&self.server_id.get()) {
+            Some(listed) if listed != advertised.as_str() => Err(ConfigError::Conflict {
+                first: "initial_cluster",
+                first_value: servers.clone().into(),
+                second: "advertise",
+                second_value: advertised.to_string(),
+                rule: "this server must be listed at the address that it advertises",
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// Where others reach this server, once it is known where it listens.
     pub(crate) fn endpoint(&self, local: SocketAddr) -> Result<Endpoint, ConfigError> {
         match &self.advertise {
@@ -519,6 +543,7 @@ mod tests {
     fn every_known_key_is_read_and_written() {
         let mut whole = config("").unwrap();
         whole.advertise = Some(Endpoint::new("a:1").unwrap());
+        whole.initial_cluster = Some("1=a:1".parse().unwrap());
         whole.metrics_listen = Some("127.0.0.1:9000".parse().unwrap());
         let table: toml::Table = toml::from_str(&toml::to_string(&whole).unwrap()).unwrap();
         let mut found = Vec::new();

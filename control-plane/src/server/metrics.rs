@@ -70,6 +70,7 @@ struct Read {
     short: Numbers<RingLabel>,
     retained: Numbers<RingLabel>,
     step: Numbers<RingLabel>,
+    recovering: Numbers<RingLabel>,
 }
 
 impl Metrics {
@@ -116,6 +117,7 @@ impl Metrics {
             "under_replicated_ranges", "Slots with fewer replicas than the replication factor", read.short;
             "retained_copies", "Outgoing replicas that are retained until deletion is authorized", read.retained;
             "transition_step", "Step of the running transition, or 0 if there is none", read.step;
+            "ring_recovering", "1 if the ring is frozen until an operator recovers it", read.recovering;
         }
         registry.register_with_unit(
             "behind",
@@ -194,6 +196,19 @@ impl Read {
         // What ended must not go on being shown.
         self.watchers.clear();
         self.nodes.clear();
+        for family in [
+            &self.epoch,
+            &self.to_copy,
+            &self.copied,
+            &self.verified,
+            &self.moved_bytes,
+            &self.short,
+            &self.retained,
+            &self.step,
+            &self.recovering,
+        ] {
+            family.clear();
+        }
         context.node.shared().read(|state, _| {
             for (name, ring) in &state.rings {
                 let ring_label = label(name);
@@ -208,6 +223,8 @@ impl Read {
                     family.get_or_create(&label).set(count.into());
                 };
                 set(&self.epoch, ring.epoch.0);
+                let recovery = crate::leader::recovery::reason(context, state, name);
+                set(&self.recovering, recovery.is_some().into());
                 set(&self.short, ring.shortfall().short.into());
                 let retained = ring.retained.iter();
                 let retained = retained.map(|held| held.kept.len() + held.permitted.len());

@@ -4,6 +4,8 @@ pub(crate) mod clock;
 pub mod config;
 pub(crate) mod context;
 mod health;
+mod initial_cluster;
+mod membership;
 pub(crate) mod metrics;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -34,6 +36,8 @@ use crate::{
         confirm::{self, Confirmer},
         drive,
         links::Links,
+        manifests::Manifests,
+        recovery::Recoveries,
     },
     publish,
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
@@ -191,6 +195,12 @@ impl Server {
             ..NodeConfig::new(config.server_id.get(), storage)
         })
         .await?;
+        if !node.standing().initialised()
+            && let Err(error) = config.check_initial_address(&endpoint)
+        {
+            node.shutdown().await;
+            return Err(error.into());
+        }
         let stop = CancellationToken::new();
         let publisher = Publisher::new(config.publishing(), stop.clone());
         let context = Arc::new(Context {
@@ -199,6 +209,8 @@ impl Server {
             dial: wiring.dial,
             clock: Clock::start(),
             links: Arc::new(Links::new(config.link.fresh_ms.get().into())),
+            manifests: Manifests::default(),
+            recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
             metrics: Metrics::new(&publisher.metrics),
             publisher,
@@ -245,6 +257,9 @@ impl Server {
             .clone()
             .run_until_cancelled_owned(raft::compare::run(context.node.clone()).boxed());
         tasks.push(health.spawn("state comparison", comparing.map(drop)));
+        let membership = membership::run(Arc::clone(&context)).boxed();
+        let membership = context.stop.clone().run_until_cancelled_owned(membership);
+        tasks.push(health.spawn("Raft membership", membership.map(drop)));
         tasks.push(tokio::spawn(watch_over(
             Arc::clone(&context),
             health.clone(),

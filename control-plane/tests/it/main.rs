@@ -16,6 +16,7 @@ mod deltas;
 mod divergence;
 mod health;
 mod plans;
+mod reconfigure;
 mod renewals;
 #[path = "../servers/mod.rs"]
 mod servers;

@@ -22,10 +22,10 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// Whose directory this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Identity {
+pub(in crate::raft) struct Identity {
     /// The highest level of any entry or log snapshot that was stored here.
     pub(super) format: FeatureLevel,
-    pub(super) server_id: u64,
+    pub(in crate::raft) server_id: u64,
 }
 
 impl Identity {
@@ -50,7 +50,7 @@ impl Identity {
     }
 
     /// `None` where there is no such file.
-    pub(super) fn read(path: &Path) -> Result<Option<Self>, StartError> {
+    pub(in crate::raft) fn read(path: &Path) -> Result<Option<Self>, StartError> {
         let text = match fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

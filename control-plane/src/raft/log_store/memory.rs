@@ -24,6 +24,7 @@ struct Held {
     purged: Option<LogId>,
     entries: BTreeMap<u64, (LogId, Bytes)>,
     cluster_id: Option<ClusterId>,
+    history: Option<u64>,
     attestation: Option<Attestation>,
     /// The newest log snapshot, as its file would be.
     snapshot: Option<Bytes>,
@@ -83,6 +84,7 @@ impl MemoryStorage {
             purged: held.purged,
             entries: decoded.collect::<Result<_, _>>()?,
             cluster_id: held.cluster_id,
+            history: held.history,
             attestation: held.attestation.clone(),
         })
     }
@@ -113,6 +115,7 @@ impl Store for MemoryStorage {
                     held.entries = held.entries.split_off(&(upto.index + 1));
                 }
                 Change::Cluster(id) => held.cluster_id = Some(*id),
+                Change::History(history) => held.history = Some(*history),
                 Change::Attest(attestation) => held.attestation = Some(attestation.clone()),
                 // No other binary opens this store.
                 Change::Level(_) => {}

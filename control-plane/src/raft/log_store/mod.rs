@@ -32,10 +32,10 @@ use annulus_ring::{ClusterId, FeatureLevel};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-pub(super) use identity::write_durably;
+pub(super) use identity::{Identity, write_durably};
 pub use memory::MemoryStorage;
 pub(super) use sled_store::open as open_directory;
-pub(super) use store::{Change, Loaded};
+pub(super) use store::{Change, Loaded, Store};
 pub(super) use writer::Writer;
 
 use super::codec;
@@ -55,11 +55,27 @@ pub struct LogStore {
 
 /// The cluster that the store belongs to, once it is known; all clones are one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Name(Arc<Mutex<Option<ClusterId>>>);
+pub(super) struct Name(Arc<Mutex<Lineage>>);
+
+#[derive(Debug, Default)]
+struct Lineage {
+    cluster_id: Option<ClusterId>,
+    history: Option<u64>,
+}
 
 impl Name {
+    fn lock(&self) -> MutexGuard<'_, Lineage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(super) fn get(&self) -> Option<ClusterId> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock().cluster_id
+    }
+
+    /// Tells apart the Raft logs of one cluster: 0 at first, and a new number after each restore.
+    /// The cluster's initial servers store none, which counts as 0.
+    pub(super) fn history(&self) -> Option<u64> {
+        self.lock().history
     }
 }
 
@@ -80,6 +96,7 @@ impl LogStore {
             purged,
             entries,
             cluster_id,
+            history,
             attestation: _,
         } = loaded;
         let cache = Cache {
@@ -91,7 +108,10 @@ impl LogStore {
         Self {
             cache: Arc::new(Mutex::new(cache)),
             writer: Arc::new(writer),
-            name: Name(Arc::new(Mutex::new(cluster_id))),
+            name: Name(Arc::new(Mutex::new(Lineage {
+                cluster_id,
+                history,
+            }))),
         }
     }
 
@@ -112,9 +132,13 @@ impl LogStore {
     }
 
     /// Remembers the cluster's name beside the log. Comes back when it is durable.
-    pub(super) async fn name_cluster(&self, id: ClusterId) -> io::Result<()> {
-        self.writer.durable(vec![Change::Cluster(id)]).await?;
-        *self.name.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(id);
+    pub(super) async fn name_cluster(&self, id: ClusterId, history: Option<u64>) -> io::Result<()> {
+        let mut changes = Vec::from_iter(history.map(Change::History));
+        changes.push(Change::Cluster(id));
+        self.writer.durable(changes).await?;
+        let mut lineage = self.name.lock();
+        lineage.cluster_id = Some(id);
+        lineage.history = history.or(lineage.history);
         Ok(())
     }
 

@@ -31,6 +31,7 @@ const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
 const CLUSTER: &str = "cluster";
+const HISTORY: &str = "history";
 /// Version 0.1.0 ignores this key.
 const ATTESTATION: &str = "attestation";
 const IDENTITY: &str = "identity";
@@ -287,6 +288,7 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
         purged,
         entries: BTreeMap::new(),
         cluster_id: read_meta(meta, CLUSTER)?,
+        history: read_meta(meta, HISTORY)?,
         attestation: read_meta(meta, ATTESTATION)?,
     };
     let mut parts = Parts::new();
@@ -476,6 +478,7 @@ impl Store for SledStore {
                         | Change::Committed(_)
                         | Change::TruncateFrom(_)
                         | Change::Cluster(_)
+                        | Change::History(_)
                         | Change::Level(_)
                         | Change::Attest(_) => {}
                     }
@@ -485,6 +488,7 @@ impl Store for SledStore {
                     self.put_meta(&mut meta, COMMITTED, &committed.map(stored::LogId::from))?
                 }
                 Change::Cluster(id) => self.put_meta(&mut meta, CLUSTER, id)?,
+                Change::History(history) => self.put_meta(&mut meta, HISTORY, history)?,
                 Change::Attest(attestation) => {
                     self.put_meta(&mut meta, ATTESTATION, attestation)?
                 }

@@ -29,6 +29,8 @@ pub(in crate::raft) enum Change {
     Purged(LogId),
     /// The cluster's name.
     Cluster(ClusterId),
+    /// See [`super::Name::history`].
+    History(u64),
     /// Data of this level follows, so binaries below it must refuse the store.
     Level(FeatureLevel),
     /// What the next start checks its replay against.
@@ -44,6 +46,7 @@ pub(in crate::raft) struct Loaded {
     /// Contiguous, behind `purged`; with the size of the encoded payload in bytes.
     pub entries: BTreeMap<u64, (RaftEntry, usize)>,
     pub cluster_id: Option<ClusterId>,
+    pub history: Option<u64>,
     pub attestation: Option<Attestation>,
 }
 

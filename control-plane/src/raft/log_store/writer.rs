@@ -216,6 +216,7 @@ fn gather(first: Op_, queue: &mut mpsc::Receiver<Op_>) -> Group {
                         | Change::Committed(_)
                         | Change::TruncateFrom(_)
                         | Change::Cluster(_)
+                        | Change::History(_)
                         | Change::Level(_)
                         | Change::Attest(_) => {}
                     }

@@ -1,0 +1,138 @@
+//! `annulus cluster add`, `remove`, `replace`, `set-address` and `transfer-leader`.
+
+use std::io::{self, Write};
+
+use annulus_client::{AdminClient, AdminError};
+use annulus_proto::v1;
+use annulus_ring::Endpoint;
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::{
+    exit::Result,
+    input::{Global, values::from_one},
+    output::render::{self, Render, Wide},
+};
+
+/// A change to the servers.
+#[derive(Debug, Subcommand)]
+pub enum ServerCommand {
+    /// Add a server as a learner, and promote it once it has caught up
+    #[command(after_help = "Example:\n  annulus cluster add 4=127.0.0.1:7004")]
+    Add {
+        /// A running server with a new ID and an empty data directory
+        #[arg(value_name = "ID=HOST:PORT", value_parser = parse_server)]
+        server: (u64, Endpoint),
+    },
+    /// Remove a server permanently
+    Remove {
+        /// Server ID
+        #[arg(value_parser = from_one::<u64>)]
+        id: u64,
+    },
+    /// Replace a running or lost server with a new one
+    #[command(after_help = "Example:\n  annulus cluster replace 3 4=127.0.0.1:7004")]
+    Replace {
+        /// ID of the server to remove
+        #[arg(value_parser = from_one::<u64>)]
+        old: u64,
+        /// A running server with a new ID and an empty data directory
+        #[arg(value_name = "NEW=HOST:PORT", value_parser = parse_server)]
+        new: (u64, Endpoint),
+    },
+    /// Record a server's new address
+    SetAddress {
+        /// Server ID
+        #[arg(value_parser = from_one::<u64>)]
+        id: u64,
+        /// Address at which the server is now running
+        #[arg(value_name = "HOST:PORT")]
+        address: Endpoint,
+    },
+    /// Make another server the leader
+    TransferLeader {
+        /// ID of the new leader
+        #[arg(value_parser = from_one::<u64>)]
+        id: u64,
+    },
+}
+
+fn parse_server(text: &str) -> Result<(u64, Endpoint), String> {
+    let (id, address) = super::parse_server(text)?;
+    Ok((
+        id,
+        Endpoint::new(address).map_err(|error| error.to_string())?,
+    ))
+}
+
+impl ServerCommand {
+    async fn send(&self, admin: &AdminClient) -> Result<v1::ServerChangeResponse, AdminError> {
+        match self {
+            Self::Add { server } => admin.add_server(server.0, &server.1).await,
+            Self::Remove { id } => admin.remove_server(*id).await,
+            Self::Replace { old, new } => admin.replace_server(*old, new.0, &new.1).await,
+            Self::SetAddress { id, address } => admin.set_server_address(*id, address).await,
+            Self::TransferLeader { id } => admin.transfer_leadership(*id).await,
+        }
+    }
+
+    fn summary(&self) -> String {
+        match self {
+            Self::Add { server } => format!("server {} is a voter", server.0),
+            Self::Remove { id } => format!("server {id} is removed and can be stopped"),
+            Self::Replace { old, new } => format!(
+                "server {} replaced server {old}, which can be stopped",
+                new.0
+            ),
+            Self::SetAddress { id, address } => format!("server {id} is at {address}"),
+            Self::TransferLeader { id } => format!("server {id} is the leader"),
+        }
+    }
+}
+
+/// Repeats the request until the change is complete. The leader paces the calls.
+pub async fn run(global: &Global, command: &ServerCommand) -> Result {
+    let admin = global.admin()?;
+    // `--endpoints` may name only the server that is leaving.
+    admin.sync_servers().await?;
+    let mut shown = String::new();
+    let response = loop {
+        let response = command.send(&admin).await?;
+        if response.done {
+            break response;
+        }
+        if response.waiting_for != shown {
+            shown = response.waiting_for;
+            eprintln!("waiting for {shown}");
+        }
+    };
+    let changed = Changed {
+        summary: command.summary(),
+        voters: response.voters.into_iter().map(Wide).collect(),
+        learners: response.learners.into_iter().map(Wide).collect(),
+        leader_id: (response.leader_id != 0).then_some(Wide(response.leader_id)),
+    };
+    render::print(global.output, &changed)
+}
+
+#[derive(Serialize)]
+struct Changed {
+    #[serde(skip)]
+    summary: String,
+    voters: Vec<Wide>,
+    learners: Vec<Wide>,
+    leader_id: Option<Wide>,
+}
+
+impl Render for Changed {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(out, "{}", self.summary)?;
+        for (role, ids) in [("voters", &self.voters), ("learners", &self.learners)] {
+            let ids: Vec<String> = ids.iter().map(Wide::to_string).collect();
+            if !ids.is_empty() {
+                writeln!(out, "{role}: {}", ids.join(", "))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,138 @@
+//! Changes to the set of servers. Followers forward them to the leader.
+
+use annulus_membership::Command;
+use annulus_proto::{convert, v1};
+
+use super::Admin;
+use crate::{
+    api::{
+        pass_on::{Call, Place, forward},
+        status::ApiError,
+    },
+    raft::{ServerChange, Unfinished},
+};
+
+type Reply = Result<v1::ServerChangeResponse, ApiError>;
+
+macro_rules! on_leader {
+    ($admin:ident, $call:ident, $rpc:ident($request:ident), $change:ident) => {
+        match $call.place(&$admin.context).await? {
+            Place::Here => advance($admin, $call, $change).await,
+            Place::Leader(leader) => forward!(
+                &$admin.context,
+                $call,
+                leader.$rpc($request),
+                mutates = true
+            ),
+        }
+    };
+}
+
+pub(super) async fn add(admin: &Admin, call: Call, request: v1::AddServerRequest) -> Reply {
+    let change = ServerChange::Add {
+        id: server_id("id", request.id)?,
+        endpoint: endpoint(&request.endpoint)?,
+        replaces: None,
+    };
+    on_leader!(admin, call, add_server(request), change)
+}
+
+pub(super) async fn remove(admin: &Admin, call: Call, request: v1::RemoveServerRequest) -> Reply {
+    let change = ServerChange::Remove {
+        id: server_id("id", request.id)?,
+    };
+    on_leader!(admin, call, remove_server(request), change)
+}
+
+pub(super) async fn replace(admin: &Admin, call: Call, request: v1::ReplaceServerRequest) -> Reply {
+    let change = ServerChange::Add {
+        id: server_id("id", request.id)?,
+        endpoint: endpoint(&request.endpoint)?,
+        replaces: Some(server_id("old_id", request.old_id)?),
+    };
+    if request.id == request.old_id {
+        return Err(ApiError::field(
+            "id",
+            "the replacement needs a new ID, because IDs are never reused",
+        ));
+    }
+    on_leader!(admin, call, replace_server(request), change)
+}
+
+pub(super) async fn set_address(
+    admin: &Admin,
+    call: Call,
+    request: v1::SetServerAddressRequest,
+) -> Reply {
+    let change = ServerChange::SetAddress {
+        id: server_id("id", request.id)?,
+        endpoint: endpoint(&request.endpoint)?,
+    };
+    on_leader!(admin, call, set_server_address(request), change)
+}
+
+pub(super) async fn transfer_leadership(
+    admin: &Admin,
+    call: Call,
+    request: v1::TransferLeadershipRequest,
+) -> Reply {
+    let change = ServerChange::TransferLeadership {
+        id: server_id("id", request.id)?,
+    };
+    on_leader!(admin, call, transfer_leadership(request), change)
+}
+
+async fn advance(admin: &Admin, call: Call, change: ServerChange) -> Reply {
+    let node = &admin.context.node;
+    // A server may be added only at a level that can also remove it.
+    if let ServerChange::Add { id, .. } | ServerChange::Remove { id } = change {
+        node.shared()
+            .read(|state, _| state.check_level(&Command::RetireServer { id }))?;
+    }
+    tracing::info!(?change, "received server change");
+    let waiting_for = match tokio::time::timeout(call.work(), node.change_servers(change)).await {
+        Ok(Ok(())) => None,
+        Ok(Err(Unfinished::Waiting(what))) => Some(what),
+        Ok(Err(Unfinished::Refused(error))) => return Err(error.into()),
+        Ok(Err(Unfinished::Interrupted(reason))) => return Err(ApiError::Unknown(reason)),
+        Err(_) => {
+            return Err(ApiError::Unknown(
+                "the server change did not finish in time".to_owned(),
+            ));
+        }
+    };
+    let standing = node.standing();
+    let (voters, learners) = standing
+        .servers
+        .keys()
+        .copied()
+        .partition(|id| standing.servers[id].voter);
+    Ok(v1::ServerChangeResponse {
+        done: waiting_for.is_none(),
+        waiting_for: waiting_for.unwrap_or_default(),
+        voters,
+        learners,
+        leader_id: standing.leader.map_or(0, |leader| leader.id),
+    })
+}
+
+fn server_id(field: &'static str, id: u64) -> Result<u64, ApiError> {
+    if id == 0 {
+        return Err(ApiError::field(field, "found 0, but server IDs start at 1"));
+    }
+    Ok(id)
+}
+
+fn endpoint(text: &str) -> Result<String, ApiError> {
+    let endpoint = convert::endpoint("endpoint", text)?;
+    if text
+        .parse::<std::net::SocketAddr>()
+        .is_ok_and(|address| address.ip().is_unspecified())
+    {
+        return Err(ApiError::field(
+            "endpoint",
+            format!("other hosts cannot connect to {text}; use the server's advertised address"),
+        ));
+    }
+    Ok(endpoint.to_string())
+}
