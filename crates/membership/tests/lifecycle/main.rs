@@ -11,6 +11,7 @@ mod fleet;
 mod layouts;
 mod plans;
 mod quorums;
+mod recovery;
 mod scenarios;
 mod shuffle;
 mod stories;

@@ -30,6 +30,16 @@ const UNREACHABLE: &[(&str, &str)] = &[
 /// Commands that every ring refuses.
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
+/// Commands and rejections that the main run leaves to the restore episodes and to
+/// `tests/lifecycle/recovery.rs`.
+const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
+    NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
+    UnknownNode TimeTooLong";
+
+fn is_required(name: &str) -> bool {
+    !TESTED_ELSEWHERE.split(' ').any(|other| other == name)
+}
+
 /// A way in which the world fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
@@ -133,6 +143,8 @@ pub struct Coverage {
     pub verbs: BTreeMap<&'static str, (u64, u64)>,
     pub node_edges: BTreeMap<Edge, u64>,
     pub step_edges: BTreeMap<Edge, u64>,
+    /// Restores by the step that was adopted.
+    pub restores: BTreeMap<Option<Step>, u64>,
     failures: BTreeMap<(Failure, Option<Step>), u64>,
     rejections: BTreeMap<String, u64>,
     commands: BTreeMap<String, (u64, u64)>,
@@ -295,6 +307,7 @@ impl Coverage {
         sum_both(&mut self.verbs, other.verbs);
         sum(&mut self.node_edges, other.node_edges);
         sum(&mut self.step_edges, other.step_edges);
+        sum(&mut self.restores, other.restores);
         sum(&mut self.failures, other.failures);
         sum(&mut self.rejections, other.rejections);
         sum_both(&mut self.commands, other.commands);
@@ -332,7 +345,7 @@ impl Coverage {
             let count = self.nexts.get(name).copied().unwrap_or_default();
             need(format!("clients: {name}"), count);
         }
-        for name in rejections() {
+        for name in rejections().into_iter().filter(|name| is_required(name)) {
             let count = self.rejections.get(&name).copied().unwrap_or_default();
             match UNREACHABLE.iter().find(|(known, _)| *known == name) {
                 Some(_) if count == 0 => {}
@@ -340,7 +353,7 @@ impl Coverage {
                 None => need(format!("rejection {name}"), count),
             }
         }
-        for name in commands() {
+        for name in commands().into_iter().filter(|name| is_required(name)) {
             let accepted = self.commands.get(&name).map_or(0, |both| both.0);
             match NEVER_ACCEPTED.iter().find(|(known, _)| *known == name) {
                 Some(_) if accepted == 0 => {}

@@ -21,6 +21,8 @@ const MOVES: usize = 500;
 const CROWDED_MOVES: usize = 45;
 /// Each kind of rare world comes once in so many episodes.
 const CROWDS: u64 = 600;
+/// Episodes from this number on restore backups.
+pub const FIRST_WITH_RESTORES: u64 = 1_000_000_000;
 /// What every move costs, in ms of everybody's clock.
 const MOVE_MS: u64 = 100;
 
@@ -118,9 +120,8 @@ impl Episode {
         self.say(&format!("found accept {}", names.join(" ")));
     }
 
-    /// A ring that starts in one layout and is converted to others. It has enough nodes for a
-    /// conversion to replace whole replica sets.
-    fn varies_layout(&mut self, turn: u64) {
+    /// Bootstraps a ring in one of the layouts, and returns its kind.
+    fn begins_in_layout(&mut self, turn: u64) -> &'static str {
         let (layout, kind, rfs) = [
             ("tokens:8", "durable", [2, 3]),
             ("slots", "durable", [2, 3]),
@@ -139,6 +140,13 @@ impl Episode {
         (0..8).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % zones + 1)));
         self.draw_only("layout", 1);
         self.say("found accept n5 n1 n2 n3 n4 n0 n6");
+        kind
+    }
+
+    /// A ring that starts in one layout and is converted to others. It has enough nodes for a
+    /// conversion to replace whole replica sets.
+    fn varies_layout(&mut self, turn: u64) {
+        let kind = self.begins_in_layout(turn);
         if turn.is_multiple_of(2) {
             // Too many tokens.
             self.say("weight n0 10000");
@@ -153,6 +161,31 @@ impl Episode {
             self.draw(MOVES / 5);
             self.say("rests");
         }
+    }
+
+    /// Random moves, interrupted by restores of old and recent backups.
+    fn restores(&mut self, number: u64) {
+        self.say("upgrades");
+        if number.is_multiple_of(4) {
+            self.begins_in_layout(number / 4);
+        } else {
+            self.begins();
+        }
+        for round in 0..12 {
+            if round == 0 || self.chance.u8(..4) == 0 {
+                self.say("saves-backup");
+            }
+            self.draw_only("forgets", 1);
+            self.draw_only("sets-times", 1);
+            (0..self.chance.u8(..10)).for_each(|_| self.say("goes"));
+            let moves = self.chance.usize(..60);
+            self.draw(moves);
+            self.say("restores-backup");
+            self.draw(5);
+            self.say("resume");
+            self.say("unhold");
+        }
+        self.say("rests");
     }
 
     /// Runs a conversion into a later link, which random moves alone rarely reach.
@@ -394,6 +427,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     };
     episode.world.planted = planted;
     let panicked = catch_unwind(AssertUnwindSafe(|| match number % CROWDS {
+        _ if number >= FIRST_WITH_RESTORES => episode.restores(number),
         kind @ 11..15 => episode.crowds(kind - 11),
         115 => episode.replaces_the_only_one(),
         116 => episode.pins_all(),

@@ -91,7 +91,9 @@ pub struct Node {
     /// The failovers whose tails it stored, and whose they were.
     succeeded: BTreeMap<WaveId, Vec<NodeId>>,
     /// The highest batch ID that a directive has accounted for.
-    horizon: WaveId,
+    pub horizon: WaveId,
+    /// The state that its last view was made from; see [`Shown::state`].
+    pub persisted: Option<Arc<RingState>>,
     /// J of the ranges it owns, by session.
     pub joint: BTreeMap<(SessionId, Slot), Position>,
     /// Ranges it owns as far as it knows.
@@ -126,6 +128,7 @@ impl Node {
             fenced: BTreeSet::new(),
             succeeded: BTreeMap::new(),
             horizon: WaveId(0),
+            persisted: None,
             joint: BTreeMap::new(),
             owned: Vec::new(),
             cuts: BTreeMap::new(),
@@ -265,6 +268,7 @@ impl Node {
         heads: &[Option<Head>],
         tails: &BTreeMap<WaveId, Tails>,
     ) -> Vec<Slot> {
+        self.persisted.clone_from(&shown.state);
         // Refused first: what it then adopts of a silent owner's writes is none.
         self.refuse(ring, directive);
         let me = self.handle(ring);

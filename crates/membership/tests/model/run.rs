@@ -138,6 +138,18 @@ fn every_promise_holds_through_random_changes_and_failures() {
     );
 }
 
+#[test]
+fn every_promise_holds_through_restores_at_every_step() {
+    let steps = (number("ANNULUS_MODEL_STEPS", 0) / 5).max(STEPS);
+    let seed = number("ANNULUS_MODEL_SEED", 1);
+    let (Coverage { restores, .. }, _) = play_until(seed, episode::FIRST_WITH_RESTORES, steps);
+    println!("restores by step: {restores:?}");
+    // A short run with another seed may miss a step.
+    if seed == 1 || steps > STEPS {
+        assert_eq!(restores.len(), annulus_ring::Step::ALL.len() + 1);
+    }
+}
+
 /// The short run above has too few episodes to reach every layout and an aborted chain.
 #[test]
 fn every_promise_holds_on_every_layout() {

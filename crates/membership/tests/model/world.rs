@@ -49,6 +49,8 @@ pub struct Shown {
     pub lookup: Arc<Lookup>,
     pub reigns: Arc<[Epoch]>,
     pub last_changes: Arc<[Epoch]>,
+    /// The state at this epoch. Kept only for epochs that a restore could lose.
+    pub state: Option<Arc<RingState>>,
 }
 
 /// An extra check, to try the model itself with.
@@ -84,6 +86,7 @@ pub struct World {
     pub violation: Option<Violation>,
     /// Whether random moves change the layout.
     pub varies_layout: bool,
+    pub backup: Option<State>,
     pub planted: Option<Planted>,
 }
 
@@ -111,6 +114,7 @@ impl World {
             coverage: Coverage::default(),
             violation: None,
             varies_layout: false,
+            backup: None,
             planted: None,
         }
     }
@@ -235,6 +239,20 @@ impl World {
     pub fn prepare(&mut self, change: impl Fn(&mut State)) {
         change(&mut self.state);
         change(&mut self.twin);
+    }
+
+    /// New servers take over with a ring that was just adopted. Nothing of the old ones reaches them.
+    pub fn replace_servers(&mut self, mut state: State) {
+        publish(&mut state, &self.ring);
+        self.memory.rewind(&state.rings[&self.ring]);
+        self.twin = state.clone();
+        self.state = state;
+        self.shown = None;
+        self.mail.clear();
+        self.parked.clear();
+        self.said.clear();
+        self.new_leader(true);
+        self.deposed = None;
     }
 
     pub fn compare_twins(&mut self) {
@@ -420,6 +438,7 @@ impl World {
                 lookup: Arc::new(Lookup::compile(snapshot).expect("what is published has sense")),
                 reigns: ring.reigns.as_slice().into(),
                 last_changes: ring.last_changes.as_slice().into(),
+                state: self.backup.as_ref().map(|_| Arc::new(ring.clone())),
             });
         }
         Some(self.shown.as_ref()?.lookup.clone())

@@ -227,7 +227,10 @@ fn edges(old: &RingState, ring: &RingState) {
     }
     for (node, entry) in &old.roster {
         assert!(
-            ring.roster[node].incarnation >= entry.incarnation,
+            ring.roster
+                .get(node)
+                .map_or(ring.incarnation_floor, |now| now.incarnation)
+                >= entry.incarnation,
             "LEGAL-EDGES: incarnations"
         );
     }

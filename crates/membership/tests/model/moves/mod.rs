@@ -9,6 +9,7 @@ pub mod forgeries;
 mod layouts;
 mod leaders;
 mod operators;
+mod recovery;
 mod setup;
 
 pub use changes::quotes;
@@ -32,6 +33,7 @@ pub const TABLES: &[&[Verb]] = &[
     leaders::VERBS,
     forged::VERBS,
     crowd::VERBS,
+    recovery::VERBS,
 ];
 
 /// Rounds of a silence that makes the dead go down.

@@ -16,8 +16,11 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
     nodes(before, after, memory)?;
     steps(before, after, command)?;
     for (node, entry) in &before.roster {
-        let now = after.roster.get(node).map(|entry| entry.incarnation);
-        ensure(now >= Some(entry.incarnation), || {
+        let now = after
+            .roster
+            .get(node)
+            .map_or(after.incarnation_floor, |entry| entry.incarnation);
+        ensure(now >= entry.incarnation, || {
             format!("the incarnation of {node} fell")
         })?;
     }

@@ -96,6 +96,20 @@ pub struct Memory {
 }
 
 impl Memory {
+    /// Forgets what a restore has undone.
+    pub fn rewind(&mut self, ring: &RingState) {
+        self.lists = ring
+            .slots
+            .slots()
+            .map(|slot| List::from_slice(ring.slots.list(slot)))
+            .collect();
+        for (node, over) in &mut self.over {
+            if let Some(registered) = ring.registered(node) {
+                over.remove(&registered.incarnation);
+            }
+        }
+    }
+
     pub fn note(&mut self, seen: &Seen<'_>) {
         if let Some(id) = seen.entry.request_id {
             let answer = || seen.effect.outcome.clone();

@@ -1,0 +1,393 @@
+//! Recovery, ring deletion and forgotten nodes. `tests/model` restores at every transition step.
+
+use annulus_membership::{
+    Birth, Command, Entry, Greeting, Hello, Outcome, Rejection, Reports, RingCommand, State,
+    WaveId, due, greet,
+    recovery::{Assessment, HeldView, Mark, NodeState, Standing, assess},
+};
+use annulus_ring::{
+    Checksum, Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Step,
+};
+
+use crate::support::World;
+
+const NOW_MS: u64 = 1_800_000_000_000;
+
+fn id(node: &str) -> NodeId {
+    NodeId::new(node).unwrap()
+}
+
+fn name() -> RingName {
+    RingName::new("test").unwrap()
+}
+
+fn cluster() -> World {
+    let mut world = World::at_level(FeatureLevel(2), World::config(4, 3));
+    let nodes = ["a", "b", "c", "d"];
+    nodes.iter().for_each(|node| world.agent(node, node, 100));
+    world.found(&nodes, true).unwrap();
+    world.run_to_rest();
+    world.nodes_act();
+    world
+}
+
+/// A backup, and the cluster after `e` has joined and `a` has been drained.
+fn outdated_backup() -> (State, World) {
+    let mut world = cluster();
+    let backup = world.state.clone();
+    world.agent("e", "e", 100);
+    world.join("e").unwrap();
+    world.run_to_rest();
+    world.drain("a").unwrap();
+    world.run_to_rest();
+    (backup, world)
+}
+
+fn report(world: &World, node: &str) -> NodeState {
+    let (ring, node) = (world.ring_state(), &world.nodes[&id(node)]);
+    NodeState {
+        hello: Hello {
+            registration: node.registration.clone(),
+            incarnation: node.incarnation,
+            empty: node.is_empty(),
+        },
+        mark: Mark {
+            generation: ring.generation,
+            epoch: ring.epoch,
+            checksum: Some(ring.checksum),
+        },
+        published: None,
+        last_wave: ring.last_wave,
+        last_session: SessionId(0),
+    }
+}
+
+fn view(world: &World) -> HeldView {
+    let ring = world.ring_state();
+    HeldView {
+        snapshot: world.state.snapshot(&name()).unwrap(),
+        reigns: ring.reigns.clone(),
+        last_changes: ring.last_changes.clone(),
+        begun_empty: ring.begun_empty.clone(),
+        manifest: ring.manifest(),
+    }
+}
+
+fn assessed(state: &State, world: &World, nodes: &str) -> Assessment {
+    let nodes: Vec<_> = nodes
+        .split_whitespace()
+        .map(|node| report(world, node))
+        .collect();
+    assess(state, &name(), &nodes, Some(&view(world))).unwrap()
+}
+
+fn standing(state: &State, node: &NodeState) -> Standing {
+    state.standing(&name(), &node.hello, node.mark, node.published)
+}
+
+/// Returns the name of the rejection, if any.
+fn apply(state: &mut State, command: RingCommand) -> Result<(), String> {
+    apply_to(state, name(), command)
+}
+
+fn apply_to(state: &mut State, ring: RingName, command: RingCommand) -> Result<(), String> {
+    let entry = Entry {
+        wall_ms: 0,
+        request_id: None,
+        command: Command::Ring { ring, command },
+    };
+    let bytes = serde_json::to_vec(&entry).unwrap();
+    assert!(bytes.len() < 8 << 20);
+    match state
+        .apply(&serde_json::from_slice(&bytes).unwrap())
+        .outcome
+    {
+        Outcome::Applied(_) => Ok(()),
+        Outcome::Rejected(rejection) => Err(rejection.name()),
+    }
+}
+
+/// Adopts what `nodes` hold, with all others confirmed as absent.
+fn adopt(mut state: State, world: &World, nodes: &str) -> State {
+    let assessment = assessed(&state, world, nodes);
+    let absent = assessment.absent.clone();
+    for command in assessment.adopt(&absent, NOW_MS).unwrap() {
+        apply(&mut state, command).unwrap();
+    }
+    state
+}
+
+fn create() -> RingCommand {
+    RingCommand::Create {
+        config: World::config(1, 3),
+        accept: true,
+    }
+}
+
+fn freeze() -> RingCommand {
+    RingCommand::BeginRecovery {
+        reason: "b is ahead".to_owned(),
+        generation: Generation(1),
+    }
+}
+
+#[test]
+fn a_restored_ring_does_not_change() {
+    let mut world = cluster();
+    world.drain("a").unwrap();
+    let mut state = world.state.clone().restored(NOW_MS);
+    let next = |state: &State| due(state, &name(), &mut Reports::default(), 0);
+    assert_eq!(next(&state), None);
+    assert_eq!(
+        apply(&mut state, next(&world.state).unwrap()).unwrap_err(),
+        "Recovering"
+    );
+}
+
+#[test]
+fn adoption_continues_from_the_layout_that_nodes_hold() {
+    let (backup, world) = outdated_backup();
+    let state = backup.restored(NOW_MS);
+    assert_eq!(
+        assessed(&state, &world, "b").differences()[..2],
+        ["a was removed", "e was added"]
+    );
+    let state = adopt(state, &world, "a b c d e");
+    let (ring, lost) = (&state.rings[&name()], world.ring_state());
+    assert_eq!(
+        (&ring.slots, &ring.reigns, &ring.members),
+        (&lost.slots, &lost.reigns, &lost.members)
+    );
+    assert!(ring.generation.0 > NOW_MS && ring.epoch > lost.epoch);
+    assert!(ring.last_wave > lost.last_wave && ring.last_transition > lost.last_transition);
+    assert!(ring.recovery.is_none() && ring.paused.is_some() && ring.held.is_some());
+    assert!(matches!(
+        greet(ring, &report(&world, "a").hello),
+        Greeting::Refuse(Rejection::RemovedIncarnation { .. })
+    ));
+    assert!(matches!(
+        greet(ring, &report(&world, "e").hello),
+        Greeting::Welcome { discard: false, .. }
+    ));
+}
+
+#[test]
+fn a_second_restore_is_newer_even_if_the_clock_went_back() {
+    let (backup, mut world) = outdated_backup();
+    let sleeper = report(&world, "e");
+    world.state = adopt(backup.clone().restored(2 * NOW_MS), &world, "b c d");
+    let state = adopt(backup.restored(1), &world, "b c d");
+    let (first, second) = (world.ring_state(), &state.rings[&name()]);
+    assert!(second.generation > first.generation && second.epoch > first.epoch);
+    assert!(second.incarnation_floor > first.incarnation_floor);
+    assert_eq!(standing(&state, &sleeper), Standing::Known);
+}
+
+#[test]
+fn absent_members_need_confirmation_and_stop_renewals() {
+    let (backup, world) = outdated_backup();
+    let state = backup.restored(NOW_MS);
+    let partial = assessed(&state, &world, "b c");
+    assert!(partial.slots_at_risk > 0 && !partial.may_renew(&id("b"), Incarnation(1)));
+    assert_eq!(
+        partial.clone().adopt(&[id("d")], NOW_MS),
+        Err(Rejection::NodesAbsent {
+            nodes: vec![id("d"), id("e")]
+        })
+    );
+    assert_eq!(
+        partial.adopt(&[id("x")], NOW_MS),
+        Err(Rejection::UnknownNode { node: id("x") })
+    );
+    assert_eq!(assessed(&state, &world, "b c d").slots_at_risk, 0);
+    let complete = assessed(&state, &world, "a b c d e");
+    assert!(
+        complete.may_renew(&id("b"), Incarnation(1))
+            && !complete.may_renew(&id("a"), Incarnation(1))
+    );
+}
+
+#[test]
+fn an_absent_member_returns_unless_it_was_wiped_or_saw_a_lost_epoch() {
+    let (backup, world) = outdated_backup();
+    let state = adopt(backup.restored(NOW_MS), &world, "b c d");
+    let (ring, mut node) = (&state.rings[&name()], report(&world, "e"));
+    assert_eq!(standing(&state, &node), Standing::Known);
+    assert!(matches!(
+        greet(ring, &node.hello),
+        Greeting::Welcome { discard: false, .. }
+    ));
+    node.mark.epoch = node.mark.epoch.next();
+    assert!(matches!(
+        standing(&state, &node),
+        Standing::Refused(Rejection::AbandonedHistory { .. })
+    ));
+    node.hello.registration.birth = Birth(9_999);
+    (node.hello.incarnation, node.hello.empty) = (Incarnation(0), true);
+    assert!(matches!(
+        greet(ring, &node.hello),
+        Greeting::Refuse(Rejection::EmptiedDirectory { .. })
+    ));
+}
+
+#[test]
+fn the_nodes_win_against_servers_that_reissued_their_epoch() {
+    let (mut state, world) = outdated_backup();
+    let ring = state.rings.get_mut(&name()).unwrap();
+    (ring.epoch, ring.previous_checksum) = (world.ring_state().epoch.next(), Checksum([9; 32]));
+    assert_eq!(standing(&state, &report(&world, "b")), Standing::Ahead);
+    apply(&mut state, freeze()).unwrap();
+    assert_eq!(
+        adopt(state, &world, "b c d e").rings[&name()].slots,
+        world.ring_state().slots
+    );
+}
+
+#[test]
+fn a_ring_created_after_the_backup_is_recovered() {
+    let world = cluster();
+    for is_created_again in [false, true] {
+        let mut state = world.state.clone().restored(NOW_MS);
+        state.rings.clear();
+        if is_created_again {
+            apply(&mut state, create()).unwrap();
+        }
+        assert_eq!(standing(&state, &report(&world, "b")), Standing::Ahead);
+        apply(&mut state, freeze()).unwrap();
+        assert_eq!(state.snapshot(&name()).is_some(), is_created_again);
+        assert_eq!(
+            adopt(state, &world, "a b c d").rings[&name()].config,
+            world.ring_state().config
+        );
+    }
+}
+
+#[test]
+fn a_damaged_report_is_not_adopted() {
+    let (state, world) = outdated_backup();
+    let damages: [fn(&mut HeldView); 5] = [
+        |view| view.manifest.truncate(20),
+        |view| view.reigns.truncate(1),
+        |view| view.reigns[0] = Epoch(u64::MAX),
+        |view| view.snapshot.members.truncate(3),
+        |view| view.snapshot.epoch = Epoch(1),
+    ];
+    let mut nodes = ["b", "c", "d", "e"].map(|node| report(&world, node));
+    for damage in damages {
+        let mut view = view(&world);
+        damage(&mut view);
+        assert_eq!(
+            assess(&state, &name(), &nodes, Some(&view))
+                .unwrap_err()
+                .name(),
+            "CannotAdopt"
+        );
+    }
+    nodes[0].last_wave = WaveId(u64::MAX);
+    let assessment = assess(&state, &name(), &nodes, Some(&view(&world))).unwrap();
+    assert_eq!(
+        assessment.adopt(&[], NOW_MS).unwrap_err().name(),
+        "CannotAdopt"
+    );
+}
+
+#[test]
+fn a_large_ring_is_adopted_in_parts_that_cannot_mix() {
+    let mut state = World::new(World::config(17, 4)).state.restored(NOW_MS);
+    let assessment = assess(&state, &name(), &[], None).unwrap();
+    let parts = |now_ms| {
+        <[_; 2]>::try_from(assessment.clone().adopt(&[], now_ms).unwrap())
+            .ok()
+            .unwrap()
+    };
+    let ([first, last], [_, other_last]) = (parts(NOW_MS), parts(NOW_MS + 5));
+    assert_eq!(apply(&mut state, last.clone()).unwrap_err(), "CannotAdopt");
+    apply(&mut state, first).unwrap();
+    assert_eq!(apply(&mut state, other_last).unwrap_err(), "CannotAdopt");
+    apply(&mut state, last.clone()).unwrap();
+    assert_eq!(apply(&mut state, last).unwrap_err(), "NotRecovering");
+}
+
+#[test]
+fn a_failover_does_not_change_the_manifest() {
+    let mut world = cluster();
+    let manifest = world.ring_state().manifest();
+    world.falls_silent(&id("a"));
+    world.run_until("failover", |world| !world.owns(&id("a")));
+    assert_eq!(world.ring_state().manifest(), manifest);
+}
+
+#[test]
+fn a_recreated_ring_refuses_the_nodes_of_the_deleted_one() {
+    let world = cluster();
+    let refused = Standing::Refused(Rejection::RingDeleted { ring: name() });
+    // Enough later deletions evict the record.
+    for later in [0, 1_024] {
+        let mut state = world.state.clone();
+        assert_eq!(
+            apply(&mut state, RingCommand::Delete { force: false }).unwrap_err(),
+            "RingHasMembers"
+        );
+        apply(&mut state, RingCommand::Delete { force: true }).unwrap();
+        assert_eq!(standing(&state, &report(&world, "a")), refused);
+        assert_eq!(apply(&mut state, freeze()).unwrap_err(), "RingDeleted");
+        for at in 0..later {
+            for command in [create(), RingCommand::Delete { force: false }] {
+                apply_to(
+                    &mut state,
+                    RingName::new(format!("r{at}")).unwrap(),
+                    command,
+                )
+                .unwrap();
+            }
+        }
+        assert_eq!(state.deleted.get(&name()).is_some(), later == 0);
+        apply(&mut state, create()).unwrap();
+        assert_eq!(state.rings[&name()].generation, Generation(2));
+        assert_eq!(standing(&state, &report(&world, "a")), refused);
+    }
+}
+
+#[test]
+fn a_forgotten_node_never_gets_an_incarnation_twice() {
+    let (_, mut world) = outdated_backup();
+    world.agent("f", "f", 100);
+    world.join("f").unwrap();
+    let mut forget = |node| world.ring_command(RingCommand::Forget { node: id(node) });
+    assert_eq!(forget("b").unwrap_err().name(), "StillMember");
+    assert_eq!(forget("f").unwrap_err().name(), "StillMember");
+    forget("a").unwrap();
+    assert_eq!(forget("a").unwrap_err().name(), "UnknownNode");
+    world.link(&id("a")).unwrap();
+    assert_eq!(world.nodes[&id("a")].incarnation, Incarnation(2));
+}
+
+#[test]
+fn new_times_apply_to_a_running_soak_and_grace() {
+    let mut world = cluster();
+    let times = |soak_ms, grace_ms| RingCommand::SetTimes { soak_ms, grace_ms };
+    assert_eq!(
+        world
+            .ring_command(times(None, Some(u64::MAX)))
+            .unwrap_err()
+            .name(),
+        "TimeTooLong"
+    );
+    world
+        .ring_command(times(Some(1 << 40), Some(1 << 40)))
+        .unwrap();
+    world.drain("a").unwrap();
+    world.run_until("soak", |world| world.step() == Some(Step::Switched));
+    world.ring_command(times(Some(0), None)).unwrap();
+    world.run_until("grace", |world| world.step().is_none());
+    assert_eq!(world.ring_state().config.grace_ms, 1 << 40);
+    world.ring_command(times(None, Some(0))).unwrap();
+    world.run_to_rest();
+}
+
+#[test]
+fn retired_server_ids_survive_a_restore() {
+    let mut world = cluster();
+    world.apply(None, Command::RetireServer { id: 3 });
+    assert_eq!(world.state.restored(NOW_MS).retired_servers, [3].into());
+}
