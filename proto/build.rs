@@ -5,6 +5,7 @@ use protox::prost_reflect::prost::Message as _;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "common", "status", "plan", "explain", "admin", "watch", "agent", "raft", "upgrade",
+        "recovery",
     ]
     .map(|name| format!("annulus/v1/{name}.proto"));
     println!("cargo::rerun-if-changed=annulus");
@@ -14,6 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let grpc = std::env::var_os("CARGO_FEATURE_GRPC").is_some();
     tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".annulus.v1.Lineage.view")
         .build_client(grpc)
         .build_server(grpc)
         .compile_fds(descriptors)?;

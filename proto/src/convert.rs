@@ -408,6 +408,7 @@ impl From<Hello> for v1::Hello {
             adopted_epoch: hello.adopted_epoch.0,
             takes_deltas: hello.takes_deltas,
             build: Some(v1::Build::current()),
+            lineage: None,
         }
     }
 }
@@ -457,6 +458,7 @@ impl From<PeerStamp> for v1::PeerStamp {
             reign: stamp.reign.0,
             node_id: stamp.node_id.into(),
             incarnation: stamp.incarnation.0,
+            cluster_id: None,
         }
     }
 }

@@ -38,6 +38,7 @@ struct Gainer {
 impl Gainer {
     fn stamp(&self, slot: u32) -> v1::PeerStamp {
         v1::PeerStamp {
+            cluster_id: None,
             ring: RING.to_owned(),
             generation: 1,
             epoch: self.epoch,
