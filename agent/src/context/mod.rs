@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use crate::{
     context::{board::Board, reachability::Detours, suspect::Doubts, throttle::Throttles},
     guard::EpochGuard,
-    identity::IdentityFile,
+    identity::{IdentityFile, view_log::ViewLog},
     store::{Finish, RangeStore, Record, StoreError},
     types::{
         config::AgentConfig, directive::Directive, metrics::Metrics, simulated, status::AgentStatus,
@@ -48,6 +48,7 @@ pub(crate) struct Leader {
 pub(crate) struct Shared {
     pub config: AgentConfig,
     pub identity: IdentityFile,
+    pub view_log: ViewLog,
     pub store: StoreHandle,
     pub guard: EpochGuard,
     pub board: Board,
@@ -94,6 +95,7 @@ impl Shared {
         Self {
             throttles: Throttles::new(config.copy_limits),
             identity,
+            view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
             guard,
             board,
@@ -120,6 +122,12 @@ impl Shared {
     pub(crate) async fn ease_off(self: Arc<Self>) {
         let easing = self.throttles.ease_off(&self.guard, &self.metrics);
         self.stop.run_until_cancelled(easing).await;
+    }
+
+    /// The cluster of the current view, as sent in requests.
+    pub(crate) fn cluster_id(&self) -> Option<bytes::Bytes> {
+        let id = self.guard.view().lookup.as_ref()?.snapshot().cluster_id;
+        Some(annulus_proto::convert::id128_bytes(id.0))
     }
 
     /// A channel to another data node, kept for the next call.

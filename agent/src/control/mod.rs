@@ -2,6 +2,8 @@
 
 pub(crate) mod adopt;
 pub(crate) mod monitor;
+mod servers;
 pub(crate) mod stream;
 pub(crate) mod tasks;
+mod views;
 mod wire;

@@ -11,10 +11,9 @@ use std::{
 
 use annulus_proto::{
     MAX_MESSAGE_BYTES, convert,
-    snapshot::DecodeError,
     v1::{self, from_agent, link_client::LinkClient, to_agent},
 };
-use annulus_ring::{ClusterId, Endpoint, Incarnation, copies::Held};
+use annulus_ring::{ClusterId, Endpoint, FeatureLevel, Incarnation, copies::Held};
 use annulus_util::Backoff;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{
@@ -29,7 +28,9 @@ use crate::{
     context::{Leader, Shared},
     control::{
         adopt::{Order, StepError},
-        wire::{self, View, Viewed, WireError},
+        servers::Servers,
+        views::Views,
+        wire::{View, WireError},
     },
     guard::window::Moment,
     peer::probe::{self, STALL},
@@ -53,6 +54,23 @@ const HOPS: u32 = 3;
 const MAX_PROBES: usize = 64;
 /// Time between warnings about one server.
 const WARN_EVERY: Duration = Duration::from_secs(30);
+/// The longest pause between recovery reports.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Refusals which show that this node's view belongs to no current ring.
+const STOP_SERVING: [&str; 2] = ["RingDeleted", "AbandonedHistory"];
+
+/// Limits how often one kind of warning is logged for each server.
+#[derive(Default)]
+struct Warnings(BTreeMap<Endpoint, Instant>);
+
+impl Warnings {
+    fn is_due(&mut self, endpoint: &Endpoint) -> bool {
+        self.0.retain(|_, at| at.elapsed() < WARN_EVERY);
+        let first = !self.0.contains_key(endpoint);
+        self.0.entry(endpoint.clone()).or_insert_with(Instant::now);
+        first
+    }
+}
 
 pub(crate) struct Link {
     shared: Arc<Shared>,
@@ -61,8 +79,10 @@ pub(crate) struct Link {
     orders: mpsc::Sender<Order>,
     /// Drawn at each start: tells two processes of one directory apart.
     boot: u128,
-    /// The last view that made sense: the next one may say what changed since.
-    held: Option<Viewed>,
+    held: Views,
+    servers: Servers,
+    /// The leader asked for this node's view in the next handshake.
+    send_view: bool,
 }
 
 /// When the last renewals of a link were sent that are not confirmed yet.
@@ -95,6 +115,12 @@ enum End {
     StepBack,
     /// Another server leads, or none that is known.
     LeaderAt(Option<Endpoint>),
+    /// The ring is in recovery, and the leader has counted this node's report.
+    Recovering {
+        message: String,
+        ack: v1::RecoveryAck,
+        outdated: bool,
+    },
     /// The control plane will not have this node.
     Refused {
         name: String,
@@ -119,13 +145,18 @@ enum LinkError {
     #[error(transparent)]
     Step(#[from] StepError),
     #[error(
-        "connected to cluster {found}, but this directory belongs to cluster {expected}; check \
-         the endpoints"
+        "the server belongs to cluster {found}, but this node belongs to cluster {expected}; keep \
+         this node's directory and check the endpoints. If the servers lost their data, restore \
+         them: see `annulus backup restore --help`"
     )]
     Cluster {
         found: ClusterId,
         expected: ClusterId,
     },
+    #[error(
+        "the server predates a restore or an upgrade of this node's cluster; stop it or check the endpoints"
+    )]
+    Outdated,
     #[error("the agent is shutting down")]
     Stopping,
 }
@@ -146,13 +177,16 @@ impl Link {
         directives: watch::Sender<Option<Arc<Directive>>>,
         orders: mpsc::Sender<Order>,
     ) -> Self {
+        let cluster_id = shared.identity.get().cluster_id;
         Self {
+            servers: Servers::open(&shared.config.dir, &shared.config.control, cluster_id),
             shared,
             views,
             directives,
             orders,
             boot: simulated::unique(),
-            held: None,
+            held: Views::default(),
+            send_view: false,
         }
     }
 
@@ -163,31 +197,26 @@ impl Link {
     }
 
     async fn keep(&mut self) {
-        let mut turn = fastrand::usize(..self.shared.config.control.len());
+        let shared = self.shared.clone();
+        self.held = simulated::blocking(move || Views::load(&shared))
+            .await
+            .unwrap_or_default();
         let mut hint = None;
         let mut hops = 0;
         let mut retry = Backoff::new(RETRY.0, RETRY.1);
         let mut refused = Backoff::new(REFUSED.0, REFUSED.1);
         let mut told = false;
-        let mut warned: BTreeMap<Endpoint, Instant> = BTreeMap::new();
-        let mut should_warn = |endpoint: &Endpoint| {
-            warned.retain(|_, at| at.elapsed() < WARN_EVERY);
-            let first = !warned.contains_key(endpoint);
-            warned.entry(endpoint.clone()).or_insert_with(Instant::now);
-            first
-        };
+        let [mut failing, mut foreign, mut recovering] = <[Warnings; 3]>::default();
         let mut linked_at = Instant::now();
         loop {
-            let hinted = hint.take();
-            let endpoint: Endpoint = hinted.unwrap_or_else(|| {
-                turn = (turn + 1) % self.shared.config.control.len();
-                self.shared.config.control[turn].clone()
-            });
+            let endpoint = hint.take().unwrap_or_else(|| self.servers.next());
             let mut welcomed = false;
+            let sent_view = self.send_view;
             let ended = self.once(&endpoint, &mut welcomed).await;
             self.unlinked();
             if welcomed {
                 linked_at = Instant::now();
+                self.servers.rewind(&endpoint);
                 retry.reset();
                 refused.reset();
                 hops = 0;
@@ -195,6 +224,26 @@ impl Link {
             let epoch = self.shared.guard.view().epoch();
             let pause = match ended {
                 Ok(End::Again) => Duration::ZERO,
+                Ok(End::Recovering {
+                    message,
+                    ack,
+                    outdated,
+                }) => {
+                    if recovering.is_due(&endpoint) {
+                        warn!(%endpoint, %epoch, reason = message, "keeping the current view until the ring is recovered");
+                    }
+                    retry.reset();
+                    hops = 0;
+                    self.send_view = ack.send_view;
+                    let at_once = ack.send_view && !sent_view;
+                    // Newer servers may be running at another address.
+                    hint = (at_once || !outdated).then_some(endpoint);
+                    if at_once {
+                        Duration::ZERO
+                    } else {
+                        self.shared.config.renew.min(REPORT_EVERY)
+                    }
+                }
                 Ok(End::StepBack) => {
                     let (ring, node) = (&self.shared.config.ring, &self.shared.config.node_id);
                     let down = Duration::from_millis(self.shared.directive.borrow().down_ms);
@@ -213,7 +262,8 @@ impl Link {
                 }
                 Ok(End::LeaderAt(_)) => {
                     hops = 0;
-                    if linked_at.elapsed() > self.shared.config.silence && should_warn(&endpoint) {
+                    if linked_at.elapsed() > self.shared.config.silence && failing.is_due(&endpoint)
+                    {
                         warn!(%endpoint, %epoch, "server knows no leader, retrying");
                     } else {
                         debug!(%endpoint, %epoch, "server knows no leader");
@@ -228,6 +278,9 @@ impl Link {
                     if name == SECOND_PROCESS && self.order(Order::StandAside).await.is_ok() {
                         // Two under one name would both be owner (ONE-OWNER).
                         warn!(%endpoint, %epoch, "another process registered as this node, no longer serving requests");
+                    }
+                    if STOP_SERVING.contains(&name.as_str()) {
+                        let _stopping = self.order(Order::StandAside).await;
                     }
                     let over = name == LIFE_IS_OVER;
                     let pause = match (over, last) {
@@ -251,15 +304,25 @@ impl Link {
                     });
                     pause
                 }
+                Err(error @ (LinkError::Cluster { .. } | LinkError::Outdated)) => {
+                    if foreign.is_due(&endpoint) {
+                        error!(%error, %endpoint, %epoch, "ignoring a server of another cluster or history");
+                    }
+                    retry.next_delay()
+                }
                 Err(error) => {
                     if welcomed {
                         info!(%error, %endpoint, %epoch, "lost the control stream to the leader, reconnecting");
-                    } else if should_warn(&endpoint) {
+                    } else if failing.is_due(&endpoint) {
                         warn!(%error, %endpoint, %epoch, "cannot open a control stream, retrying");
                     } else {
                         debug!(%error, %endpoint, %epoch, "cannot open a control stream");
                     }
-                    retry.next_delay()
+                    if self.servers.is_unlisted(&endpoint) {
+                        RETRY.0
+                    } else {
+                        retry.next_delay()
+                    }
                 }
             };
             tokio::time::sleep(pause).await;
@@ -274,7 +337,7 @@ impl Link {
             .send_if_modified(|status| status.linked_to.take().is_some());
     }
 
-    async fn hello(&self) -> Result<v1::Hello, LinkError> {
+    async fn hello(&mut self) -> Result<v1::Hello, LinkError> {
         let known = self.shared.identity.get();
         let config = &self.shared.config;
         let holdings = self.shared.store.call(|store| store.holdings()).await;
@@ -294,7 +357,24 @@ impl Link {
             adopted_epoch: known.adopted,
             takes_deltas: true,
         };
-        Ok(hello.into())
+        let horizon = self.directives.borrow().as_ref().map(|last| last.horizon);
+        let sessions = held.sessions().into_iter().chain(held.retained.into_keys());
+        let lineage = v1::Lineage {
+            history: self.servers.history(known.cluster_id),
+            last_wave: known
+                .seals
+                .into_keys()
+                .chain(horizon)
+                .fold(known.waves_over, u64::max),
+            last_session: sessions.max().map_or(0, |session| session.0),
+            ..self
+                .held
+                .lineage(&self.shared, std::mem::take(&mut self.send_view))
+        };
+        Ok(v1::Hello {
+            lineage: Some(lineage),
+            ..hello.into()
+        })
     }
 
     /// One link, from dialling to its end.
@@ -320,7 +400,12 @@ impl Link {
                     return Ok(End::Again);
                 }
             }
-            First::End(end) => return Ok(end),
+            First::End(end) => {
+                if matches!(&end, End::Recovering { ack, outdated: false, .. } if ack.renewed) {
+                    self.shared.guard.renewed(greeted);
+                }
+                return Ok(end);
+            }
         }
         *welcomed = true;
         // A majority confirmed the leader after it had read the greeting.
@@ -339,13 +424,54 @@ impl Link {
         self.talk(&out, &mut incoming).await
     }
 
-    async fn first(&self, incoming: &mut Streaming<v1::ToAgent>) -> Result<First, LinkError> {
+    /// Rejects a server of another cluster, and learns the server list from a current one. Returns
+    /// whether the server predates a restore that this node has seen.
+    async fn check_origin(&mut self, origin: Option<&v1::Origin>) -> Result<bool, LinkError> {
+        let own = self.shared.identity.get().cluster_id;
+        let history = self.servers.history(own);
+        let Some((origin, found)) =
+            origin.and_then(|origin| Some((origin, origin.cluster_id.as_ref()?)))
+        else {
+            return Ok(history > 0);
+        };
+        let found = convert::cluster_id("origin.cluster_id", found).map_err(WireError::from)?;
+        if let Some(expected) = own.filter(|own| *own != found) {
+            return Err(LinkError::Cluster { found, expected });
+        }
+        let outdated = origin.history.max(origin.generation) < history;
+        if !outdated {
+            self.servers.learn(found, origin).await;
+        }
+        Ok(outdated)
+    }
+
+    async fn first(&mut self, incoming: &mut Streaming<v1::ToAgent>) -> Result<First, LinkError> {
         let silence = self.shared.config.silence;
         let deadline = Instant::now() + silence;
         loop {
             let message = tokio::time::timeout_at(deadline, incoming.message()).await;
             let message = message.map_err(|_| LinkError::Silence(silence))??;
-            match message.ok_or(LinkError::Ended)?.message {
+            let v1::ToAgent { message, origin } = message.ok_or(LinkError::Ended)?;
+            let outdated = self.check_origin(origin.as_ref()).await?;
+            // Above feature level 1, every server of this cluster identifies itself.
+            let anonymous =
+                origin.is_none() && self.shared.identity.get().format > FeatureLevel::FIRST.0;
+            match message {
+                Some(to_agent::Message::Refused(v1::LinkRefused {
+                    message,
+                    recovery: Some(ack),
+                    ..
+                })) => {
+                    return Ok(First::End(End::Recovering {
+                        message,
+                        ack,
+                        outdated,
+                    }));
+                }
+                Some(to_agent::Message::Refused(_)) if outdated || anonymous => {
+                    return Err(LinkError::Outdated);
+                }
+                Some(to_agent::Message::Welcome(_)) if outdated => return Err(LinkError::Outdated),
                 Some(to_agent::Message::Welcome(welcome)) => return Ok(First::Welcome(welcome)),
                 Some(to_agent::Message::Leader(leader)) => {
                     return Ok(First::End(leader_at(&leader)));
@@ -365,7 +491,6 @@ impl Link {
             convert::cluster_id("cluster_id", &welcome.cluster_id).map_err(WireError::from)?;
         let known = self.shared.identity.get();
         if let Some(expected) = known.cluster_id.filter(|expected| *expected != found) {
-            error!(%found, %expected, "server belongs to another cluster");
             return Err(LinkError::Cluster { found, expected });
         }
         if welcome.discard {
@@ -442,6 +567,9 @@ impl Link {
                 message = incoming.message() => {
                     heard = Instant::now();
                     let message = message?.ok_or(LinkError::Ended)?;
+                    if message.origin.is_some() {
+                        self.check_origin(message.origin.as_ref()).await?;
+                    }
                     if let Some(to_agent::Message::RenewAck(ack)) = &message.message {
                         if let Some(sent) = renewals.confirmed(ack.confirmed_seq) {
                             shared.guard.renewed(sent);
@@ -515,20 +643,12 @@ impl Link {
     }
 
     fn view(&mut self, message: &v1::View) -> Result<(), LinkError> {
-        let cluster = self.shared.identity.get().cluster_id;
-        match wire::view(
-            message,
-            &self.shared.config.ring,
-            cluster,
-            self.held.as_ref(),
-        ) {
-            Ok(viewed) => {
-                self.views.send_replace(Some(viewed.view.clone()));
-                self.held = Some(viewed);
+        match self.held.receive(&self.shared, message) {
+            Ok(Some(view)) => {
+                self.views.send_replace(Some(view));
                 Ok(())
             }
-            // A new link begins with what is known already.
-            Err(WireError::Decode(DecodeError::NotNewer { .. })) => Ok(()),
+            Ok(None) => Ok(()),
             Err(error) => {
                 error!(%error, epoch = %self.shared.guard.view().epoch(), "rejected an invalid view, keeping the last valid one");
                 Err(error.into())

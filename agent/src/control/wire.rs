@@ -50,6 +50,10 @@ impl View {
         self.lookup.snapshot().generation
     }
 
+    pub(crate) fn order(&self) -> (Generation, Epoch) {
+        (self.generation(), self.epoch())
+    }
+
     /// What it asks of the copies that are held.
     pub(crate) fn told(&self) -> Told<'_> {
         Told {
@@ -70,7 +74,32 @@ impl View {
 #[derive(Debug)]
 pub(crate) struct Viewed {
     pub view: View,
+    pub manifest: Bytes,
     bytes: v1::SnapshotBytes,
+    message: v1::View,
+}
+
+impl Viewed {
+    /// The view as a message that needs no earlier one.
+    pub(crate) fn full(&self) -> v1::View {
+        let numbers = |epochs: &[Epoch]| epochs.iter().map(|epoch| epoch.0).collect();
+        v1::View {
+            snapshot: Some(self.bytes.clone()),
+            reigns: numbers(&self.view.reigns),
+            last_changes: numbers(&self.view.last_changes),
+            manifest: Some(self.manifest.clone()),
+            delta: None,
+            changed: Vec::new(),
+            ..self.message.clone()
+        }
+    }
+
+    pub(crate) fn has_safety_window(&self) -> bool {
+        self.message
+            .terms
+            .as_ref()
+            .is_some_and(|terms| terms.safety_window_ms.is_some())
+    }
 }
 
 /// Why a message from the leader was refused; what was known stays in force.
@@ -180,7 +209,16 @@ pub(crate) fn view(
         begun_empty: Arc::new(begun_empty.collect()),
         retained: Arc::new(retained),
     };
-    Ok(Viewed { view, bytes })
+    let manifest = message
+        .manifest
+        .as_ref()
+        .or(before.map(|before| &before.manifest));
+    Ok(Viewed {
+        view,
+        manifest: manifest.cloned().unwrap_or_default(),
+        bytes,
+        message: message.clone(),
+    })
 }
 
 /// One epoch for each slot: as said, or as before where the view says nothing of it. None if that cannot be.
@@ -463,7 +501,7 @@ mod tests {
         let first = read(&whole(1), None).unwrap();
         let made = read(&changes(), Some(&first)).unwrap();
         let expected = read(&whole(2), None).unwrap();
-        assert_eq!(made.bytes, expected.bytes);
+        assert_eq!(made.full(), expected.full());
         let tables = |it: &Viewed| (it.view.reigns.to_vec(), it.view.last_changes.to_vec());
         assert_eq!(tables(&made), tables(&expected));
         assert_eq!(made.view.lookup.snapshot(), expected.view.lookup.snapshot());

@@ -2,6 +2,7 @@
 //! was synced here (or in the store) before. Its contents are JSON, for whoever looks into it.
 
 mod disk;
+pub(crate) mod view_log;
 
 use std::{
     collections::BTreeMap,

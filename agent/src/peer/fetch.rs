@@ -4,10 +4,10 @@ use std::{pin::pin, sync::Arc};
 
 use annulus_client::explain;
 use annulus_proto::{
-    convert::{ConvertError, PeerStamp, digest, required},
+    convert::{ConvertError, digest, required},
     v1::{self, slot_read::Read, slot_result::Outcome},
 };
-use annulus_ring::{Endpoint, NodeId, Position, SessionId, Slot, Zone};
+use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot, Zone};
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -125,10 +125,15 @@ pub(crate) struct Source {
     pub endpoint: Endpoint,
     /// Its zone, where that is not this node's.
     pub other_zone: Option<Zone>,
-    pub stamp: PeerStamp,
+    pub stamp: v1::PeerStamp,
 }
 
 impl Source {
+    /// The ownership term that the source is expected to be in.
+    pub(crate) fn term(&self) -> Epoch {
+        Epoch(self.stamp.reign)
+    }
+
     /// The records of a batched read.
     fn chunk(&self, outcome: Outcome) -> Result<Chunks, FetchError> {
         match outcome {
@@ -163,13 +168,13 @@ impl Source {
 
     /// The cut, if it is of the reign that was asked for.
     pub(crate) fn of_its_reign(&self, cut: Position) -> Result<Position, FetchError> {
-        if cut.reign == self.stamp.reign {
+        if cut.reign == self.term() {
             return Ok(cut);
         }
         Err(FetchError::Reign {
             source_node: self.node.clone(),
             found: cut,
-            expected: self.stamp.reign,
+            expected: self.term(),
         })
     }
 
@@ -250,14 +255,15 @@ impl Shared {
         answer
     }
 
-    pub(crate) fn stamp(&self, view: &NodeView, slot: Slot) -> PeerStamp {
-        PeerStamp {
-            ring: self.config.ring.clone(),
-            generation: view.generation(),
-            epoch: view.epoch(),
-            reign: view.reign(slot),
-            node_id: self.config.node_id.clone(),
-            incarnation: view.incarnation.unwrap_or_default(),
+    pub(crate) fn stamp(&self, view: &NodeView, slot: Slot) -> v1::PeerStamp {
+        v1::PeerStamp {
+            cluster_id: self.cluster_id(),
+            ring: self.config.ring.to_string(),
+            generation: view.generation().0,
+            epoch: view.epoch().0,
+            reign: view.reign(slot).0,
+            node_id: self.config.node_id.to_string(),
+            incarnation: view.incarnation.unwrap_or_default().0,
         }
     }
 
@@ -282,7 +288,7 @@ impl Shared {
         begun: &mut bool,
     ) -> Result<Position, FetchError> {
         let request = |source: &Source| v1::PullRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             session: session.0,
             attempt,
             slot: slot.0,
@@ -340,7 +346,7 @@ impl Shared {
             Copy::Live | Copy::Retained(_) => 0,
         };
         let request = v1::TailRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             session,
             slot: slot.0,
             from: from.map(Into::into),
@@ -381,7 +387,7 @@ impl Shared {
         session: u64,
         above: Option<Position>,
     ) -> Result<(), FetchError> {
-        let reign = source.stamp.reign;
+        let reign = source.term();
         let suspects = move |store: &dyn crate::store::RangeStore| {
             let of_before = |held: &Result<(Bytes, Position), StoreError>| match held {
                 Ok((_, version)) => version.reign < reign,
@@ -419,7 +425,7 @@ impl Shared {
             version: Some((*version).into()),
         });
         let request = v1::SiftRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             session,
             slot: slot.0,
             held: held.collect(),
@@ -444,7 +450,7 @@ impl Shared {
                 });
             }
             let count = strays.len();
-            info!(%slot, %copy, count, owner = %source.node, reign = %source.stamp.reign,
+            info!(%slot, %copy, count, owner = %source.node, reign = %source.term(),
                 "discarded divergent records from a previous owner");
             self.metrics.strays.inc_by(count as u64);
             self.store
@@ -473,7 +479,7 @@ impl Shared {
             stamp: self.stamp(&view, slot),
         };
         let request = v1::FencedTailRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             wave,
             slot: slot.0,
             from: from.map(Into::into),
@@ -554,7 +560,7 @@ impl Shared {
     ) -> Result<DigestAt, FetchError> {
         let source = self.source(slot)?;
         let request = v1::DigestRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             session: session.0,
             attempt,
             slot: slot.0,

@@ -101,6 +101,13 @@ impl PeerService {
     ) -> Result<SourceStamp, Status> {
         let invalid = |error: convert::ConvertError| Status::invalid_argument(error.to_string());
         let stamp = convert::required("stamp", stamp).map_err(invalid)?;
+        if let (Some(caller), Some(own)) = (&stamp.cluster_id, self.shared.cluster_id())
+            && *caller != own
+        {
+            let caller = convert::cluster_id("stamp.cluster_id", caller).map_err(invalid)?;
+            let message = format!("this node belongs to cluster {own:x}, not {caller}");
+            return Err(Status::failed_precondition(message));
+        }
         let stamp = PeerStamp::try_from(stamp).map_err(invalid)?;
         if stamp.ring != self.shared.config.ring {
             let own = &self.shared.config.ring;

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use annulus_client::explain;
-use annulus_proto::{
-    convert,
-    v1::{self, peer_client::PeerClient},
-};
+use annulus_proto::v1::{self, peer_client::PeerClient};
 use annulus_ring::Endpoint;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -19,14 +16,8 @@ const RESPONSE: Duration = Duration::from_secs(2);
 pub(crate) const STALL: Duration = Duration::from_secs(1);
 
 pub(super) fn identity(shared: &Shared) -> v1::IdentifyResponse {
-    let cluster = shared
-        .guard
-        .view()
-        .lookup
-        .as_ref()
-        .map(|lookup| lookup.snapshot().cluster_id);
     v1::IdentifyResponse {
-        cluster_id: cluster.map(|id| convert::id128_bytes(id.0)),
+        cluster_id: shared.cluster_id(),
         ring: shared.config.ring.to_string(),
         node_id: shared.config.node_id.to_string(),
     }

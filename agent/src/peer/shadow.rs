@@ -118,7 +118,7 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
                     continue;
                 };
                 let request = v1::ShadowRequest {
-                    stamp: Some(shared.stamp(&view, read.slot).into()),
+                    stamp: Some(shared.stamp(&view, read.slot)),
                     session: session.0,
                     slot: read.slot.0,
                     read: Some(v1::HeldRecord {

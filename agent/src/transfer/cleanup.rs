@@ -83,6 +83,8 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
         incarnation: shared.identity.get().incarnation.0,
         copies: Some(convert::slot_set_message(session, &slots)),
         converted_epoch: shared.guard.view().converted.0,
+        cluster_id: shared.cluster_id(),
+        generation: Some(shared.guard.view().generation().0),
     });
     request.set_timeout(CONFIRM_TIMEOUT);
     let answer = LinkClient::new(leader.channel)

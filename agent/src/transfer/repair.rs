@@ -80,7 +80,7 @@ impl Shared {
             return Ok(None);
         };
         let request = v1::LeavesRequest {
-            stamp: Some(source.stamp.clone().into()),
+            stamp: Some(source.stamp.clone()),
             session,
             slot: slot.0,
             depth: here.depth(),
@@ -100,7 +100,7 @@ impl Shared {
         for leaves in here.questions(unlike) {
             let told = self.told(slot, copy, here.depth(), leaves.clone()).await?;
             let question = v1::CompareRequest {
-                stamp: Some(source.stamp.clone().into()),
+                stamp: Some(source.stamp.clone()),
                 session,
                 slot: slot.0,
                 depth: here.depth(),
@@ -167,7 +167,7 @@ impl Shared {
                 let instead = stray.instead.map(record).transpose();
                 let instead = instead.map_err(|error| source.misspoke(error))?;
                 // What came of a newer reign since is no business of this owner's.
-                if told.version.reign <= source.stamp.reign {
+                if told.version.reign <= source.term() {
                     strays.push(Stray {
                         key: told.key.clone(),
                         version: told.version,

@@ -119,6 +119,7 @@ async fn each_read_of_a_batch_is_admitted_separately() {
         peer.read_batch(request).await
     };
     let stamp = |reign| v1::PeerStamp {
+        cluster_id: None,
         ring: "r".to_owned(),
         generation: 1,
         epoch: epoch(ring.node("b")).0,

@@ -392,6 +392,7 @@ struct Service(Arc<Leader>);
 
 fn out(message: to_agent::Message) -> Result<v1::ToAgent, Status> {
     Ok(v1::ToAgent {
+        origin: None,
         message: Some(message),
     })
 }

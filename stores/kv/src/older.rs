@@ -196,6 +196,7 @@ impl Node {
         let mut highest = Vec::with_capacity(slots.len());
         for slots in slots.chunks(MESSAGE_SLOTS) {
             let request = pb::HowFarRequest {
+                cluster_id: crate::wire::cluster_id(view),
                 ring: view.ring.to_string(),
                 receiver: peer.node_id.to_string(),
                 slots: slots.iter().map(|slot| slot.0).collect(),

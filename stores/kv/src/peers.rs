@@ -302,6 +302,7 @@ impl Node {
         }
         let count = items.len() as u64;
         let request = pb::ReplicateRequest {
+            cluster_id: crate::wire::cluster_id(&view),
             ring: view.ring.to_string(),
             generation: view.generation().0,
             sender: view.node.to_string(),
@@ -395,6 +396,7 @@ impl Node {
         items.sort_unstable();
         items.dedup();
         let request = pb::ConfirmReignRequest {
+            cluster_id: crate::wire::cluster_id(&view),
             ring: view.ring.to_string(),
             generation: view.generation().0,
             sender: view.node.to_string(),

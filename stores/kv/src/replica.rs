@@ -123,9 +123,24 @@ impl Node {
 
     /// That a message is for this node of this ring. An answer given in the place of another
     /// member behind the same address would count one copy twice.
-    fn check_addressee(&self, ring: &str, receiver: &str) -> Result<(), Refused> {
+    fn check_addressee(
+        &self,
+        cluster: Option<&bytes::Bytes>,
+        ring: &str,
+        receiver: &str,
+    ) -> Result<(), Refused> {
         let view = self.guard.view();
-        let (name, message) = if ring != view.ring.as_str() {
+        let (name, message) = if let (Some(sender), Some(own)) =
+            (cluster, crate::wire::cluster_id(&view))
+            && *sender != own
+        {
+            let sender = sender.slice(..sender.len().min(own.len()));
+            let message = format!(
+                "this node belongs to cluster {own:x}, but the sender belongs to cluster \
+                 {sender:x}; check the advertised addresses"
+            );
+            ("WrongCluster", message)
+        } else if ring != view.ring.as_str() {
             let own = &view.ring;
             let message = format!(
                 "this node serves ring {own}, but the request is for ring {ring:?}; check the \
@@ -203,7 +218,11 @@ impl Replica for ReplicaService {
         let mut set = |place: usize, refused: Refused| {
             results[place].refused = Some(refused.into());
         };
-        if let Err(refused) = node.check_addressee(&request.ring, &request.receiver) {
+        if let Err(refused) = node.check_addressee(
+            request.cluster_id.as_ref(),
+            &request.ring,
+            &request.receiver,
+        ) {
             (0..count).for_each(|place| set(place, refused.clone()));
             return Ok(Response::new(pb::ReplicateResponse { results }));
         }
@@ -246,7 +265,13 @@ impl Replica for ReplicaService {
     ) -> Result<Response<pb::ConfirmReignResponse>, Status> {
         let request = request.into_inner();
         let node = &self.0;
-        let astray = node.check_addressee(&request.ring, &request.receiver).err();
+        let astray = node
+            .check_addressee(
+                request.cluster_id.as_ref(),
+                &request.ring,
+                &request.receiver,
+            )
+            .err();
         let sender = &Sender {
             name: &request.sender,
             endpoint: &request.sender_endpoint,
@@ -280,7 +305,11 @@ impl Replica for ReplicaService {
     ) -> Result<Response<pb::HowFarResponse>, Status> {
         let request = request.into_inner();
         let node = &self.0;
-        if let Err(refused) = node.check_addressee(&request.ring, &request.receiver) {
+        if let Err(refused) = node.check_addressee(
+            request.cluster_id.as_ref(),
+            &request.ring,
+            &request.receiver,
+        ) {
             return Err(Status::failed_precondition(refused.to_string()));
         }
         let results = request.slots.into_iter().map(|slot| pb::HowFarResult {

@@ -1,7 +1,8 @@
 //! Small conversions between messages and values.
 
 use annulus_agent::guard::Stamp;
-use annulus_ring::{Epoch, Generation, Position};
+use annulus_ring::{Epoch, Generation, Position, admission::NodeView};
+use bytes::Bytes;
 
 use crate::pb;
 
@@ -26,4 +27,10 @@ pub(crate) fn stamp(stamp: &pb::Stamp) -> Stamp {
         generation: Generation(stamp.generation),
         epoch: Epoch(stamp.epoch),
     }
+}
+
+/// The cluster of `view`, as sent to other nodes.
+pub(crate) fn cluster_id(view: &NodeView) -> Option<Bytes> {
+    let id = view.lookup.as_ref()?.snapshot().cluster_id;
+    Some(Bytes::copy_from_slice(&id.0.to_be_bytes()))
 }

@@ -277,14 +277,16 @@ impl Adopter {
     /// Takes in a view; an older one than is known is dropped.
     async fn adopt(&mut self, view: View) -> Result<(), StepError> {
         let known = self.shared.identity.get();
-        let place = (view.generation(), view.epoch());
-        let held = self
-            .current
-            .as_ref()
-            .map(|now| (now.view.generation(), now.view.epoch()));
+        let place = view.order();
+        let held = self.current.as_ref().map(|now| now.view.order());
         if place < (known.generation, known.adopted) || held.is_some_and(|held| place < held) {
             warn!(epoch = %view.epoch(), adopted = %known.adopted, "ignored an outdated view");
             return Ok(());
+        }
+        let shared = self.shared.clone();
+        if let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? {
+            // A node with a full disk must still adopt epochs, or it could not be drained.
+            warn!(%error, epoch = %view.epoch(), "cannot save the view for recovery");
         }
         let done = match self.former_cut(&view) {
             Some(from) => {

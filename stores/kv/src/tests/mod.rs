@@ -1,6 +1,7 @@
 //! Three nodes and more in one process, under views that the test gives them.
 
 mod cluster;
+mod generations;
 mod older;
 mod overload;
 mod paths;

@@ -1,0 +1,101 @@
+//! The newest view that this node has received, in this process or an earlier one.
+
+use annulus_proto::{convert, snapshot::DecodeError, v1};
+use bytes::Bytes;
+use tracing::warn;
+
+use super::wire::{self, View, Viewed, WireError};
+use crate::context::Shared;
+
+#[derive(Default)]
+pub(super) struct Views {
+    /// The base of the next delta.
+    received: Option<Viewed>,
+    /// Read from disk, until the leader sends one as new. It is reported but never served from,
+    /// because the ring may have changed while this node was down.
+    stored: Option<Viewed>,
+}
+
+impl Views {
+    /// Replays the view file. Blocks.
+    pub(super) fn load(shared: &Shared) -> Self {
+        let mut views = Self::default();
+        let Some(cluster) = shared.identity.get().cluster_id else {
+            return views;
+        };
+        let records = shared.view_log.read().unwrap_or_else(|error| {
+            warn!(%error, "cannot read the saved view");
+            Vec::new()
+        });
+        for record in records {
+            match wire::view(
+                &record,
+                &shared.config.ring,
+                Some(cluster),
+                views.stored.as_ref(),
+            ) {
+                Ok(next) => views.stored = Some(next),
+                Err(error) => {
+                    warn!(%error, "ignoring an invalid saved view");
+                    break;
+                }
+            }
+        }
+        views
+    }
+
+    /// Verifies a view and stages it for the disk. `None` if it is not new.
+    pub(super) fn receive(
+        &mut self,
+        shared: &Shared,
+        message: &v1::View,
+    ) -> Result<Option<View>, WireError> {
+        let cluster = shared.identity.get().cluster_id;
+        let next = match wire::view(
+            message,
+            &shared.config.ring,
+            cluster,
+            self.received.as_ref(),
+        ) {
+            // A new stream starts with the current view, and does not repeat its manifest.
+            Err(WireError::Decode(DecodeError::NotNewer { .. })) => {
+                if let (Some(received), Some(manifest)) = (&mut self.received, &message.manifest) {
+                    received.manifest = manifest.clone();
+                }
+                return Ok(None);
+            }
+            other => other?,
+        };
+        self.stored
+            .take_if(|stored| stored.view.order() <= next.view.order());
+        if self.stored.is_none() {
+            shared
+                .view_log
+                .stage(message, &next.manifest, || next.full());
+        }
+        Ok(Some(self.received.insert(next).view.clone()))
+    }
+
+    /// This node's cluster and newest epoch, for a handshake.
+    pub(super) fn lineage(&self, shared: &Shared, with_view: bool) -> v1::Lineage {
+        let known = shared.identity.get();
+        let acknowledged = (known.generation, known.adopted);
+        let newest = self.stored.as_ref().or(self.received.as_ref());
+        let newest = newest.filter(|newest| newest.view.order() >= acknowledged);
+        let (generation, epoch) = newest.map_or(acknowledged, |newest| newest.view.order());
+        v1::Lineage {
+            cluster_id: known.cluster_id.map(|id| convert::id128_bytes(id.0)),
+            generation: generation.0,
+            epoch: epoch.0,
+            checksum: newest.map(|newest| Bytes::copy_from_slice(&newest.view.checksum.0)),
+            view: newest
+                .filter(|_| with_view)
+                .map(|newest| Box::new(newest.full())),
+            has_safety_window: self
+                .received
+                .as_ref()
+                .is_some_and(Viewed::has_safety_window),
+            ..v1::Lineage::default()
+        }
+    }
+}
