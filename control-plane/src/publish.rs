@@ -14,6 +14,7 @@ use crate::{
         pass_on::{Call, explain},
         status::ApiError,
     },
+    leader::recovery,
     raft,
     server::context::Context,
 };
@@ -21,8 +22,12 @@ use crate::{
 /// Brings every ring's newest epoch to its streams, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
     let mut applied = context.node.shared().applied();
+    let mut standings = context.node.standings();
     loop {
+        let standing = standings.borrow_and_update().clone();
+        announce(&context, &standing);
         let epochs = Arc::clone(&applied.borrow_and_update().epochs);
+        withdraw(&context);
         for ring in epochs.keys() {
             refresh(&context, ring);
         }
@@ -30,7 +35,18 @@ pub(crate) async fn run(context: Arc<Context>) {
             biased;
             () = context.stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() { return },
+            changed = standings.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+/// Tells watchers the cluster ID and the current servers.
+fn announce(context: &Context, standing: &raft::Standing) {
+    if let Some(cluster_id) = context.node.shared().read(|state, _| state.cluster_id) {
+        let servers = standing.servers.values();
+        let endpoints = servers.map(|server| server.endpoint.clone()).collect();
+        let index = standing.last_log_index.unwrap_or(0);
+        context.publisher.hub.announce(cluster_id, endpoints, index);
     }
 }
 
@@ -53,6 +69,15 @@ pub(crate) async fn delta(
     Some((newest.epoch, delta))
 }
 
+/// Ends the streams of rings that were deleted or are in recovery.
+pub(crate) fn withdraw(context: &Context) {
+    context.node.shared().read(|state, _| {
+        context.publisher.hub.retain(|ring| {
+            state.rings.contains_key(ring) && recovery::reason(context, state, ring).is_none()
+        });
+    });
+}
+
 /// Takes the newest from the shelf, if it is newer.
 fn refresh(context: &Context, ring: &RingName) {
     if context.node.shared().divergence().is_some() {
@@ -62,7 +87,9 @@ fn refresh(context: &Context, ring: &RingName) {
     let newer = context.node.shared().read(|state, shelf| {
         let known = state.rings.get(ring)?;
         let place = (known.generation, known.epoch);
-        if held.is_some_and(|held| held >= place) {
+        if held.is_some_and(|held| held >= place)
+            || recovery::reason(context, state, ring).is_some()
+        {
             return None;
         }
         Some((place, shelf.get(ring, known.epoch)?))
@@ -70,6 +97,10 @@ fn refresh(context: &Context, ring: &RingName) {
     if let Some((place, bytes)) = newer {
         let decoded = context.node.shared().newest(ring);
         context.publisher.hub.offer(ring, place, bytes, decoded);
+        // The ring may have been withdrawn since the state was read.
+        if context.epoch(ring).is_none() || recovery::check(context, ring).is_err() {
+            withdraw(context);
+        }
     }
 }
 
@@ -98,6 +129,13 @@ impl Source for Context {
         Some(ApiError::Diverged(self.node.shared().divergence()?).into())
     }
 
+    fn withdrawn(&self, ring: &RingName) -> v1::bye::Reason {
+        match self.epoch(ring) {
+            Some(_) => v1::bye::Reason::Behind,
+            None => v1::bye::Reason::UnknownRing,
+        }
+    }
+
     fn others(&self) -> Vec<String> {
         self.other_endpoints()
     }
@@ -115,6 +153,7 @@ impl Source for Context {
             if let Err(error) = self.node.linearize(call.patience()).await {
                 return Err(explain(self, error.into()).await.into());
             }
+            recovery::check(self, ring)?;
             // Applied by now, if it was ever created.
             let _known = subscribe(self, ring);
             Ok(())

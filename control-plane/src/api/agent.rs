@@ -17,14 +17,17 @@ use std::{
     time::Duration,
 };
 
-use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, RingState};
+use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, RingState, State};
 use annulus_proto::{
     convert::{self, EpochRef, Hello},
     grpc::cause,
     v1::{self, from_agent, to_agent},
 };
 use annulus_publish::Published;
-use annulus_ring::{Epoch, FeatureLevel, Incarnation, NodeId, RingName, SessionId, Slot};
+use annulus_ring::{
+    Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Slot,
+};
+use bytes::Bytes;
 use tokio::{
     sync::{mpsc, watch::Receiver},
     time::Instant,
@@ -34,6 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     admin::upgrade::check_agent,
+    lineage::{self, Claim, Screened},
     pass_on::{Call, explain},
     reports,
     status::ApiError,
@@ -45,6 +49,7 @@ use crate::{
         confirm::Confirmed,
         greeting::{self, GreetError},
         links::{Link as Entered, LinkError},
+        recovery,
     },
     publish,
     server::context::Context,
@@ -83,6 +88,16 @@ impl End {
             name,
             message: status.message().to_owned(),
             r#final: last,
+            recovery: None,
+        })
+    }
+
+    fn recovering(ring: RingName, reason: String, ack: v1::RecoveryAck) -> Self {
+        Self::Refused(v1::LinkRefused {
+            name: "Recovering".to_owned(),
+            message: ApiError::Recovering { ring, reason }.to_string(),
+            r#final: false,
+            recovery: Some(ack),
         })
     }
 
@@ -90,7 +105,10 @@ impl End {
         match error {
             GreetError::Refused(rejection) => {
                 // A ring may be created yet.
-                let last = !matches!(rejection, Rejection::UnknownRing { .. });
+                let last = !matches!(
+                    rejection,
+                    Rejection::UnknownRing { .. } | Rejection::Recovering { .. }
+                );
                 Self::refused(ApiError::from(rejection).for_ring(ring), last)
             }
             GreetError::Unavailable(error) => {
@@ -102,13 +120,15 @@ impl End {
 }
 
 async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Out, probes: bool) {
-    let message = match talk(&context, inbound, &out, probes).await {
+    let mut ring = None;
+    let message = match talk(&context, inbound, &out, probes, &mut ring).await {
         End::Gone => return,
         End::Leader => {
             let leader = context.node.standing().leader;
             let endpoint = leader.map(|leader| leader.endpoint).unwrap_or_default();
             to_agent::Message::Leader(v1::LeaderAt { endpoint })
         }
+        End::Refused(refused) if refused.recovery.is_some() => to_agent::Message::Refused(refused),
         End::Refused(refused) => {
             tracing::warn!(
                 name = refused.name,
@@ -120,24 +140,27 @@ async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Ou
         }
     };
     let last = v1::ToAgent {
+        origin: Some(lineage::origin(&context, ring.as_ref())),
         message: Some(message),
     };
     // An agent that does not read is let go without a word.
     let _ = tokio::time::timeout(HELLO, out.send(Ok(last))).await;
 }
 
+/// Runs one stream. Sets `ring` once the agent has named it.
 async fn talk(
     context: &Arc<Context>,
     mut inbound: Streaming<v1::FromAgent>,
     out: &Out,
     probes: bool,
+    ring: &mut Option<RingName>,
 ) -> End {
     let first = tokio::select! {
         biased;
         () = context.stop.cancelled() => return End::Leader,
         first = tokio::time::timeout(HELLO, inbound.message()) => first,
     };
-    let hello = match first {
+    let mut hello = match first {
         Ok(Ok(Some(v1::FromAgent {
             message: Some(from_agent::Message::Hello(hello)),
         }))) => hello,
@@ -156,9 +179,16 @@ async fn talk(
     if let Err(error) = check_agent(&build, level) {
         return End::refused(error, true);
     }
+    let claimed = hello.lineage.take();
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
         Err(error) => return End::refused(ApiError::from(error), true),
+    };
+    *ring = Some(hello.ring.clone());
+    let manifest = claimed.is_some().then(Bytes::new);
+    let generation = match screen(context, &hello, build.clone(), claimed).await {
+        Ok(generation) => generation,
+        Err(end) => return end,
     };
     match open(context, &hello, probes).await {
         Ok((entered, term, incarnation, discard)) => {
@@ -166,7 +196,8 @@ async fn talk(
                 return End::Leader;
             }
             entered.set_build(build);
-            let welcome = welcome(context, level, incarnation, discard);
+            let origin = lineage::origin(context, Some(&hello.ring));
+            let welcome = welcome(origin.clone(), level, incarnation, discard);
             if out.send(Ok(welcome)).await.is_err() {
                 return End::Gone;
             }
@@ -181,6 +212,9 @@ async fn talk(
                 heard: Instant::now(),
                 entered,
                 hello,
+                generation,
+                origin,
+                manifest,
                 view_due: true,
                 viewed: Epoch(0),
                 base: None,
@@ -199,12 +233,28 @@ async fn talk(
     }
 }
 
-/// Confirms the leadership, keeps the agent's place, and greets it.
-async fn open(
-    context: &Arc<Context>,
+fn greeted(hello: &Hello) -> Greeted {
+    let registration = Registration {
+        node: hello.node_id.clone(),
+        birth: annulus_membership::Birth(hello.birth),
+        endpoint: hello.endpoint.clone(),
+        zone: hello.zone.clone(),
+        weight: hello.weight,
+    };
+    Greeted {
+        registration,
+        incarnation: hello.incarnation,
+        empty: hello.empty,
+    }
+}
+
+/// Confirms the leadership and checks the agent's cluster and history. Returns the ring's generation.
+async fn screen(
+    context: &Context,
     hello: &Hello,
-    probes: bool,
-) -> Result<(Entered, u64, Incarnation, bool), End> {
+    build: v1::Build,
+    claimed: Option<v1::Lineage>,
+) -> Result<Generation, End> {
     if !context.node.standing().is_leader() {
         return Err(End::Leader);
     }
@@ -214,20 +264,25 @@ async fn open(
         .linearize(context.node.timing().leader_wait())
         .await
         .map_err(|_| End::Leader)?;
+    let ring = &hello.ring;
+    let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
+    let claim = Claim::decode(context, ring, greeted(hello), build, claimed)
+        .map_err(|error| End::refused(error, true))?;
+    match claim.screen(context, ring).await {
+        Ok(Screened::Current(generation)) => Ok(generation),
+        Ok(Screened::Recovering { reason, ack }) => Err(End::recovering(ring.clone(), reason, ack)),
+        Err(error) => Err(End::handshake_failed(error, ring.as_str())),
+    }
+}
+
+/// Keeps the agent's place, and greets it.
+async fn open(
+    context: &Arc<Context>,
+    hello: &Hello,
+    probes: bool,
+) -> Result<(Entered, u64, Incarnation, bool), End> {
     let (entered, term) = enter(context, hello).await?;
-    let registration = Registration {
-        node: hello.node_id.clone(),
-        birth: annulus_membership::Birth(hello.birth),
-        endpoint: hello.endpoint.clone(),
-        zone: hello.zone.clone(),
-        weight: hello.weight,
-    };
-    let greeted = Greeted {
-        registration,
-        incarnation: hello.incarnation,
-        empty: hello.empty,
-    };
-    let welcome = greeting::greet(context, &hello.ring, &greeted)
+    let welcome = greeting::greet(context, &hello.ring, &greeted(hello))
         .await
         .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
     let probed_at = probes.then_some(&hello.endpoint);
@@ -282,6 +337,7 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
                     message: error.to_string(),
                     // The first may be the dead one, whose link has not fallen silent yet.
                     r#final: false,
+                    recovery: None,
                 }));
             }
             // The driver opens the books of a new term when it learns of it.
@@ -313,22 +369,20 @@ fn retained(ring: &RingState, node: &NodeId) -> Vec<v1::SlotSet> {
 }
 
 fn welcome(
-    context: &Context,
+    origin: v1::Origin,
     level: FeatureLevel,
     incarnation: Incarnation,
     discard: bool,
 ) -> v1::ToAgent {
-    let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let welcome = v1::Welcome {
-        cluster_id: cluster_id
-            .map(|id| convert::id128_bytes(id.0))
-            .unwrap_or_default(),
+        cluster_id: origin.cluster_id.clone().unwrap_or_default(),
         incarnation: incarnation.0,
         discard,
         feature_level: level.0,
     };
     v1::ToAgent {
         message: Some(to_agent::Message::Welcome(welcome)),
+        origin: Some(origin),
     }
 }
 
@@ -338,6 +392,12 @@ struct Session {
     entered: Entered,
     hello: Hello,
     heard: Instant,
+    /// Of the ring at the handshake.
+    generation: Generation,
+    /// The last origin sent.
+    origin: v1::Origin,
+    /// The last manifest sent. `None` for an agent that does not save them.
+    manifest: Option<Bytes>,
     view_due: bool,
     /// Epoch of the last view sent.
     viewed: Epoch,
@@ -389,7 +449,9 @@ impl Session {
                 room = out.reserve(), if due => match room {
                     Ok(room) => {
                         if let Some(message) = self.next_message().await {
-                            room.send(Ok(v1::ToAgent { message: Some(message) }));
+                            let is_ack = matches!(message, to_agent::Message::RenewAck(_));
+                            let origin = is_ack.then(|| self.changed_origin()).flatten();
+                            room.send(Ok(v1::ToAgent { message: Some(message), origin }));
                         }
                     }
                     Err(_) => return End::Gone,
@@ -426,6 +488,20 @@ impl Session {
         }
     }
 
+    fn changed_origin(&mut self) -> Option<v1::Origin> {
+        let origin = lineage::origin(&self.context, Some(&self.hello.ring));
+        (std::mem::replace(&mut self.origin, origin) != self.origin).then(|| self.origin.clone())
+    }
+
+    /// The ring, unless a deletion, a recovery or `node forget` has voided the handshake.
+    fn ring<'a>(&self, state: &'a State) -> Option<&'a RingState> {
+        state.rings.get(&self.hello.ring).filter(|ring| {
+            ring.generation == self.generation
+                && ring.recovery.is_none()
+                && ring.roster.contains_key(&self.hello.node_id)
+        })
+    }
+
     /// What is most due, if it still is.
     async fn next_message(&mut self) -> Option<to_agent::Message> {
         let node = &self.hello.node_id;
@@ -447,9 +523,12 @@ impl Session {
             self.view_due = newest.is_some_and(|newest| newest > self.viewed);
         }
         if std::mem::take(&mut self.view_due) {
-            let (at, view) = self.view().await?;
+            let (at, mut view) = self.view().await?;
             if at.epoch > self.viewed {
                 self.viewed = at.epoch;
+                if std::mem::replace(&mut self.manifest, view.manifest.clone()) == view.manifest {
+                    view.manifest = None;
+                }
                 self.base = self.hello.takes_deltas.then_some(at);
                 self.directive_due = true;
                 return Some(to_agent::Message::View(view));
@@ -479,7 +558,7 @@ impl Session {
             None => None,
         };
         self.context.node.shared().read(|state, shelf| {
-            let known = state.rings.get(ring)?;
+            let known = self.ring(state)?;
             let mut view = v1::View {
                 terms: Some(v1::RingTerms {
                     kind: known.config.kind.to_string(),
@@ -491,6 +570,10 @@ impl Session {
                 converted_epoch: known.converted.0,
                 begun_empty: begun_empty(known),
                 retained: retained(known, &self.hello.node_id),
+                manifest: self
+                    .manifest
+                    .as_ref()
+                    .and_then(|_| self.context.manifests.get(state, ring)),
                 ..v1::View::default()
             };
             // An epoch that came in between has no delta here: the whole of it then.
@@ -527,9 +610,8 @@ impl Session {
     }
 
     fn directive(&self) -> Option<(Epoch, v1::Directive)> {
-        let ring = &self.hello.ring;
         self.context.node.shared().read(|state, _| {
-            let known = state.rings.get(ring)?;
+            let known = self.ring(state)?;
             let node = &self.hello.node_id;
             let directive = self
                 .entered
@@ -541,6 +623,14 @@ impl Session {
     /// Takes one message in; the end, if it ends the link.
     fn take(&mut self, message: v1::FromAgent) -> Option<End> {
         self.heard = Instant::now();
+        if self
+            .context
+            .node
+            .shared()
+            .read(|state, _| self.ring(state).is_none())
+        {
+            return Some(End::Leader);
+        }
         if self.is_taken_for_dead() {
             let node = self.hello.node_id.clone();
             let error = ApiError::from(Rejection::TakenForDead { node });
@@ -678,11 +768,16 @@ impl Link {
         if let Err(error) = self.context.node.linearize(call.patience()).await {
             return Err(explain(&self.context, error.into()).await);
         }
+        lineage::check_cluster(&self.context, request.cluster_id.as_deref())?;
+        recovery::check(&self.context, &ring)?;
         self.context.node.shared().read(|state, _| {
             let known = state.rings.get(&ring);
             let known = known.ok_or_else(|| Rejection::UnknownRing { ring: ring.clone() })?;
             let kept = known.retained.iter().filter(|kept| {
                 known.converted == Epoch(request.converted_epoch)
+                    && request
+                        .generation
+                        .is_none_or(|asked| asked == known.generation.0)
                     && kept.node == node
                     && kept.incarnation == Incarnation(request.incarnation)
                     && kept.session == session

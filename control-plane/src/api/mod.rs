@@ -8,6 +8,7 @@ pub(crate) mod agent;
 mod changes;
 mod hints;
 mod layout;
+mod lineage;
 pub(crate) mod pass_on;
 mod reports;
 mod show;

@@ -14,13 +14,13 @@ use annulus_membership::{
     Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State, next, starting,
     tick_due,
 };
-use annulus_ring::{Epoch, NodeId, RingName, Step};
+use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
 use crate::{
     api,
     config::ms,
-    leader::STALL,
+    leader::{STALL, recovery},
     raft::{self, ProposeError, ReadError},
     server::{clock::whole_ms, context::Context},
 };
@@ -65,6 +65,7 @@ struct Planned {
 /// One ring as the driver sees it.
 #[derive(Debug)]
 struct Pace {
+    generation: Generation,
     epoch: Epoch,
     since: Instant,
     in_flight: bool,
@@ -175,6 +176,11 @@ impl Driver {
         if changed {
             self.change_office(term);
         }
+        let now_ms = self.context.clock.now_ms();
+        self.context
+            .node
+            .shared()
+            .read(|state, _| self.context.recoveries.prune(state, now_ms));
         if term.is_some() && self.ready {
             self.propose_due();
             self.tick();
@@ -227,20 +233,37 @@ impl Driver {
         }
     }
 
+    /// The rings to reconcile. Forgets those that were deleted or have entered a recovery.
+    fn active_rings(&mut self) -> BTreeMap<RingName, (Generation, Epoch)> {
+        let context = &self.context;
+        let active: BTreeMap<_, _> = context.node.shared().read(|state, _| {
+            state
+                .rings
+                .iter()
+                .filter(|(name, _)| recovery::reason(context, state, name).is_none())
+                .map(|(name, ring)| (name.clone(), (ring.generation, ring.epoch)))
+                .collect()
+        });
+        self.rings.retain(|name, pace| {
+            let same = active
+                .get(name)
+                .is_some_and(|(generation, _)| *generation == pace.generation);
+            if !same {
+                context.links.forget(name);
+            }
+            same
+        });
+        active
+    }
+
     fn propose_due(&mut self) {
         let now = Instant::now();
         let now_ms = self.context.clock.now_ms();
         self.discount_stall(now_ms);
         let interval = ms(self.context.config.limits.epoch_interval_ms);
-        let names: Vec<(RingName, Epoch)> = self.context.node.shared().read(|state, _| {
-            state
-                .rings
-                .iter()
-                .map(|(name, ring)| (name.clone(), ring.epoch))
-                .collect()
-        });
-        for (name, epoch) in names {
+        for (name, (generation, epoch)) in self.active_rings() {
             let pace = self.rings.entry(name.clone()).or_insert_with(|| Pace {
+                generation,
                 epoch,
                 since: now - interval,
                 in_flight: false,
@@ -464,6 +487,11 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::AbortConversion { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle
+        | RingCommand::Delete { .. }
+        | RingCommand::Forget { .. }
+        | RingCommand::SetTimes { .. }
+        | RingCommand::BeginRecovery { .. }
+        | RingCommand::Adopt(_)
         | RingCommand::SetLiveness { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Maintain { .. }

@@ -69,7 +69,8 @@ pub(crate) async fn greet(
     }))
 }
 
-async fn record(
+/// Commits a command that is safe to repeat.
+pub(crate) async fn record(
     context: &Context,
     ring: &RingName,
     command: RingCommand,

@@ -112,6 +112,13 @@ impl Links {
         true
     }
 
+    /// Closes a ring's streams and drops what its nodes reported.
+    pub(crate) fn forget(&self, ring: &RingName) {
+        if let Some(links) = self.lock().rings.remove(ring) {
+            links.links.values().for_each(|entry| entry.cut.cancel());
+        }
+    }
+
     /// The driver has looked.
     pub(crate) fn looked(&self) {
         self.looked.send_modify(|count| *count += 1);

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Config,
-    leader::{confirm::Confirmer, links::Links},
+    leader::{confirm::Confirmer, links::Links, manifests::Manifests, recovery::Recoveries},
     raft::{Dial, Node},
     server::{
         clock::{Clock, whole_ms},
@@ -27,6 +27,8 @@ pub(crate) struct Context {
     pub(crate) clock: Clock,
     pub(crate) publisher: Publisher,
     pub(crate) links: Arc<Links>,
+    pub(crate) manifests: Manifests,
+    pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,
     pub(crate) metrics: Metrics,
     /// The server ends.

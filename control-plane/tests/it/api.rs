@@ -712,6 +712,8 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
         slots: vec![0, 1],
     };
     let request = v1::ConfirmPermitRequest {
+        cluster_id: None,
+        generation: None,
         ring: "r".to_owned(),
         node_id: "a".to_owned(),
         incarnation: 1,

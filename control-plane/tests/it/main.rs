@@ -15,6 +15,7 @@ mod damage;
 mod deltas;
 mod divergence;
 mod health;
+mod lineage;
 mod plans;
 mod reconfigure;
 mod renewals;

@@ -4,14 +4,17 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use annulus_proto::{
-    convert::EpochRef,
+    convert::{EpochRef, id128_bytes},
     v1::{self, watch_event::Event},
 };
-use annulus_ring::{Checksum, Epoch, Generation, RingName, Snapshot};
+use annulus_ring::{Checksum, ClusterId, Epoch, Generation, RingName, Snapshot};
 use tokio::{sync::watch, time::Instant};
 
 use super::{deltas::Deltas, frames::Frame};
@@ -67,6 +70,10 @@ type Newest = watch::Sender<Arc<Published>>;
 #[derive(Debug, Default)]
 pub struct Hub {
     rings: Mutex<BTreeMap<RingName, Newest>>,
+    /// Each stream fills in its ring's generation.
+    servers: Mutex<v1::ServerList>,
+    /// Counts changes of `servers`, so that streams can check for one without a lock.
+    servers_version: AtomicU64,
 }
 
 impl Hub {
@@ -84,6 +91,35 @@ impl Hub {
         self.rings()
             .get(ring)
             .map(|newest| Arc::clone(&newest.borrow()))
+    }
+
+    /// Stops serving the rings that `keep` rejects, and ends their streams.
+    pub fn retain(&self, keep: impl Fn(&RingName) -> bool) {
+        self.rings().retain(|ring, _| keep(ring));
+    }
+
+    pub(crate) fn servers(&self) -> MutexGuard<'_, v1::ServerList> {
+        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn servers_version(&self) -> u64 {
+        self.servers_version.load(Ordering::Acquire)
+    }
+
+    /// Sets the cluster ID and the servers as of `log_index`. Wakes all streams if they changed.
+    pub fn announce(&self, cluster_id: ClusterId, endpoints: Vec<String>, log_index: u64) {
+        let cluster_id = id128_bytes(cluster_id.0);
+        let mut servers = self.servers();
+        servers.log_index = log_index;
+        if servers.cluster_id == cluster_id && servers.endpoints == endpoints {
+            return;
+        }
+        (servers.cluster_id, servers.endpoints) = (cluster_id, endpoints);
+        drop(servers);
+        self.servers_version.fetch_add(1, Ordering::Release);
+        for newest in self.rings().values() {
+            newest.send_modify(|_| {});
+        }
     }
 
     /// How far `ring` is.

@@ -125,6 +125,11 @@ pub trait Source: Send + Sync + Sized + 'static {
         None
     }
 
+    /// What to tell the readers of a ring that [`Hub::retain`] removed.
+    fn withdrawn(&self, _ring: &RingName) -> v1::bye::Reason {
+        v1::bye::Reason::UnknownRing
+    }
+
     /// Where else its readers may go.
     fn others(&self) -> Vec<String>;
 

@@ -72,9 +72,11 @@ impl<S: Source> Watch<S> {
             gzip: takes_gzip(request.metadata()),
             deltas: !request.get_ref().whole,
             patient: request.get_ref().patient,
+            servers: request.get_ref().list_servers,
         };
         let (metadata, _, request) = request.into_parts();
         let text = text_of(request.watcher).map_err(refuse)?;
+        self.check_cluster(&request.cluster_id).map_err(refuse)?;
         if request.also.len() >= MAX_RINGS {
             let found = request.also.len() + 1;
             let reason = format!("found {found} rings on one stream, expected at most {MAX_RINGS}");
@@ -118,6 +120,21 @@ impl<S: Source> Watch<S> {
         Ok(SharedBody::new(frames, takes.gzip))
     }
 
+    /// Refuses a reader of another cluster, whose epochs would look like forks.
+    fn check_cluster(&self, expected: &[u8]) -> Result<(), Refusal> {
+        let own = self.source.publisher().hub.servers().cluster_id.clone();
+        if expected.is_empty() || own.is_empty() || own == expected {
+            return Ok(());
+        }
+        let field = "cluster_id";
+        let own = convert::cluster_id(field, &own)?;
+        let expected = convert::cluster_id(field, expected)?;
+        let reason = format!(
+            "this server belongs to cluster {own}, expected {expected}; check the endpoints"
+        );
+        Err(Refusal::Field { field, reason })
+    }
+
     fn reader(
         &self,
         ring: RingName,
@@ -147,6 +164,7 @@ impl<S: Source> Watch<S> {
             stop: Box::pin(publisher.stop.clone().cancelled_owned()),
             newest,
             takes,
+            servers_version: 0,
             ended: false,
             registered,
             counts: publisher.metrics.stream_opened(&ring),
@@ -231,6 +249,7 @@ struct Takes {
     deltas: bool,
     /// A source without news.
     patient: bool,
+    servers: bool,
 }
 
 /// Whether the reader's gRPC library takes messages that are packed by gzip.
@@ -262,6 +281,8 @@ struct Reader<S> {
     timer: Pin<Box<Sleep>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     takes: Takes,
+    /// The version of the last server list sent.
+    servers_version: u64,
     ended: bool,
     registered: Registered,
     counts: OpenStream,
@@ -282,6 +303,9 @@ impl<S: Source> Reader<S> {
     async fn next(&mut self) -> Bytes {
         loop {
             let newest = Arc::clone(&self.newest.borrow_and_update());
+            if let Some(servers) = self.changed_servers(newest.generation) {
+                return self.own(Event::Servers(servers));
+            }
             // WATCH-MONOTONE: strictly newer than what the reader has, or nothing.
             if newest.place() > self.have {
                 // Before it, as a reader takes what it is sent for the newest of now.
@@ -302,12 +326,22 @@ impl<S: Source> Reader<S> {
                 biased;
                 // First: ten thousand readers come by here at once, and `stop` is a lock that they share.
                 changed = self.newest.changed() => if changed.is_err() {
-                    return self.bye(Reason::Shutdown);
+                    return self.bye(self.source.withdrawn(&self.ring));
                 },
                 () = &mut self.stop => return self.bye(Reason::Shutdown),
                 () = &mut self.timer => {}
             }
         }
+    }
+
+    fn changed_servers(&mut self, generation: Generation) -> Option<v1::ServerList> {
+        let hub = &self.source.publisher().hub;
+        let version = hub.servers_version();
+        let changed = std::mem::replace(&mut self.servers_version, version) != version;
+        (changed && self.takes.servers).then(|| v1::ServerList {
+            generation: generation.0,
+            ..hub.servers().clone()
+        })
     }
 
     /// What time brings by itself; else when to look again.

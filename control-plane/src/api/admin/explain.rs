@@ -30,6 +30,7 @@ pub(super) async fn range(
     let name = convert::ring_name("ring", &request.ring)?;
     let what = convert::required("what", request.what)?;
     let freshness = admin.freshness(call, request.mode).await?;
+    crate::leader::recovery::check(&admin.context, &name)?;
     admin.context.node.shared().read(|state, shelf| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (hash, slot) = match &what {

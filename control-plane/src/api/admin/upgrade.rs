@@ -168,6 +168,7 @@ fn agents(context: &Context) -> Vec<Agent> {
         for (name, ring) in &state.rings {
             for node in ring.roster.keys() {
                 let build = context.links.build(name, node);
+                let build = build.or_else(|| context.recoveries.build(name, node));
                 let is_member = ring
                     .members
                     .get(node)

@@ -1,0 +1,175 @@
+//! Inspecting and ending a ring's recovery. The leader answers, because nodes report to it.
+
+use std::{sync::Arc, time::Duration};
+
+use annulus_membership::{
+    Command, Rejection, RingCommand,
+    recovery::{Assessment, Mark, NodeState},
+};
+use annulus_proto::{convert, v1};
+use annulus_ring::RingName;
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::{Admin, answer, request_id_of, unknown_ring, upgrade::commit};
+use crate::{
+    api::{
+        computed,
+        pass_on::{Call, Place, forward},
+        status::ApiError,
+    },
+    leader::recovery,
+    server::context::Context,
+};
+
+/// How long to wait for a view that a node is about to send, and how often to check.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
+const VIEW_POLL: Duration = Duration::from_millis(20);
+
+struct Findings {
+    reason: String,
+    /// False if the ring is frozen only in this leader's memory.
+    committed: bool,
+    assessment: Assessment,
+    nodes: Vec<NodeState>,
+}
+
+/// `None` if the ring is not in recovery.
+async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Findings>, ApiError> {
+    let deadline = Instant::now() + VIEW_TIMEOUT;
+    while Instant::now() < deadline
+        && context
+            .node
+            .shared()
+            .read(|state, _| context.recoveries.awaits_view(state, ring))
+    {
+        sleep(VIEW_POLL).await;
+    }
+    let (context, ring) = (Arc::clone(context), ring.clone());
+    computed(move || {
+        context
+            .node
+            .shared()
+            .read(|state, _| match recovery::reason(&context, state, &ring) {
+                Some(reason) => {
+                    let (assessment, nodes) = context.recoveries.assess(state, &ring)?;
+                    Ok(Some(Findings {
+                        committed: state
+                            .rings
+                            .get(&ring)
+                            .is_some_and(|known| known.recovery.is_some()),
+                        reason,
+                        assessment,
+                        nodes,
+                    }))
+                }
+                None if state.rings.contains_key(&ring) => Ok(None),
+                None => Err(unknown_ring(&ring)),
+            })
+    })
+    .await?
+}
+
+pub(super) async fn status(
+    admin: &Admin,
+    call: Call,
+    request: v1::GetRecoveryRequest,
+) -> Result<v1::RecoveryStatus, ApiError> {
+    let context = &admin.context;
+    let ring = convert::ring_name("ring", &request.ring)?;
+    if let Place::Leader(leader) = call.place(context).await? {
+        return forward!(context, call, leader.get_recovery(request), mutates = false);
+    }
+    let Some(Findings {
+        reason,
+        assessment,
+        nodes,
+        ..
+    }) = findings(context, &ring).await?
+    else {
+        return Ok(v1::RecoveryStatus {
+            ring: request.ring,
+            ..v1::RecoveryStatus::default()
+        });
+    };
+    let reported = nodes.iter().map(|node| v1::recovery_status::Node {
+        node_id: node.hello.registration.node.to_string(),
+        incarnation: node.hello.incarnation.0,
+        generation: node.mark.generation.0,
+        epoch: node.mark.epoch.0,
+        member: assessment.reported.contains(&node.hello.registration.node),
+    });
+    Ok(v1::RecoveryStatus {
+        ring: request.ring,
+        reason: Some(reason),
+        servers: reference(assessment.servers),
+        newest: reference(assessment.newest),
+        source: assessment.source.as_ref().map(ToString::to_string),
+        reported: reported.collect(),
+        absent: assessment.absent.iter().map(ToString::to_string).collect(),
+        differences: assessment.differences(),
+    })
+}
+
+pub(super) async fn adopt(
+    admin: &Admin,
+    call: Call,
+    request: v1::AdoptRingRequest,
+) -> Result<v1::MutationResponse, ApiError> {
+    let context = &admin.context;
+    let ring = convert::ring_name("ring", &request.ring)?;
+    let request_id = request_id_of(&request.request_id)?;
+    let absent = request
+        .absent
+        .iter()
+        .map(|node| convert::node_id("absent", node));
+    let absent = absent.collect::<Result<Vec<_>, _>>()?;
+    if let Place::Leader(leader) = call.place(context).await? {
+        return forward!(context, call, leader.adopt_ring(request), mutates = true);
+    }
+    let earlier = context
+        .node
+        .shared()
+        .read(|state, _| state.answer(request_id).cloned());
+    if let Some(outcome) = earlier {
+        return answer(outcome, &ring);
+    }
+    let found = findings(context, &ring).await?;
+    let found = found.ok_or_else(|| Rejection::NotRecovering { ring: ring.clone() })?;
+    // Nodes ignore a generation below a restore that they have seen, even if this clock is behind.
+    let now_ms = context
+        .node
+        .wall_ms()
+        .max(context.recoveries.history(&ring).0);
+    let generation = found.assessment.newest.generation;
+    let begin = (!found.committed).then_some(RingCommand::BeginRecovery {
+        reason: found.reason,
+        generation,
+    });
+    let mut parts = computed(move || found.assessment.adopt(&absent, now_ms)).await??;
+    let last = parts.pop().expect("an adoption has at least one part");
+    for command in begin.into_iter().chain(parts) {
+        commit(
+            context,
+            call,
+            "adopt",
+            Command::Ring {
+                ring: ring.clone(),
+                command,
+            },
+        )
+        .await?;
+    }
+    admin.propose(call, request_id, ring, last).await
+}
+
+fn reference(mark: Mark) -> Option<v1::EpochRef> {
+    (!mark.epoch.is_zero()).then(|| v1::EpochRef {
+        generation: mark.generation.0,
+        epoch: mark.epoch.0,
+        checksum: mark
+            .checksum
+            .map(|sum| Bytes::copy_from_slice(&sum.0))
+            .unwrap_or_default(),
+    })
+}

@@ -1,0 +1,235 @@
+//! Compares an agent's cluster and history with the servers', before its handshake changes anything.
+
+use annulus_membership::{
+    Hello, RingCommand, State, WaveId,
+    recovery::{HeldView, Mark, NodeState, Standing},
+};
+use annulus_proto::{
+    convert,
+    snapshot::{self, Expect},
+    v1,
+};
+use annulus_ring::{Epoch, Generation, RingName, SessionId, Slot};
+
+use super::status::ApiError;
+use crate::{
+    leader::{
+        greeting::{self, GreetError},
+        recovery::{self, Report},
+    },
+    publish,
+    server::context::Context,
+};
+
+/// This server's identity, for an agent of `ring`.
+pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
+    let standing = context.node.standing();
+    let servers = standing.servers.values().filter(|_| standing.is_leader());
+    context.node.shared().read(|state, _| v1::Origin {
+        cluster_id: state.cluster_id.map(|id| convert::id128_bytes(id.0)),
+        history: state.generation_floor.0,
+        generation: ring
+            .and_then(|ring| state.rings.get(ring))
+            .map_or(0, |ring| ring.generation.0),
+        servers: servers.map(|server| server.endpoint.clone()).collect(),
+    })
+}
+
+/// Rejects a node that names another cluster.
+pub(super) fn check_cluster(context: &Context, claimed: Option<&[u8]>) -> Result<(), ApiError> {
+    let claimed = claimed
+        .map(|id| convert::cluster_id("cluster_id", id))
+        .transpose()?;
+    match claimed.zip(context.node.shared().read(|state, _| state.cluster_id)) {
+        Some((node, server)) if node != server => Err(ApiError::WrongCluster { node, server }),
+        _ => Ok(()),
+    }
+}
+
+/// A decoded handshake of a node of this cluster.
+pub(super) struct Claim {
+    report: Report,
+}
+
+/// How a handshake continues.
+pub(super) enum Screened {
+    /// Normally, in this generation of the ring.
+    Current(Generation),
+    /// It counted as a recovery report.
+    Recovering {
+        reason: String,
+        ack: v1::RecoveryAck,
+    },
+}
+
+/// A 0.1.0 agent names no cluster, so its epoch counts only if its directory is registered here.
+pub(super) fn inferred(context: &Context, hello: &convert::Hello) -> v1::Lineage {
+    context
+        .node
+        .shared()
+        .read(|state, _| {
+            let ring = state.rings.get(&hello.ring)?;
+            (ring.registered(&hello.node_id)?.birth.0 == hello.birth).then(|| v1::Lineage {
+                generation: ring.generation.0,
+                epoch: hello.adopted_epoch.0,
+                ..v1::Lineage::default()
+            })
+        })
+        .unwrap_or_default()
+}
+
+impl Claim {
+    pub(super) fn decode(
+        context: &Context,
+        ring: &RingName,
+        hello: Hello,
+        build: v1::Build,
+        lineage: v1::Lineage,
+    ) -> Result<Self, ApiError> {
+        check_cluster(context, lineage.cluster_id.as_deref())?;
+        let mark = Mark {
+            generation: Generation(lineage.generation),
+            epoch: Epoch(lineage.epoch),
+            checksum: lineage
+                .checksum
+                .map(|sum| convert::checksum("lineage.checksum", &sum))
+                .transpose()?,
+        };
+        let node = NodeState {
+            hello,
+            mark,
+            published: annulus_publish::Source::checksum(
+                context,
+                ring,
+                (mark.generation, mark.epoch),
+            ),
+            last_wave: WaveId(lineage.last_wave),
+            last_session: SessionId(lineage.last_session),
+        };
+        let view = lineage
+            .view
+            .map(|view| held_view(context, ring, mark, &view))
+            .transpose()?;
+        Ok(Self {
+            report: Report {
+                node,
+                build,
+                view,
+                has_safety_window: lineage.has_safety_window,
+                history: Generation(lineage.history),
+            },
+        })
+    }
+
+    /// What the node has seen that these servers have not, if anything.
+    fn ahead(&self, state: &State, ring: &RingName) -> Result<Option<String>, GreetError> {
+        let NodeState {
+            hello,
+            mark,
+            published,
+            last_wave,
+            ..
+        } = &self.report.node;
+        let known = state.rings.get(ring);
+        let newest = known.map_or(state.generation_floor, |known| {
+            known.generation.max(state.generation_floor)
+        });
+        let seen = match state.standing(ring, hello, *mark, *published) {
+            Standing::Refused(rejection) => return Err(GreetError::Refused(rejection)),
+            Standing::Ahead => format!("epoch {} of generation {}", mark.epoch, mark.generation),
+            Standing::Known if known.is_some() && self.report.history > newest => {
+                "a restore".to_owned()
+            }
+            Standing::Known
+                if known.is_some_and(|known| {
+                    known.generation == mark.generation && known.last_wave < *last_wave
+                }) =>
+            {
+                format!("handover batch {}", last_wave.0)
+            }
+            Standing::Known => return Ok(None),
+        };
+        Ok(Some(format!(
+            "node {} is ahead of the servers: it has seen {seen}, which is not in their history",
+            hello.registration.node
+        )))
+    }
+
+    /// Starts a recovery if the node is ahead. The caller has confirmed that this server leads.
+    pub(super) async fn screen(
+        self,
+        context: &Context,
+        ring: &RingName,
+    ) -> Result<Screened, GreetError> {
+        let shared = context.node.shared();
+        let generation = self.report.node.mark.generation.max(self.report.history);
+        let (screened, begins) = shared.read(|state, _| {
+            let known = state.rings.get(ring);
+            let (ahead, running) = (self.ahead(state, ring)?, recovery::reason(context, state, ring));
+            if let (Some(reason), None) = (&ahead, &running) {
+                tracing::error!(%ring, reason, "stopped changing the ring; run `annulus ring recover {ring}`");
+            }
+            let Some(reason) = running.or(ahead) else {
+                let generation = known.map_or(Generation(0), |known| known.generation);
+                return Ok::<_, GreetError>((Screened::Current(generation), None));
+            };
+            let ack = context.recoveries.report(state, ring, &reason, self.report, context.clock.now_ms());
+            let begins = known.is_none_or(|known| known.recovery.is_none()).then(|| reason.clone());
+            Ok((Screened::Recovering { reason, ack }, begins))
+        })?;
+        if let Some(reason) = begins {
+            publish::withdraw(context);
+            if !shared.level().is_first() {
+                greeting::record(
+                    context,
+                    ring,
+                    RingCommand::BeginRecovery { reason, generation },
+                )
+                .await?;
+            }
+        }
+        Ok(screened)
+    }
+}
+
+fn held_view(
+    context: &Context,
+    ring: &RingName,
+    mark: Mark,
+    view: &v1::View,
+) -> Result<HeldView, ApiError> {
+    let invalid = |reason: String| ApiError::field("lineage.view", reason);
+    let bytes = convert::required("lineage.view.snapshot", view.snapshot.as_ref())?;
+    let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
+    let snapshot = snapshot::verify_and_decode(
+        bytes,
+        Expect {
+            cluster_id,
+            ring,
+            held: None,
+        },
+    )
+    .map_err(|error| invalid(error.to_string()))?;
+    let checksum = Some(convert::checksum(
+        "lineage.view.snapshot.checksum",
+        &bytes.checksum,
+    )?);
+    if (snapshot.generation, snapshot.epoch, checksum)
+        != (mark.generation, mark.epoch, mark.checksum)
+    {
+        return Err(invalid(
+            "differs from the generation, epoch and checksum in the lineage".to_owned(),
+        ));
+    }
+    Ok(HeldView {
+        snapshot,
+        reigns: view.reigns.iter().copied().map(Epoch).collect(),
+        last_changes: view.last_changes.iter().copied().map(Epoch).collect(),
+        begun_empty: view
+            .begun_empty
+            .iter()
+            .map(|one| (Slot(one.slot), Epoch(one.epoch)))
+            .collect(),
+        manifest: view.manifest.as_deref().unwrap_or_default().to_vec(),
+    })
+}

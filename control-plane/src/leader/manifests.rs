@@ -1,0 +1,28 @@
+//! Each ring's recovery manifest, encoded once per epoch for all agents.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use annulus_membership::State;
+use annulus_ring::{Checksum, RingName};
+use bytes::Bytes;
+
+#[derive(Debug, Default)]
+pub(crate) struct Manifests(Mutex<BTreeMap<RingName, (Checksum, Bytes)>>);
+
+impl Manifests {
+    pub(crate) fn get(&self, state: &State, name: &RingName) -> Option<Bytes> {
+        let ring = state.rings.get(name)?;
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache
+            .get(name)
+            .is_none_or(|(checksum, _)| *checksum != ring.checksum)
+        {
+            cache.retain(|name, _| state.rings.contains_key(name));
+            cache.insert(name.clone(), (ring.checksum, ring.manifest().into()));
+        }
+        cache.get(name).map(|(_, manifest)| manifest.clone())
+    }
+}

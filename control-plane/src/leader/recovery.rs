@@ -1,0 +1,246 @@
+//! What the nodes of rings in recovery have reported to this leader.
+//!
+//! Agents repeat their reports, so a new leader has them all within seconds. At feature level 1
+//! recovery cannot be committed, and an entry here is all that freezes a ring.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use annulus_membership::{
+    Rejection, State,
+    recovery::{self, Assessment, HeldView, Mark, NodeState},
+};
+use annulus_proto::v1;
+use annulus_ring::{Generation, NodeId, RingName};
+
+use crate::{api::status::ApiError, server::context::Context};
+
+/// A node that has not repeated its report for this long is absent.
+const REPORT_TTL_MS: u64 = 10_000;
+/// The shortest time between two assessments for safety windows, which cost O(slots).
+const ASSESS_EVERY_MS: u64 = 200;
+
+/// Why `ring` is in recovery, if it is.
+pub(crate) fn reason(context: &Context, state: &State, ring: &RingName) -> Option<String> {
+    let committed = state
+        .rings
+        .get(ring)
+        .and_then(|known| known.recovery.as_ref());
+    match committed {
+        Some(recovery) => Some(recovery.reason.clone()),
+        None => context.recoveries.frozen(state, ring),
+    }
+}
+
+/// Fails if `ring` is in recovery.
+pub(crate) fn check(context: &Context, ring: &RingName) -> Result<(), ApiError> {
+    match context
+        .node
+        .shared()
+        .read(|state, _| reason(context, state, ring))
+    {
+        Some(reason) => Err(ApiError::Recovering {
+            ring: ring.clone(),
+            reason,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// One handshake of a node.
+pub(crate) struct Report {
+    pub(crate) node: NodeState,
+    /// The newest restore that the node has seen.
+    pub(crate) history: Generation,
+    pub(crate) build: v1::Build,
+    pub(crate) view: Option<HeldView>,
+    pub(crate) has_safety_window: bool,
+}
+
+/// Take the state's lock first wherever both are held.
+#[derive(Debug, Default)]
+pub(crate) struct Recoveries(Mutex<BTreeMap<RingName, Survey>>);
+
+#[derive(Debug, Default)]
+struct Survey {
+    /// The servers' generation of the ring. Adoption and deletion change it, which voids the survey.
+    generation: Option<Generation>,
+    reason: String,
+    history: Generation,
+    /// Sorted by node ID.
+    nodes: Vec<NodeState>,
+    /// The time of each node's last report, and its build.
+    seen: BTreeMap<NodeId, (u64, v1::Build)>,
+    view: Option<(Mark, HeldView)>,
+    /// Of the current reports.
+    assessment: Option<Assessment>,
+    next_assessment_ms: u64,
+}
+
+fn generation(state: &State, ring: &RingName) -> Option<Generation> {
+    state.rings.get(ring).map(|known| known.generation)
+}
+
+fn id(node: &NodeState) -> &NodeId {
+    &node.hello.registration.node
+}
+
+impl Survey {
+    fn insert(&mut self, node: NodeState, build: v1::Build, now_ms: u64) {
+        let name = id(&node).clone();
+        let order = |one: &NodeState| (one.mark.generation, one.mark.epoch);
+        match self.nodes.binary_search_by(|one| id(one).cmp(&name)) {
+            Ok(at) if self.nodes[at] == node => {}
+            // An older directory under the same ID must not displace the newer one.
+            Ok(at) if order(&self.nodes[at]) > order(&node) => return,
+            Ok(at) => (self.nodes[at], self.assessment) = (node, None),
+            Err(at) => {
+                self.nodes.insert(at, node);
+                self.assessment = None;
+            }
+        }
+        self.seen.insert(name, (now_ms, build));
+    }
+
+    fn expire(&mut self, now_ms: u64) {
+        self.seen
+            .retain(|_, (at_ms, _)| now_ms < *at_ms + REPORT_TTL_MS);
+        if self.seen.len() < self.nodes.len() {
+            self.nodes.retain(|node| self.seen.contains_key(id(node)));
+            self.assessment = None;
+        }
+    }
+
+    /// The newest view, if a node has yet to send it.
+    fn missing_view(&self, state: &State, ring: &RingName) -> Option<Mark> {
+        let newest = recovery::newest(state, ring, &self.nodes)?.mark;
+        self.view
+            .as_ref()
+            .is_none_or(|(mark, _)| *mark != newest)
+            .then_some(newest)
+    }
+
+    fn assess(&self, state: &State, ring: &RingName) -> Result<Assessment, Rejection> {
+        let newest = recovery::newest(state, ring, &self.nodes).map(|node| node.mark);
+        let view = self.view.as_ref().filter(|(mark, _)| Some(*mark) == newest);
+        recovery::assess(state, ring, &self.nodes, view.map(|(_, view)| view))
+    }
+}
+
+impl Recoveries {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RingName, Survey>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn look<T>(
+        &self,
+        state: &State,
+        ring: &RingName,
+        look: impl FnOnce(&Survey) -> T,
+    ) -> Option<T> {
+        self.lock()
+            .get(ring)
+            .filter(|survey| survey.generation == generation(state, ring))
+            .map(look)
+    }
+
+    fn frozen(&self, state: &State, ring: &RingName) -> Option<String> {
+        self.look(state, ring, |survey| survey.reason.clone())
+    }
+
+    /// Records a report, which freezes the ring on this server.
+    pub(crate) fn report(
+        &self,
+        state: &State,
+        ring: &RingName,
+        reason: &str,
+        report: Report,
+        now_ms: u64,
+    ) -> v1::RecoveryAck {
+        let mut rings = self.lock();
+        let generation = generation(state, ring);
+        let survey = rings.entry(ring.clone()).or_default();
+        if survey.generation != generation {
+            *survey = Survey {
+                generation,
+                ..Survey::default()
+            };
+        }
+        reason.clone_into(&mut survey.reason);
+        survey.history = survey.history.max(report.history);
+        let node = report.node;
+        survey.insert(node.clone(), report.build, now_ms);
+        let mut send_view = survey.missing_view(state, ring) == Some(node.mark);
+        if let Some(view) = report.view.filter(|_| send_view) {
+            survey.view = Some((node.mark, view));
+            send_view = false;
+        }
+        if report.has_safety_window
+            && survey.assessment.is_none()
+            && now_ms >= survey.next_assessment_ms
+        {
+            survey.assessment = survey.assess(state, ring).ok();
+            survey.next_assessment_ms = now_ms + ASSESS_EVERY_MS;
+        }
+        let renewed = survey
+            .assessment
+            .as_ref()
+            .is_some_and(|found| found.may_renew(id(&node), node.hello.incarnation));
+        v1::RecoveryAck {
+            send_view: send_view && node.mark.checksum.is_some(),
+            renewed,
+        }
+    }
+
+    /// Whether a node was asked for its view and has not sent it yet.
+    pub(crate) fn awaits_view(&self, state: &State, ring: &RingName) -> bool {
+        self.look(state, ring, |survey| {
+            survey.missing_view(state, ring)?.checksum
+        })
+        .flatten()
+        .is_some()
+    }
+
+    /// What adoption would do now, and the reports behind that.
+    pub(crate) fn assess(
+        &self,
+        state: &State,
+        ring: &RingName,
+    ) -> Result<(Assessment, Vec<NodeState>), Rejection> {
+        let assess = |survey: &Survey| Ok((survey.assess(state, ring)?, survey.nodes.clone()));
+        self.look(state, ring, assess)
+            .unwrap_or_else(|| assess(&Survey::default()))
+    }
+
+    /// The newest restore that any node has seen.
+    pub(crate) fn history(&self, ring: &RingName) -> Generation {
+        self.lock()
+            .get(ring)
+            .map_or(Generation(0), |survey| survey.history)
+    }
+
+    /// The build of a reporting agent.
+    pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<v1::Build> {
+        Some(self.lock().get(ring)?.seen.get(node)?.1.clone())
+    }
+
+    /// Rings that nodes report and the servers do not know.
+    pub(crate) fn unknown_rings(&self) -> Vec<RingName> {
+        let rings = self.lock();
+        let unknown = rings
+            .iter()
+            .filter(|(_, survey)| survey.generation.is_none());
+        unknown.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Drops old reports and finished recoveries.
+    pub(super) fn prune(&self, state: &State, now_ms: u64) {
+        self.lock().retain(|ring, survey| {
+            survey.expire(now_ms);
+            survey.generation == generation(state, ring)
+                && (survey.generation.is_some() || !survey.nodes.is_empty())
+        });
+    }
+}

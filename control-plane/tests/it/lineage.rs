@@ -1,0 +1,103 @@
+//! Handshakes of nodes that have seen another history or cluster.
+
+use annulus_proto::v1;
+use tonic::Code;
+
+use crate::support::{Agent, Cluster, cause, fresh_id, hello, join};
+
+async fn refusal(cluster: &Cluster, lineage: v1::Lineage) -> v1::LinkRefused {
+    let hello = v1::Hello {
+        lineage: Some(lineage),
+        ..hello("a")
+    };
+    Agent::start(cluster, hello).await.refused().await
+}
+
+async fn snapshot(cluster: &Cluster) -> Result<(), (String, Code)> {
+    let request = v1::GetSnapshotRequest {
+        ring: "r".to_owned(),
+        ..Default::default()
+    };
+    cluster
+        .admin(1)
+        .get_snapshot(request)
+        .await
+        .map(drop)
+        .map_err(|status| cause(&status))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_ahead_freezes_the_ring_of_its_own_cluster_only() {
+    type Edit = fn(&mut v1::Lineage);
+    let cases: [(u32, Edit); 4] = [
+        (1, |seen| seen.epoch = 9),
+        (2, |seen| seen.checksum = Some(vec![7; 32].into())),
+        (2, |seen| seen.last_wave = 1),
+        (2, |seen| seen.history = 5),
+    ];
+    for (level, edit) in cases {
+        let cluster = Cluster::start(1, |_| {}).await;
+        let own = cluster.init_at(level).await;
+        let epoch = cluster.create(1).await.epoch;
+        let mut seen = v1::Lineage {
+            cluster_id: Some(fresh_id()),
+            generation: 1,
+            epoch,
+            ..Default::default()
+        };
+        edit(&mut seen);
+        assert_eq!(refusal(&cluster, seen.clone()).await.name, "WrongCluster");
+        assert_eq!(snapshot(&cluster).await, Ok(()));
+
+        seen.cluster_id = Some(own);
+        let refused = refusal(&cluster, seen).await;
+        assert!(
+            refused.recovery.is_some() && refused.message.contains("`annulus ring recover r`"),
+            "{refused:?}"
+        );
+        assert_eq!(
+            snapshot(&cluster).await,
+            Err(("Recovering".to_owned(), Code::Unavailable))
+        );
+        let rejected = cluster.admin(1).join_node(join("a")).await.unwrap_err();
+        assert_eq!(cause(&rejected).0, "Recovering");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adoption_after_an_upgrade_exceeds_a_restore_made_with_a_fast_clock() {
+    let cluster = Cluster::start(1, |_| {}).await;
+    let cluster_id = Some(cluster.init_at(1).await);
+    cluster.create(1).await;
+    let seen = v1::Lineage {
+        cluster_id,
+        history: 1 << 50,
+        ..Default::default()
+    };
+    assert_eq!(refusal(&cluster, seen.clone()).await.name, "Recovering");
+
+    let mut admin = cluster.admin(1);
+    let adopt = v1::AdoptRingRequest {
+        request_id: fresh_id(),
+        ring: "r".to_owned(),
+        absent: Vec::new(),
+    };
+    let early = admin.adopt_ring(adopt.clone()).await.unwrap_err();
+    assert!(early.message().contains("upgrade"), "{early}");
+    admin
+        .finalize_upgrade(v1::FinalizeUpgradeRequest {})
+        .await
+        .unwrap();
+    let adopted = admin.adopt_ring(adopt.clone()).await.unwrap().into_inner();
+    assert_eq!(admin.adopt_ring(adopt).await.unwrap().into_inner(), adopted);
+
+    let hello = v1::Hello {
+        lineage: Some(seen),
+        ..hello("a")
+    };
+    let heard = Agent::start(&cluster, hello)
+        .await
+        .sees(adopted.epoch)
+        .await;
+    assert!(heard.views[0].1.manifest.is_some());
+}
