@@ -38,11 +38,16 @@ use crate::{
     error::ConfigError,
 };
 
+mod backup;
 mod changes;
+mod discovery;
 mod error;
 mod failover;
+mod housekeeping;
 mod pauses;
 mod plans;
+mod recovery;
+mod servers;
 mod upgrade;
 
 pub use error::AdminError;
@@ -692,6 +697,16 @@ mod wire {
         discard_retained: DiscardRetainedRequest -> MutationResponse,
         set_liveness: SetLivenessRequest -> MutationResponse,
         set_auto_remove: AutoRemoveRequest -> MutationResponse,
+        add_server: AddServerRequest -> ServerChangeResponse,
+        remove_server: RemoveServerRequest -> ServerChangeResponse,
+        replace_server: ReplaceServerRequest -> ServerChangeResponse,
+        set_server_address: SetServerAddressRequest -> ServerChangeResponse,
+        transfer_leadership: TransferLeadershipRequest -> ServerChangeResponse,
+        delete_ring: DeleteRingRequest -> MutationResponse,
+        forget_node: ForgetNodeRequest -> MutationResponse,
+        set_retention: SetRetentionRequest -> MutationResponse,
+        get_recovery: GetRecoveryRequest -> RecoveryStatus,
+        adopt_ring: AdoptRingRequest -> MutationResponse,
         make_plan: MakePlanRequest -> MutationResponse,
         list_plans: ListPlansRequest -> ListPlansResponse,
         get_plan: GetPlanRequest -> GetPlanResponse,

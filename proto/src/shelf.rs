@@ -125,6 +125,11 @@ impl Shelf {
         }
     }
 
+    /// Drops every stored epoch of a ring.
+    pub fn remove(&mut self, ring: &RingName) {
+        self.rings.remove(ring);
+    }
+
     /// A ring's newest epoch. Shares the bytes.
     #[must_use]
     pub fn newest(&self, ring: &RingName) -> Option<v1::SnapshotBytes> {

@@ -235,6 +235,73 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::MutationResponse> {
         self.mutate(request.into_inner().request_id)
     }
+    async fn add_server(
+        &self,
+        _request: Request<v1::AddServerRequest>,
+    ) -> Answer<v1::ServerChangeResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn remove_server(
+        &self,
+        _request: Request<v1::RemoveServerRequest>,
+    ) -> Answer<v1::ServerChangeResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn replace_server(
+        &self,
+        _request: Request<v1::ReplaceServerRequest>,
+    ) -> Answer<v1::ServerChangeResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn set_server_address(
+        &self,
+        _request: Request<v1::SetServerAddressRequest>,
+    ) -> Answer<v1::ServerChangeResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn transfer_leadership(
+        &self,
+        _request: Request<v1::TransferLeadershipRequest>,
+    ) -> Answer<v1::ServerChangeResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn delete_ring(
+        &self,
+        request: Request<v1::DeleteRingRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn forget_node(
+        &self,
+        request: Request<v1::ForgetNodeRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn set_retention(
+        &self,
+        request: Request<v1::SetRetentionRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    async fn get_recovery(
+        &self,
+        _request: Request<v1::GetRecoveryRequest>,
+    ) -> Answer<v1::RecoveryStatus> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn adopt_ring(
+        &self,
+        request: Request<v1::AdoptRingRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
+    type SaveBackupStream = tokio_stream::Empty<Result<v1::BackupChunk, Status>>;
+    async fn save_backup(
+        &self,
+        _request: Request<v1::SaveBackupRequest>,
+    ) -> Answer<Self::SaveBackupStream> {
+        Err(Status::unimplemented("not asked here"))
+    }
     async fn convert_ring(
         &self,
         request: Request<v1::ConvertRequest>,

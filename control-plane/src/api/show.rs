@@ -10,7 +10,10 @@ use annulus_proto::{convert, v1};
 use annulus_ring::{NodeId, RingName, Slot, Step};
 
 use super::{changes::span_messages, hints, layout, pass_on::Trouble};
-use crate::server::{clock::whole_ms, context::Context};
+use crate::{
+    leader::recovery,
+    server::{clock::whole_ms, context::Context},
+};
 
 /// One ring. What only the leader knows is absent elsewhere.
 pub(super) fn ring(
@@ -21,6 +24,7 @@ pub(super) fn ring(
     freshness: v1::Freshness,
 ) -> v1::RingStatus {
     let now_ms = context.clock.now_ms();
+    let recovery = recovery::reason(context, state, name);
     context.links.while_leading(name, |reports| {
         // Before it is founded nothing is missing: no list was ever made.
         let shortfall = if ring.founded {
@@ -33,7 +37,7 @@ pub(super) fn ring(
             hints::fill_all(&waiting_for(state, ring, reports, now_ms), name.as_str())
         });
         let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
-        if ring.transition.is_none() {
+        if ring.transition.is_none() && recovery.is_none() {
             // A wave without a transition evens the owners out; it has no other place to show.
             warnings.extend(waiting.clone().unwrap_or_default());
             let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
@@ -95,6 +99,7 @@ pub(super) fn ring(
             grace_ms: ring.config.grace_ms,
             paused: ring.paused.as_ref().map(|brake| brake.reason.clone()),
             held: ring.held.as_ref().map(|brake| brake.reason.clone()),
+            recovery,
             pins: pins(ring),
             kind: ring.config.kind.to_string(),
             warm_up: (!ring.config.warm_up.is_none()).then(|| v1::WarmUp {
@@ -400,6 +405,7 @@ pub(super) fn cluster(
     let answered = context.node.answered();
     let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let leader = standing.leader.as_ref();
+    let unknown_rings = context.recoveries.unknown_rings();
     v1::ClusterStatus {
         freshness: Some(freshness),
         cluster_id: cluster_id
@@ -426,6 +432,7 @@ pub(super) fn cluster(
             })
             .collect(),
         rings,
+        unknown_rings: unknown_rings.iter().map(ToString::to_string).collect(),
         feature_level: context.node.shared().level().0,
         last_log_index: standing.last_log_index.unwrap_or(0),
         watchers: context.publisher.watchers.count(),
@@ -436,6 +443,11 @@ pub(super) fn cluster(
 pub(crate) fn kind(command: &RingCommand) -> &'static str {
     match command {
         RingCommand::Create { .. } => "create",
+        RingCommand::Delete { .. } => "delete",
+        RingCommand::Forget { .. } => "forget",
+        RingCommand::SetTimes { .. } => "set_retention",
+        RingCommand::BeginRecovery { .. } => "begin_recovery",
+        RingCommand::Adopt(_) => "adopt",
         RingCommand::Found { .. } => "found",
         RingCommand::Register(_) => "register",
         RingCommand::SetEndpoint { .. } => "set_endpoint",

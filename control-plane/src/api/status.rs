@@ -14,7 +14,7 @@
 use annulus_membership::Rejection;
 use annulus_proto::{convert::ConvertError, grpc::ERROR_METADATA, v1};
 use annulus_publish::TooManyStreams;
-use annulus_ring::{Epoch, FeatureLevel, NameError, RingName, hash::UnknownHash};
+use annulus_ring::{ClusterId, Epoch, FeatureLevel, NameError, RingName, hash::UnknownHash};
 use bytes::Bytes;
 use prost::Message;
 use tonic::{
@@ -48,6 +48,9 @@ pub(crate) enum ApiError {
     /// The cluster cannot be founded like this.
     #[error("{0}")]
     Init(InitError),
+    /// A change of the servers was refused.
+    #[error(transparent)]
+    Servers(#[from] crate::raft::ServerChangeError),
     /// A server named for a new cluster does not do.
     #[error("server {id} at {endpoint} {reason}; nothing was changed")]
     BadPeer {
@@ -63,7 +66,8 @@ pub(crate) enum ApiError {
     /// Founded already, and this server does not know.
     #[error(
         "server {member} already belongs to a cluster of these servers, but server {own} has no \
-         record of it; restart server {own} with its original data directory"
+         record of it; restart server {own} with its original data directory, or see \
+         `annulus cluster replace --help`"
     )]
     Forgotten {
         /// Who was asked.
@@ -128,7 +132,8 @@ pub(crate) enum ApiError {
     /// No cluster yet.
     #[error(
         "this server belongs to no cluster; run `annulus cluster init` once to create one, or, \
-         if the server was in a cluster before, restart it with its original data directory"
+         if the server was in a cluster before, restart it with its original data directory. If \
+         that is lost, see `annulus cluster replace --help` or `annulus backup restore --help`"
     )]
     NotInitialised,
     /// It may have been done.
@@ -158,6 +163,16 @@ pub(crate) enum ApiError {
     /// No peer has reached an initial member at its advertised address.
     #[error("{0}")]
     NodeUnreachable(String),
+    /// The servers' layout may be outdated.
+    #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
+    Recovering { ring: RingName, reason: String },
+    /// The caller is a node of another cluster.
+    #[error(
+        "the node belongs to cluster {node}, but this server belongs to cluster {server}; keep the \
+         node's directory and check its endpoints. If the servers lost their data, restore them: \
+         see `annulus backup restore --help`"
+    )]
+    WrongCluster { node: ClusterId, server: ClusterId },
     /// This server ends.
     #[error("this server is shutting down: {0}; use another server")]
     Stopping(String),
@@ -211,9 +226,11 @@ impl ApiError {
             Self::BadPeer { silent: true, .. } => Code::Unavailable,
             Self::BadPeer { silent: false, .. }
             | Self::Forgotten { .. }
+            | Self::Servers(_)
             | Self::LeaderTooOld(_)
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
+            | Self::WrongCluster { .. }
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
             Self::UnknownEpoch { .. } => Code::NotFound,
             Self::NoQuorum { .. }
@@ -222,6 +239,7 @@ impl ApiError {
             | Self::LeaderSilent { .. }
             | Self::NotInitialised
             | Self::Diverged(_)
+            | Self::Recovering { .. }
             | Self::Stopping(_) => Code::Unavailable,
             Self::Unknown(_) => Code::DeadlineExceeded,
             Self::TooManyStreams(_) => Code::ResourceExhausted,
@@ -267,6 +285,9 @@ impl ApiError {
             Self::UpgradeBlocked(_) => "UpgradeBlocked",
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
+            Self::Servers(error) => error.name(),
+            Self::Recovering { .. } => "Recovering",
+            Self::WrongCluster { .. } => "WrongCluster",
             Self::Passed(_) => "Passed",
         };
         name.to_owned()
@@ -302,6 +323,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::Replication(_)
         | Rejection::TickTooLong { .. }
         | Rejection::BadLiveness { .. }
+        | Rejection::TimeTooLong { .. }
         | Rejection::BadSteps { .. }
         | Rejection::NoSteps { .. }
         | Rejection::MaintenanceTime { .. }
@@ -312,6 +334,7 @@ fn code_of(rejection: &Rejection) -> Code {
         Rejection::UnknownRing { .. }
         | Rejection::NotRegistered { .. }
         | Rejection::NotMember { .. }
+        | Rejection::UnknownNode { .. }
         | Rejection::UnknownChange { .. }
         | Rejection::UnknownPlan { .. }
         | Rejection::NoTransition { .. }
@@ -408,6 +431,14 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::Held { .. }
         | Rejection::NotPaused
         | Rejection::NotHeld
+        | Rejection::Recovering { .. }
+        | Rejection::NotRecovering { .. }
+        | Rejection::NodesAbsent { .. }
+        | Rejection::CannotAdopt { .. }
+        | Rejection::AbandonedHistory { .. }
+        | Rejection::RingDeleted { .. }
+        | Rejection::RingHasMembers { .. }
+        | Rejection::StillMember { .. }
         | Rejection::BadTarget { .. }
         | Rejection::Evidence { .. }
         | Rejection::WaveRuns { .. }

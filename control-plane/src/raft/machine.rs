@@ -70,9 +70,14 @@ impl Machine {
         entry: &annulus_membership::Entry,
         news: &mut BTreeMap<RingName, News>,
     ) -> Outcome {
+        let index = self.index();
         let (outcome, published) = self.shared.write(|inner| {
-            inner.index = self.index();
-            apply(inner, entry)
+            inner.index = index;
+            let applied = apply(inner, entry);
+            if let Some(ring) = deleted_ring(&inner.state, entry) {
+                Arc::make_mut(&mut self.epochs).remove(ring);
+            }
+            applied
         });
         if let Some((ring, epoch)) = published {
             Arc::make_mut(&mut self.epochs).insert(ring.clone(), epoch);
@@ -129,6 +134,10 @@ pub(super) fn apply(
         ..
     } = inner;
     let effect = state.apply(entry);
+    if let Some(ring) = deleted_ring(state, entry) {
+        shelf.remove(ring);
+        newest.remove(ring);
+    }
     let published = effect.published.map(|ring| {
         let snapshot = state
             .snapshot(&ring)
@@ -142,6 +151,14 @@ pub(super) fn apply(
         (ring, place)
     });
     (effect.outcome, published)
+}
+
+/// The ring that an applied entry names, if it no longer exists.
+fn deleted_ring<'a>(state: &State, entry: &'a annulus_membership::Entry) -> Option<&'a RingName> {
+    match &entry.command {
+        Command::Ring { ring, .. } if !state.rings.contains_key(ring) => Some(ring),
+        _ => None,
+    }
 }
 
 /// What one run of entries published of a ring. A start replays many at once: each would be a line

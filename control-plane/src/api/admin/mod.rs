@@ -2,12 +2,15 @@
 //!
 //! [`service`] maps each RPC to its handler. This file has what the handlers share.
 
+mod backup;
 mod change;
 mod cluster;
 mod explain;
 mod node;
 mod plan;
+mod recovery;
 mod ring;
+mod servers;
 mod service;
 pub(super) mod upgrade;
 mod verify;
@@ -59,6 +62,10 @@ impl Admin {
     ) -> Result<v1::MutationResponse, ApiError> {
         let kind = show::kind(&command);
         tracing::info!(%ring, %request_id, kind, "received admin command");
+        // Above level 1 the state machine rejects commands during a recovery.
+        if self.context.node.shared().level().is_first() {
+            crate::leader::recovery::check(&self.context, &ring)?;
+        }
         let command = Command::Ring {
             ring: ring.clone(),
             command,

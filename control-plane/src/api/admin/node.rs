@@ -57,6 +57,11 @@ pub(super) fn remove(request: &v1::RemoveNodeRequest) -> Decoded {
     Ok(change_command(change, None, request.expected_layout_epoch))
 }
 
+pub(super) fn forget(request: &v1::ForgetNodeRequest) -> Decoded {
+    let node = convert::node_id("node", &request.node)?;
+    Ok(RingCommand::Forget { node })
+}
+
 pub(super) fn set_weight(request: &v1::SetWeightRequest) -> Decoded {
     let node = convert::node_id("node", &request.node)?;
     let weight = convert::weight("weight", request.weight)?;

@@ -28,6 +28,21 @@ pub(super) fn create(request: &v1::CreateRingRequest) -> Decoded {
     })
 }
 
+pub(super) fn delete(request: &v1::DeleteRingRequest) -> Decoded {
+    let force = request.force;
+    Ok(RingCommand::Delete { force })
+}
+
+pub(super) fn set_retention(request: &v1::SetRetentionRequest) -> Decoded {
+    match (request.soak_ms, request.grace_ms) {
+        (None, None) => Err(ApiError::field(
+            "soak_ms",
+            "is required unless grace_ms is set",
+        )),
+        (soak_ms, grace_ms) => Ok(RingCommand::SetTimes { soak_ms, grace_ms }),
+    }
+}
+
 pub(super) fn set_replication(request: &v1::SetReplicationRequest) -> Decoded {
     let change = checked(Planned::Replication(v1::PlannedReplication {
         rf: request.rf,
@@ -225,6 +240,7 @@ pub(super) async fn snapshot(
 ) -> Result<v1::GetSnapshotResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
     let freshness = admin.freshness(call, request.mode).await?;
+    crate::leader::recovery::check(&admin.context, &name)?;
     let snapshot = admin.context.node.shared().read(|state, shelf| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let epoch = if request.epoch == 0 {

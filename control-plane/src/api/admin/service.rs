@@ -3,7 +3,9 @@
 use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::{Admin, change, cluster, explain, node, plan, ring, upgrade, verify};
+use super::{
+    Admin, backup, change, cluster, explain, node, plan, recovery, ring, servers, upgrade, verify,
+};
 use crate::api::pass_on::Call;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -16,6 +18,16 @@ macro_rules! service {
     ) => {
         #[tonic::async_trait]
         impl v1::admin_server::Admin for Admin {
+            type SaveBackupStream = backup::Chunks;
+
+            async fn save_backup(
+                &self,
+                request: Request<v1::SaveBackupRequest>,
+            ) -> Reply<backup::Chunks> {
+                let call = Call::by(&self.context, request.metadata());
+                Ok(Response::new(backup::save(self, call, request.into_inner()).await?))
+            }
+
             $(async fn $rpc(&self, request: Request<v1::$in>) -> Reply<v1::$out> {
                 let call = Call::by(&self.context, request.metadata());
                 Ok(Response::new($handler(self, call, request.into_inner()).await?))
@@ -55,6 +67,11 @@ service! {
         get_upgrade_status(UpgradeStatusRequest) -> UpgradeStatus = upgrade::status;
         finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse = upgrade::finalize;
         verify_state(VerifyStateRequest) -> VerifyStateResponse = verify::verify;
+        add_server(AddServerRequest) -> ServerChangeResponse = servers::add;
+        remove_server(RemoveServerRequest) -> ServerChangeResponse = servers::remove;
+        replace_server(ReplaceServerRequest) -> ServerChangeResponse = servers::replace;
+        set_server_address(SetServerAddressRequest) -> ServerChangeResponse = servers::set_address;
+        transfer_leadership(TransferLeadershipRequest) -> ServerChangeResponse = servers::transfer_leadership;
         list_rings(ListRingsRequest) -> ListRingsResponse = ring::list;
     }
     // The same signature, for requests that name a ring.
@@ -64,6 +81,8 @@ service! {
         get_ring(GetRingRequest) -> RingStatus = ring::get;
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
+        get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
+        adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
         get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = node::slots_at_risk;
         list_changes(ListChangesRequest) -> ListChangesResponse = change::list;
@@ -87,6 +106,9 @@ service! {
         set_liveness(SetLivenessRequest) = ring::set_liveness;
         set_auto_remove(AutoRemoveRequest) = ring::set_auto_remove;
         discard_retained(DiscardRetainedRequest) = ring::discard_retained;
+        delete_ring(DeleteRingRequest) = ring::delete;
+        forget_node(ForgetNodeRequest) = node::forget;
+        set_retention(SetRetentionRequest) = ring::set_retention;
         join_node(JoinNodeRequest) = node::join;
         drain_node(DrainNodeRequest) = node::drain;
         replace_node(ReplaceNodeRequest) = node::replace;

@@ -1,0 +1,45 @@
+//! Deleting rings, forgetting nodes and changing retention. All need feature level 2.
+
+use annulus_proto::v1;
+
+use super::{AdminClient, AdminError, wire};
+
+impl AdminClient {
+    /// Deletes a ring and its stored epochs. Its nodes stop serving and keep their data.
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`] with the name `RingHasMembers`, unless `force` is set; otherwise as
+    /// [`Self::create_ring`].
+    pub async fn delete_ring(
+        &self,
+        mut request: v1::DeleteRingRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.draw(&mut request.request_id);
+        self.mutate(request, wire::delete_ring).await
+    }
+
+    /// Drops the record of a node that is not a member.
+    ///
+    /// # Errors
+    /// [`AdminError::Refused`] with the name `StillMember` or `UnknownNode`; otherwise as
+    /// [`Self::create_ring`].
+    pub async fn forget_node(
+        &self,
+        mut request: v1::ForgetNodeRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.draw(&mut request.request_id);
+        self.mutate(request, wire::forget_node).await
+    }
+
+    /// Changes a ring's soak or grace period.
+    ///
+    /// # Errors
+    /// As [`Self::create_ring`].
+    pub async fn set_retention(
+        &self,
+        mut request: v1::SetRetentionRequest,
+    ) -> Result<v1::MutationResponse, AdminError> {
+        self.draw(&mut request.request_id);
+        self.mutate(request, wire::set_retention).await
+    }
+}
