@@ -81,6 +81,8 @@ fn next_step(reason: &str, message: &str) -> String {
         "UnsupportedByLayout" if message.contains("renumber") => {
             "run `annulus node replace RING OLD NEW`"
         }
+        "RingHasMembers" => "to delete it anyway, run `annulus ring delete RING --yes --force`",
+        "NodesAbsent" => "`annulus ring recover RING` lists them and shows how to use --absent",
         "SingleReplica" => "add replicas with `annulus ring replication RING --rf 3`",
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",

@@ -45,11 +45,21 @@ pub fn read_mode(local: bool) -> Read {
 }
 
 /// Waits for the first snapshot of a client's ring; a ring that the control plane does not know
-/// is not waited for.
+/// or that is in recovery is not waited for.
 pub async fn first_snapshot(admin: &AdminClient, client: &Client, limit: Duration) -> Result {
     let refused = async {
         match admin.ring(client.ring(), Read::Linearizable).await {
             Err(error @ (AdminError::Refused { .. } | AdminError::Invalid { .. })) => error,
+            Ok(v1::RingStatus {
+                ring,
+                recovery: Some(reason),
+                ..
+            }) => AdminError::Refused {
+                name: "Recovering".to_owned(),
+                message: format!(
+                    "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
+                ),
+            },
             // It is there, or nobody knows: what the client waits for tells.
             Ok(_) | Err(_) => std::future::pending().await,
         }

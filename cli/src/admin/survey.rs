@@ -145,10 +145,11 @@ impl Survey {
             }
             Some(_) if !self.strangers.is_empty() => {
                 "restart each server with its original data directory; do not run `annulus \
-                 cluster init` again"
+                 cluster init` again. If most directories are lost, see `annulus cluster recover --help`"
             }
             Some(_) => {
-                "start the unreachable servers; `annulus status --local` shows the last known state"
+                "start the unreachable servers; `annulus status --local` shows the last known \
+                 state. If most servers are lost, see `annulus cluster recover --help`"
             }
         };
         Failure::unavailable(self.sentence(error), next)

@@ -1,5 +1,6 @@
 //! The top-level commands. Each module owns its arguments, its API call and its view.
 
+pub mod backup;
 pub mod change;
 pub mod cluster;
 pub mod explain;
@@ -69,6 +70,9 @@ pub enum Command {
     /// Initialize, inspect and upgrade the control plane
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Save, verify and restore control-plane backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Create, bootstrap, configure and inspect rings
     #[command(subcommand)]
     Ring(ring::RingCommand),
@@ -125,7 +129,9 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Manage a cluster",
-        &["cluster", "ring", "node", "zone", "change", "plan"],
+        &[
+            "cluster", "ring", "node", "zone", "change", "plan", "backup",
+        ],
     ),
     (
         "Inspect a cluster",
@@ -165,6 +171,7 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Dev(args) => dev::run(global, &args).await,
         Command::Serve(args) => serve::run(&args).await,
         Command::Cluster(command) => cluster::run(global, command).await,
+        Command::Backup(command) => backup::run(global, &command).await,
         Command::Ring(command) => ring::run(global, command).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Zone(command) => zone::run(global, command).await,

@@ -101,6 +101,14 @@ pub enum NodeCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Drop the record of a node that was removed or never joined
+    #[command(after_help = "Example:\n  annulus node forget users n1")]
+    Forget {
+        /// Ring name
+        ring: RingName,
+        /// Node name
+        node: NodeId,
+    },
     /// Show the slots that may lose data if a dead node is removed
     AtRisk {
         /// Ring name
@@ -392,6 +400,16 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
                 None => format!("{node} is no longer in maintenance"),
             };
             render::print(global.output, &Done::new(&ring, what, &answer))
+        }
+        NodeCommand::Forget { ring, node } => {
+            let request = v1::ForgetNodeRequest {
+                request_id: admin.request_id(),
+                ring: ring.to_string(),
+                node: node.to_string(),
+            };
+            let response = admin.forget_node(request).await?;
+            let done = Done::new(&ring, format!("{node} is forgotten"), &response);
+            render::print(global.output, &done)
         }
         NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
         NodeCommand::OkToRestart { ring, nodes } => {

@@ -45,12 +45,15 @@ const COMMANDS: &[(&str, &[&str])] = &[
             "resume",
             "unhold",
             "discard-retained",
+            "recover",
+            "delete",
         ],
     ),
     (
         "node",
         &[
             "join", "drain", "replace", "remove", "weight", "zone", "maintain", "abort", "settle",
+            "forget",
         ],
     ),
     ("zone", &["drain"]),
@@ -92,6 +95,7 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
     let admin = global.admin()?;
     let view = match admin.ring(ring, Read::Linearizable).await {
         Ok(status) => RingView::from(status),
+        Err(_) if matches!(command, Command::Ring(RingCommand::Delete(_))) => RingView::default(),
         Err(error) if if_needed && error.is_retryable() => return Err(error.into()),
         Err(_) => return Err(failure),
     };

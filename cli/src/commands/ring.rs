@@ -32,6 +32,8 @@ use crate::{
 
 mod convert;
 mod dump;
+mod housekeeping;
+mod recover;
 
 pub use convert::ConvertArgs;
 
@@ -88,6 +90,9 @@ pub enum RingCommand {
         #[arg(long, value_parser = from_one::<u64>)]
         epoch: Option<u64>,
     },
+    /// Change the soak or grace period
+    #[command(after_help = "Example:\n  annulus ring set users --soak 30m --grace 7d")]
+    Set(housekeeping::SetArgs),
     /// Change the replication factor or the quorums
     #[command(after_help = "Example:\n  annulus ring replication users --rf 5")]
     Replication {
@@ -193,6 +198,12 @@ pub enum RingCommand {
         #[arg(long, conflicts_with = "after")]
         off: bool,
     },
+    /// Compare the servers' layout with the nodes' after a restore, and adopt the newest
+    #[command(after_help = "Example:\n  annulus ring recover users --adopt")]
+    Recover(recover::RecoverArgs),
+    /// Delete a ring and its stored epochs
+    #[command(after_help = "Example:\n  annulus ring delete users --yes")]
+    Delete(housekeeping::DeleteArgs),
     /// List the stored epochs and their checksums
     Epochs {
         /// Ring name
@@ -390,6 +401,9 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
             eprintln!("wrote epoch {epoch} of ring {ring} to {}", file.display());
             Ok(())
         }
+        RingCommand::Set(args) => housekeeping::set(global, &admin, args).await,
+        RingCommand::Delete(args) => housekeeping::delete(global, &admin, args).await,
+        RingCommand::Recover(args) => recover::run(global, &admin, args).await,
         RingCommand::Convert(args) => convert::run(global, &admin, args).await,
         RingCommand::Replication { ring, args } => {
             let request = v1::SetReplicationRequest {
@@ -512,12 +526,7 @@ pub async fn run(global: &Global, command: RingCommand) -> Result {
         }
         RingCommand::Epochs { ring, local } => {
             let epochs = admin.epochs(&ring, read_mode(local)).await?.epochs;
-            let view = |kept: v1::EpochRef| EpochView {
-                generation: kept.generation.into(),
-                epoch: kept.epoch.into(),
-                checksum: hex::encode(&kept.checksum),
-            };
-            let epochs = epochs.into_iter().map(view).collect();
+            let epochs = epochs.into_iter().map(EpochView::from).collect();
             render::print(
                 global.output,
                 &EpochList {
@@ -645,12 +654,11 @@ impl Render for RingList {
             "RING", "EPOCH", "SLOTS", "RF", "W", "R", "NODES", "CHANGE", "LAYOUT",
         ]);
         for ring in &self.rings {
-            let change = ring
-                .transition
-                .as_ref()
-                .map_or("-".to_owned(), |transition| {
-                    format!("step {} {}", transition.step, transition.step_name)
-                });
+            let change = match &ring.transition {
+                _ if ring.recovery.is_some() => "RECOVERY".to_owned(),
+                Some(transition) => format!("step {} {}", transition.step, transition.step_name),
+                None => "-".to_owned(),
+            };
             table.add_row([
                 ring.ring.clone(),
                 ring.epoch.to_string(),
@@ -676,6 +684,16 @@ pub struct EpochView {
     pub epoch: Wide,
     /// 64 hexadecimal digits.
     pub checksum: String,
+}
+
+impl From<v1::EpochRef> for EpochView {
+    fn from(kept: v1::EpochRef) -> Self {
+        Self {
+            generation: kept.generation.into(),
+            epoch: kept.epoch.into(),
+            checksum: hex::encode(&kept.checksum),
+        }
+    }
 }
 
 #[derive(Serialize)]

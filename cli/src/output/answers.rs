@@ -46,6 +46,7 @@ impl From<v1::ClusterStatus> for ClusterView {
             last_log_index: status.last_log_index.into(),
             watchers: status.watchers,
             servers: status.servers.into_iter().map(server).collect(),
+            unknown_rings: status.unknown_rings,
             rings: status.rings.into_iter().map(RingView::from).collect(),
         }
     }
@@ -98,6 +99,7 @@ impl From<v1::RingStatus> for RingView {
             converting_since_epoch: ring.converting_since_epoch.into(),
             converted_epoch: ring.converted_epoch.into(),
             soak_ms: ring.soak_ms.into(),
+            recovery: ring.recovery,
             paused: ring.paused,
             held: ring.held,
             grace_ms: ring.grace_ms.into(),

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_client::{AdminClient, admin::Read};
+use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_ring::RingName;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -62,12 +62,14 @@ pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u
     loop {
         every.tick().await;
         // No answer is no end: the next server may know.
-        let Ok(status) = admin
+        let status = match admin
             .ring(ring, Read::Linearizable)
             .await
             .map(RingView::from)
-        else {
-            continue;
+        {
+            Ok(status) => status,
+            Err(error) if ring_is_gone(&error) => return Err(error.into()),
+            Err(_) => continue,
         };
         if status.converted_epoch.0 > begun {
             if status.transitions_left.is_none() {
@@ -101,6 +103,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
             .map(RingView::from)
         {
             Ok(status) => status,
+            Err(error) if ring_is_gone(&error) => return Err(error.into()),
             Err(error) => {
                 meter.no_answer(change, &error.to_string());
                 continue;
@@ -117,6 +120,10 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
         }
         meter.show(&view.sentence(), view.state, &status);
     }
+}
+
+fn ring_is_gone(error: &AdminError) -> bool {
+    matches!(error, AdminError::Refused { name, .. } if name == "UnknownRing")
 }
 
 /// The result of a change that has ended.

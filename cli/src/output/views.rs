@@ -63,6 +63,8 @@ pub struct ClusterView {
     pub servers: Vec<ServerView>,
     /// By name.
     pub rings: Vec<RingView>,
+    /// Rings that nodes hold and the servers do not know.
+    pub unknown_rings: Vec<String>,
 }
 
 /// A control-plane server.
@@ -137,6 +139,8 @@ pub struct RingView {
     pub soak_ms: Wide,
     /// How long a loser keeps its copy, in ms.
     pub grace_ms: Wide,
+    /// Why the ring is in recovery, if it is. The other fields may then be outdated.
+    pub recovery: Option<String>,
     /// Why all movement stands still, if it does.
     pub paused: Option<String>,
     /// Why nothing is deleted, if so.
@@ -360,7 +364,8 @@ impl ClusterView {
                 out,
                 "server {id} belongs to no cluster: run `annulus cluster init` once, with \
                  all servers in --endpoints in ID order.\nIf it was in a cluster before, \
-                 restart it with its original data directory."
+                 restart it with its original data directory.\nTo add it to a running cluster, see \
+                 `annulus cluster add --help`."
             );
         }
         let leader = match (&self.leader_id, &self.leader_endpoint) {
@@ -379,6 +384,13 @@ impl ClusterView {
             self.feature_level
         )?;
         writeln!(out, "{}", self.freshness.sentence())?;
+        for ring in &self.unknown_rings {
+            writeln!(
+                out,
+                "WARNING: nodes hold ring {ring}, which the servers do not know; run \
+                 `annulus ring recover {ring}`"
+            )?;
+        }
         self.servers.iter().try_for_each(|server| {
             let Some(trouble) = &server.trouble else {
                 return Ok(());
@@ -605,6 +617,13 @@ impl RingView {
                 out,
                 "  retained    {} replicas await their grace period and deletion authorization",
                 self.retained_copies
+            )?;
+        }
+        if let Some(reason) = &self.recovery {
+            let ring = &self.ring;
+            writeln!(
+                out,
+                "  RECOVERY    {reason}; run `annulus ring recover {ring}`"
             )?;
         }
         self.warnings

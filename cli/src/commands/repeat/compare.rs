@@ -84,6 +84,13 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 latest(view, &["unpin"], node.as_str()),
             )
         }
+        (RingCommand::Delete(args), "UnknownRing") => same(
+            format!("ring {} does not exist, or was already deleted", args.ring),
+            None,
+        ),
+        (RingCommand::Recover(_), "NotRecovering") => {
+            same(format!("ring {name} is not in recovery"), None)
+        }
         (RingCommand::Resume { .. }, "NotPaused") => {
             same("already resumed: movement is not paused", None)
         }
@@ -108,6 +115,10 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
 
 fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> {
     match (command, reason) {
+        (NodeCommand::Forget { node, .. }, "UnknownNode") => same(
+            format!("node {node} is not known, or was already forgotten"),
+            None,
+        ),
         (
             NodeCommand::Join {
                 node, zone, weight, ..
