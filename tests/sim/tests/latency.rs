@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 use annulus_control_plane::raft::{
     self, MemoryStorage, Node, NodeConfig, Storage, Timing, testing,
 };
+use annulus_ring::FeatureLevel;
 use annulus_sim::net;
 use futures::{FutureExt, future::LocalBoxFuture};
 use tokio::sync::{mpsc, oneshot};
@@ -14,6 +15,7 @@ use tonic::transport::Server;
 
 const SERVERS: [u64; 3] = [1, 2, 3];
 const DEADLINE: Duration = Duration::from_secs(30);
+const LEASE: Duration = Duration::from_millis(2 * Timing::DEFAULT.election_timeout_ms as u64);
 
 type Job = Box<dyn FnOnce(Node) -> LocalBoxFuture<'static, ()>>;
 
@@ -28,6 +30,10 @@ struct Cluster {
 
 impl Cluster {
     fn start(seed: u64, round_trip_ms: u64, timing: Timing) -> Self {
+        Self::start_at(FeatureLevel::NEWEST, seed, round_trip_ms, timing)
+    }
+
+    fn start_at(level: FeatureLevel, seed: u64, round_trip_ms: u64, timing: Timing) -> Self {
         raft::seed_this_thread(seed);
         let one_way = Duration::from_millis(round_trip_ms / 2);
         let mut sim = turmoil::Builder::new()
@@ -55,6 +61,9 @@ impl Cluster {
             sim.host(host(id), move || {
                 let (config, queue) = (config.clone(), queue.clone());
                 async move {
+                    if queue.lock().await.is_closed() {
+                        return std::future::pending().await;
+                    }
                     let node = Node::start(config).await?;
                     let server = Server::builder().add_service(node.service());
                     tokio::spawn(server.serve_with_incoming(net::listen().await?));
@@ -69,7 +78,9 @@ impl Cluster {
         let servers = SERVERS.map(|id| (id, net::endpoint(&host(id)).to_string()));
         cluster.idle(1, 1);
         cluster
-            .on(1, async |node| node.init(servers.into(), DEADLINE).await)
+            .on(1, async move |node| {
+                node.init_at(servers.into(), Some(level), DEADLINE).await
+            })
             .unwrap();
         cluster
     }
@@ -119,12 +130,23 @@ impl Cluster {
         }
     }
 
-    /// Kills the leader. Returns it, its successor and the time until a read succeeded.
-    fn fail_over(&mut self) -> (u64, u64, Duration) {
+    /// The host stops responding.
+    fn power_off(&mut self, id: u64) {
+        net::ending(|| self.sim.crash(host(id)));
+    }
+
+    /// The host stays up without a server, so it refuses connections.
+    fn kill_process(&mut self, id: u64) {
+        self.jobs.remove(&id);
+        net::ending(|| self.sim.bounce(host(id)));
+    }
+
+    /// Stops the leader. Returns it, its successor and the time until a read succeeded.
+    fn fail_over(&mut self, stop: fn(&mut Self, u64)) -> (u64, u64, Duration) {
         self.idle(1, 1);
         let (old, _) = self.read(1);
         let killed = self.sim.elapsed();
-        net::ending(|| self.sim.crash(host(old)));
+        stop(self, old);
         let (new, _) = self.read(old % 3 + 1);
         (old, new, self.sim.elapsed() - killed)
     }
@@ -148,7 +170,7 @@ fn a_longer_election_timeout_keeps_one_leader_at_500_ms() {
 fn a_killed_leader_is_replaced_and_catches_up_by_snapshot_at_150_ms() {
     for seed in 1..=3 {
         let mut cluster = Cluster::start(seed, 150, Timing::DEFAULT);
-        let (old, new, took) = cluster.fail_over();
+        let (old, new, took) = cluster.fail_over(Cluster::power_off);
         assert!(took < Duration::from_secs(5), "seed {seed}: {took:?}");
         let before = cluster.on(new, async |node| node.standing());
         cluster
@@ -164,8 +186,53 @@ fn a_killed_leader_is_replaced_and_catches_up_by_snapshot_at_150_ms() {
 
 #[test]
 fn failover_on_a_fast_network_takes_one_lease_and_one_election() {
-    let mut times =
-        [1, 2, 3, 4, 5].map(|seed| Cluster::start(seed, 2, Timing::DEFAULT).fail_over().2);
+    let mut times = [1, 2, 3, 4, 5].map(|seed| {
+        Cluster::start(seed, 2, Timing::DEFAULT)
+            .fail_over(Cluster::power_off)
+            .2
+    });
     times.sort();
     assert!(times[2] < Duration::from_millis(1_300), "{times:?}");
+}
+
+#[test]
+fn a_leader_that_refuses_connections_is_replaced_well_within_its_lease() {
+    for seed in 1..=5 {
+        let mut cluster = Cluster::start(seed, 2, Timing::DEFAULT);
+        let (_, term) = cluster.read(1);
+        let (old, new, took) = cluster.fail_over(Cluster::kill_process);
+        assert_ne!(old, new);
+        assert!(took < LEASE * 2 / 3, "seed {seed}: {took:?}");
+        assert_eq!(
+            cluster.read(new),
+            (new, term + 1),
+            "seed {seed}: split vote"
+        );
+    }
+}
+
+#[test]
+fn an_unresponsive_leader_keeps_its_lease() {
+    let (_, _, took) = Cluster::start(1, 2, Timing::DEFAULT).fail_over(Cluster::power_off);
+    assert!(took > LEASE, "{took:?}");
+}
+
+#[test]
+fn there_is_no_early_election_at_feature_level_1() {
+    let mut cluster = Cluster::start_at(FeatureLevel::FIRST, 1, 2, Timing::DEFAULT);
+    let (_, _, took) = cluster.fail_over(Cluster::kill_process);
+    assert!(took > LEASE, "{took:?}");
+}
+
+#[test]
+fn one_refused_follower_cannot_depose_the_leader() {
+    let mut cluster = Cluster::start(1, 2, Timing::DEFAULT);
+    let (leader, term) = cluster.read(1);
+    let follower = leader % 3 + 1;
+    cluster.idle(leader, 1);
+    // turmoil refuses new connections across a partition. Keepalives end the open ones within 5 s.
+    cluster.sim.partition(host(leader), host(follower));
+    cluster.idle(leader, 10);
+    cluster.sim.repair(host(leader), host(follower));
+    assert_eq!(cluster.read(follower), (leader, term));
 }
