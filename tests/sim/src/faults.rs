@@ -125,6 +125,8 @@ pub struct Schedule {
     running: Vec<(Duration, Fault)>,
     /// Somebody is to be away.
     away: bool,
+    /// Whether faults may change the set of voters.
+    pub changes_voters: bool,
     /// In how much moving or quiet time the next one comes.
     budget: f64,
     /// All that came, with when, and whether data moved.
@@ -139,6 +141,7 @@ impl Schedule {
             random: fastrand::Rng::with_seed(seed ^ 0xfa17),
             running: Vec::new(),
             away: seed.is_multiple_of(AWAY_ONE_IN),
+            changes_voters: true,
             budget: 1.0,
             came: Vec::new(),
         }
@@ -182,15 +185,35 @@ impl Schedule {
         }
         self.budget = self.random.f64() * 2.0;
         if let Some(fault) = self.draw(world) {
-            let lasts = match fault {
-                Fault::Away(_) => AWAY,
-                _ => Duration::from_millis(self.random.u64(LASTS_MS)),
-            };
-            world.say(&format!("FAULT {fault} for {lasts:?}"));
-            world.begin(&fault, &mut self.random);
-            self.came.push((now, fault.clone(), moves));
-            self.running.push((now + lasts, fault));
+            self.begin(world, fault);
         }
+    }
+
+    /// Crashes or isolates `host` now, unless it already has a fault.
+    pub fn interrupt(&mut self, world: &mut World<'_>, host: String) {
+        let mut busy = self.running.iter().flat_map(|(_, fault)| fault.hosts());
+        if !busy.any(|other| other == host) {
+            let kinds = [
+                Fault::Killed,
+                Fault::PowerCut,
+                Fault::Alone,
+                Fault::FullDisk,
+            ];
+            let fault = kinds[self.random.usize(..kinds.len())](host);
+            self.begin(world, fault);
+        }
+    }
+
+    fn begin(&mut self, world: &mut World<'_>, fault: Fault) {
+        let (now, moves) = (world.sim.elapsed(), world.place().moves());
+        let lasts = match fault {
+            Fault::Away(_) => AWAY,
+            _ => Duration::from_millis(self.random.u64(LASTS_MS)),
+        };
+        world.say(&format!("FAULT {fault} for {lasts:?}"));
+        world.begin(&fault, &mut self.random);
+        self.came.push((now, fault.clone(), moves));
+        self.running.push((now + lasts, fault));
     }
 
     fn draw(&mut self, world: &World<'_>) -> Option<Fault> {
@@ -254,7 +277,9 @@ impl Schedule {
                         },
                     )
                 }
-                2 if world.servers.len() > 3 && !is_one_out => Fault::VotedOut(server),
+                2 if self.changes_voters && world.servers.len() > 3 && !is_one_out => {
+                    Fault::VotedOut(server)
+                }
                 _ => Fault::Vanished(free(world.readers.clone()).first()?.clone()),
             });
         }

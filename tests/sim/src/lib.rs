@@ -21,6 +21,7 @@ pub mod judge;
 pub mod layout;
 pub mod layouts;
 pub mod load;
+pub mod logs;
 pub mod net;
 pub mod operator;
 pub mod outage;

@@ -129,6 +129,8 @@ impl ClientPlan {
             Err(error) => Outcome::Refused(error.to_string()),
         };
         let done = matches!(outcome, Outcome::Ok(_));
+        let wrote = done && !matches!(act, Act::Get);
+        self.desk.with(|notes| notes.writes += u64::from(wrote));
         let end = self.seen.now();
         self.record
             .say(&self.host(), &format!("{key} {act:?}: {outcome:?}"));

@@ -61,6 +61,8 @@ pub struct Notes {
     pub waiting_for: Vec<String>,
     /// A node that is to be started again with an empty disk: it left the ring.
     pub renew: Option<String>,
+    /// The number of acknowledged writes.
+    pub writes: u64,
     /// The newest epoch that each client routes by.
     pub held: BTreeMap<String, Epoch>,
 }
@@ -219,7 +221,8 @@ impl Operator {
 
     fn wish(&mut self, status: &v1::RingStatus) -> Option<Next> {
         let enough = self.plan.desk.with(|notes| notes.enough);
-        if enough {
+        // During recovery the status shows the backup's members, so a renewal could wipe a replica.
+        if enough || status.recovery.is_some() {
             return None;
         }
         let random = &mut self.random;

@@ -1,5 +1,5 @@
 //! What the schedule goes by: who leads, and how far the ring is. Read in the servers' memory, for
-//! placing faults and counting alone; no promise is judged by it.
+//! placing faults, counting, and archiving the epochs that a restore would lose.
 
 use std::{
     collections::BTreeSet,
@@ -7,6 +7,7 @@ use std::{
 };
 
 use annulus_control_plane::raft::{Node, Shared, Standing};
+use annulus_proto::v1::SnapshotBytes;
 use annulus_ring::{Epoch, RingName, Step};
 use tokio::sync::watch;
 
@@ -114,6 +115,19 @@ impl Peek {
                 owners: owners.map(|member| member.node_id.to_string()).collect(),
                 batches: batches.collect(),
             })
+        })
+    }
+
+    /// The stored snapshots that are newer than `after`, oldest first.
+    #[must_use]
+    pub fn snapshots(&self, ring: &RingName, after: Epoch) -> Vec<SnapshotBytes> {
+        let Some(open) = self.open().clone() else {
+            return Vec::new();
+        };
+        open.shared.read(|_, shelf| {
+            let epochs = shelf.epochs(ring).into_iter().map(|(_, epoch, _)| epoch);
+            let newer = epochs.filter(|epoch| *epoch > after);
+            newer.filter_map(|epoch| shelf.get(ring, epoch)).collect()
         })
     }
 

@@ -21,6 +21,8 @@ use crate::{
 pub struct ServerPlan {
     /// Its number, from 1.
     pub id: u64,
+    /// The host that it runs on.
+    pub host: String,
     /// Its log, which outlives it.
     pub log: MemoryStorage,
     /// Its machine's wall clock.
@@ -37,7 +39,7 @@ impl ServerPlan {
     /// Its host.
     #[must_use]
     pub fn host(&self) -> String {
-        format!("server-{}", self.id)
+        self.host.clone()
     }
 
     /// Runs it until it ends by itself.

@@ -118,7 +118,7 @@ fn take(plan: &ClientPlan, held: &mut Option<Holding>, event: Event) -> turmoil:
             }));
             return Ok(());
         }
-        (Event::Bye(_), _) => return Ok(()),
+        (Event::Bye(_) | Event::Servers(_), _) => return Ok(()),
     };
     let stamp = Stamp {
         generation: snapshot.generation,

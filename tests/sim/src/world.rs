@@ -1,13 +1,16 @@
 //! One simulated cluster.
 
 use std::{
-    collections::BTreeSet,
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
+    rc::Rc,
     time::{Duration, UNIX_EPOCH},
 };
 
 use crate::judge::Recorder;
 use annulus_client::AdminConfig;
+use annulus_control_plane::raft::MemoryStorage;
 use annulus_ring::{Endpoint, Epoch, NodeId, RingName, Zone};
 use tempfile::TempDir;
 
@@ -37,7 +40,7 @@ pub struct World<'a> {
     pub seen: Recorder,
     /// What is printed.
     pub record: Record,
-    /// By number, from 1.
+    /// The current servers, in the order of their installation.
     pub servers: Vec<ServerPlan>,
     /// Data nodes, members or not.
     pub nodes: Vec<NodePlan>,
@@ -47,7 +50,10 @@ pub struct World<'a> {
     pub desk: Desk,
     /// Who shall be in the control plane.
     voters: Voters,
-    ring: RingName,
+    /// What each control-plane host runs when it boots.
+    installed: BTreeMap<String, Rc<RefCell<Option<ServerPlan>>>>,
+    /// The only ring.
+    pub ring: RingName,
     seed: u64,
     /// Numbers of all that only read and write.
     clients: Vec<u32>,
@@ -93,6 +99,7 @@ impl World<'_> {
             nodes: Vec::new(),
             readers: Vec::new(),
             voters: Voters::default(),
+            installed: BTreeMap::new(),
             ring: RingName::new("ring").expect("a plain word"),
             desk: Desk::default(),
             seed,
@@ -110,17 +117,49 @@ impl World<'_> {
 
     /// Starts one more server.
     pub fn add_server(&mut self) {
+        let id = self.servers.len() as u64 + 1;
+        self.install_server(&format!("server-{id}"), id, MemoryStorage::default());
+    }
+
+    /// Starts a server on `host`, in place of any that runs there.
+    pub fn install_server(&mut self, host: &str, id: u64, log: MemoryStorage) {
         let plan = ServerPlan {
-            id: self.servers.len() as u64 + 1,
-            log: annulus_control_plane::raft::MemoryStorage::default(),
+            id,
+            host: host.to_owned(),
+            log,
             clock: Clock::default(),
             voters: self.voters.clone(),
             record: self.record.clone(),
             peek: Peek::default(),
         };
         plan.log.set_sync(SYNC);
-        self.servers.push(plan.clone());
-        self.sim.host(plan.host(), move || plan.clone().run());
+        self.boot(host, Some(plan));
+    }
+
+    /// Leaves `host` up without a server, so that it refuses connections.
+    pub fn vacate(&mut self, host: &str) {
+        self.boot(host, None);
+    }
+
+    fn boot(&mut self, host: &str, plan: Option<ServerPlan>) {
+        self.servers.retain(|server| server.host != host);
+        self.servers.extend(plan.clone());
+        if let Some(installed) = self.installed.get(host) {
+            installed.replace(plan);
+            return self.bounce(host);
+        }
+        let installed = Rc::new(RefCell::new(plan));
+        self.installed
+            .insert(host.to_owned(), Rc::clone(&installed));
+        self.sim.host(host, move || {
+            let plan = installed.borrow().clone();
+            async move {
+                match plan {
+                    Some(plan) => plan.run().await,
+                    None => std::future::pending().await,
+                }
+            }
+        });
     }
 
     /// Starts one more data node.
@@ -201,7 +240,14 @@ impl World<'_> {
     pub fn add_operator(&mut self, founders: usize, layouts: Layouts) {
         let names = self.nodes.iter().map(|node| node.name.to_string());
         let plan = OperatorPlan {
-            admin: self.admin_config(),
+            admin: AdminConfig {
+                endpoints: self
+                    .installed
+                    .keys()
+                    .map(|host| net::endpoint(host))
+                    .collect(),
+                ..self.admin_config()
+            },
             ring: self.ring.clone(),
             servers: (1..).zip(self.control()).collect(),
             founders: names.take(founders).collect(),
@@ -262,7 +308,7 @@ impl World<'_> {
 
     fn all_hosts(&self) -> Vec<String> {
         let clients = self.clients.iter().map(|id| self.client(*id).host());
-        let mut hosts = self.server_hosts();
+        let mut hosts: Vec<_> = self.installed.keys().cloned().collect();
         hosts.extend(self.node_hosts());
         hosts.extend(clients.chain(["operator".to_owned()]));
         hosts

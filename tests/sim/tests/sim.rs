@@ -19,10 +19,6 @@ use annulus_sim::{
     record::Record,
     run::{Run, run, run_with},
 };
-use tracing_subscriber::{
-    EnvFilter,
-    fmt::{format::Writer, time::FormatTime},
-};
 
 /// Simulations at once: each has one thread.
 const AT_ONCE: usize = 2;
@@ -37,16 +33,6 @@ const LAST: usize = 200;
 
 fn told(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap())
-}
-
-/// Simulated time before each line of a log.
-struct SimulatedTime;
-
-impl FormatTime for SimulatedTime {
-    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
-        let elapsed = turmoil::sim_elapsed().unwrap_or_default();
-        write!(writer, "{:9.3}", elapsed.as_secs_f64())
-    }
 }
 
 /// On a thread of its own: what the product keeps per thread begins anew.
@@ -87,11 +73,7 @@ struct Sum {
 #[test]
 fn every_promise_holds() {
     if let Some(seed) = told("ANNULUS_SIM_SEED") {
-        tracing_subscriber::fmt()
-            .with_env_filter(EnvFilter::from_default_env())
-            .with_timer(SimulatedTime)
-            .with_test_writer()
-            .init();
+        annulus_sim::logs::print();
         let run = alone(seed, Record::printed());
         explain(&run, 0);
         assert_eq!(run.broken, None);

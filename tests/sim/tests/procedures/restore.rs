@@ -1,0 +1,199 @@
+//! Rebuilding the control plane from state that is older than the nodes' layout.
+
+use std::time::Duration;
+
+use annulus_client::{AdminError, admin::Read};
+use annulus_control_plane::raft::{
+    MemoryStorage, Storage,
+    backup::{Backup, Target},
+};
+use annulus_proto::v1;
+use annulus_ring::Generation;
+use annulus_sim::{clock::Wrong, net::endpoint};
+
+use crate::{
+    cluster::{Cluster, HOSTS, RETRY},
+    servers::add,
+    simulate,
+};
+
+fn save(cluster: &mut Cluster) -> Backup {
+    cluster.interrupt(HOSTS[0]);
+    let bytes = cluster.call("a backup", async |admin| {
+        admin.save_backup(Read::Linearizable).await
+    });
+    Backup::decode(&bytes).unwrap()
+}
+
+/// Runs until a random point after the set of owners has changed.
+fn change_owners(cluster: &mut Cluster) {
+    let before = cluster.wait("a leader", |world| world.ownership()).owners;
+    cluster.wait("other owners", |world| {
+        world.ownership().filter(|now| now.owners != before)
+    });
+    let writes = cluster.random.u64(..20);
+    cluster.wait_for_writes(writes);
+}
+
+/// Destroys two servers and restores on the first host. The third keeps running the old history.
+fn restore(cluster: &mut Cluster, backup: &Backup, id: u64, clock: Wrong) {
+    let world = &mut cluster.world;
+    cluster.destroyed.get_or_insert(world.seen.now());
+    world.vacate(HOSTS[1]);
+    world.servers.clear();
+    let log = MemoryStorage::default();
+    let target = Target {
+        storage: Storage::Memory(log.clone()),
+        server_id: id,
+        advertise: endpoint(HOSTS[0]).to_string(),
+        now_ms: u64::try_from(world.true_ms() + clock.ahead_ms).unwrap(),
+    };
+    backup.clone().restore(&target).unwrap();
+    world.install_server(HOSTS[0], id, log);
+    world.servers[0].clock.set(clock);
+    world.say(&format!("RESTORED as server {id}"));
+
+    let routing = world.held().len();
+    world.add_client();
+    cluster.wait_for_writes(10);
+    assert_eq!(
+        cluster.world.held().len(),
+        routing,
+        "a new client received the outdated layout"
+    );
+}
+
+fn adopt_request(cluster: &mut Cluster, absent: Vec<String>) -> v1::AdoptRingRequest {
+    v1::AdoptRingRequest {
+        request_id: cluster.random.u128(..).to_be_bytes().to_vec().into(),
+        ring: cluster.world.ring.to_string(),
+        absent,
+    }
+}
+
+/// Adopts the nodes' layout and releases the ring. Returns the new generation.
+fn adopt(cluster: &mut Cluster, absent: Vec<String>) -> Generation {
+    let routed = cluster.world.held().into_iter().max().unwrap();
+    let (ring, expected) = (cluster.world.ring.clone(), absent.clone());
+    cluster.call("the nodes' reports", async move |admin| {
+        while admin.recovery(&ring).await?.absent != expected {
+            tokio::time::sleep(RETRY).await;
+        }
+        Ok(())
+    });
+    let (ring, request) = (cluster.world.ring.clone(), adopt_request(cluster, absent));
+    cluster.interrupt(HOSTS[0]);
+    let (status, snapshot) = cluster.call("adoption", async move |admin| {
+        admin.adopt_ring(request.clone()).await?;
+        let status = admin.ring(&ring, Read::Linearizable).await?;
+        Ok((
+            status,
+            admin.snapshot(&ring, None, Read::Linearizable).await?,
+        ))
+    });
+    assert!(
+        status.paused.is_some() && status.held.is_some(),
+        "{status:?}"
+    );
+    assert!(snapshot.epoch > routed, "epoch {routed} can be reissued");
+    cluster.wait("clients to leave the old history", |world| {
+        world
+            .held()
+            .iter()
+            .all(|held| *held >= snapshot.epoch)
+            .then_some(())
+    });
+    let release = v1::BrakeRequest {
+        ring: cluster.world.ring.to_string(),
+        ..v1::BrakeRequest::default()
+    };
+    cluster.call("resume and unhold", async move |admin| {
+        admin.pause_ring(release.clone()).await?;
+        admin.hold_ring(release.clone()).await
+    });
+    snapshot.generation
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_backup_is_restored_twice_even_with_a_clock_that_is_behind() {
+    simulate(|cluster| {
+        let backup = save(cluster);
+        let [first, second] = [(10, 0), (20, -3_600_000)].map(|(id, ahead_ms)| {
+            change_owners(cluster);
+            restore(
+                cluster,
+                &backup,
+                id,
+                Wrong {
+                    ahead_ms,
+                    ..Wrong::default()
+                },
+            );
+            let generation = adopt(cluster, Vec::new());
+            add(cluster, id + 1, HOSTS[1]);
+            add(cluster, id + 2, HOSTS[2]);
+            generation
+        });
+        assert!(first < second, "generation {second} followed {first}");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_survivor_recovers_the_cluster_and_grows_before_adoption() {
+    simulate(|cluster| {
+        change_owners(cluster);
+        let survivor = cluster.world.servers[0].log.clone();
+        cluster.world.vacate(HOSTS[0]);
+        if cluster.random.bool() {
+            change_owners(cluster);
+        }
+        survivor.set_failing(false);
+        let backup = Backup::from_storage(&Storage::Memory(survivor)).unwrap();
+        restore(cluster, &backup, 10, Wrong::default());
+        add(cluster, 11, HOSTS[1]);
+        add(cluster, 12, HOSTS[3]);
+        adopt(cluster, Vec::new());
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_absent_owner_needs_confirmation_and_returns_after_adoption() {
+    simulate(|cluster| {
+        let backup = save(cluster);
+        change_owners(cluster);
+        let name = cluster.wait("an owner without open batches", |world| {
+            let now = world.ownership()?;
+            let idle = |node: &String| now.batches.iter().all(|batch| batch.owner != *node);
+            now.owners.into_iter().find(idle)
+        });
+        cluster.heal_for(Duration::ZERO);
+        // The schedule neither faults nor restarts a node that is not listed.
+        let index = cluster
+            .world
+            .node_hosts()
+            .iter()
+            .position(|host| *host == name);
+        let node = cluster.world.nodes.remove(index.unwrap());
+        node.disk.cut(&mut cluster.random);
+        cluster.world.crash(&name);
+        // The others catch up, because a node that alone holds the newest view may not return.
+        cluster.heal_for(Duration::from_secs(3));
+        restore(cluster, &backup, 10, Wrong::default());
+
+        let request = adopt_request(cluster, Vec::new());
+        cluster.call("a refusal", async move |admin| {
+            match admin.adopt_ring(request.clone()).await {
+                Err(AdminError::Refused { name, .. }) if name == "NodesAbsent" => Ok(()),
+                Err(error) => Err(error),
+                Ok(response) => panic!("adopted without confirmation: {response:?}"),
+            }
+        });
+        adopt(cluster, vec![name]);
+        cluster.wait_for_writes(10);
+        cluster.world.nodes.push(node);
+        cluster.heal_for(Duration::ZERO);
+    });
+}
