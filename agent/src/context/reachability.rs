@@ -78,9 +78,17 @@ impl Detours {
     }
 
     /// Of the last time: who is asked no more is forgotten.
-    pub(crate) fn unreached(&self) -> Vec<Unreached> {
+    pub(crate) fn unreached(&self, view: &NodeView) -> Vec<Unreached> {
         let mut all = self.all();
-        all.retain(|_, detour| detour.since.elapsed() < 2 * AGAIN);
+        // Failures to reach a node that is down say nothing about the network.
+        let is_down = |node: &NodeId| {
+            let member = view
+                .lookup
+                .as_ref()
+                .and_then(|lookup| lookup.snapshot().member(node));
+            member.is_some_and(|member| member.availability == Availability::Down)
+        };
+        all.retain(|node, detour| detour.since.elapsed() < 2 * AGAIN && !is_down(node));
         let told = all.iter().map(|(node, detour)| Unreached {
             node: node.clone(),
             why: detour.why.clone(),

@@ -186,6 +186,7 @@ impl Shared {
                 }
             }
         }
-        self.board.unreached(self.detours.unreached());
+        self.board
+            .unreached(self.detours.unreached(&self.guard.view()));
     }
 }

@@ -85,7 +85,9 @@ pub(crate) async fn tend(shared: Arc<Shared>) {
 
 /// One round of repairs.
 async fn look_after(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) {
-    shared.board.unreached(shared.detours.unreached());
+    shared
+        .board
+        .unreached(shared.detours.unreached(&shared.guard.view()));
     let wanted = shared.take_wanted();
     let due = match look(shared, &wanted, seen).await {
         Ok(due) => due,

@@ -77,7 +77,7 @@ pub async fn run(global: &Global, command: ChangeCommand) -> Result {
             let (limit, start) = (max_wait.unwrap_or(Duration::MAX), std::time::Instant::now());
             let expired = |_| {
                 Failure::unknown(
-                    format!("change {id} of ring {ring} was not seen to end within --max-wait"),
+                    format!("change {id} of ring {ring} did not finish within --max-wait"),
                     progress::how_to_go_on(global, &ring, id),
                 )
             };

@@ -401,6 +401,7 @@ impl Render for ChangeStory {
         }
         self.waiting_for
             .iter()
+            .map(|sentence| sentence.trim_start_matches("waiting for "))
             .try_for_each(|sentence| writeln!(out, "  waits for   {sentence}"))
     }
 }

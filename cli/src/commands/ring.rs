@@ -175,13 +175,15 @@ pub enum RingCommand {
     /// Set how long a node may miss heartbeats
     ///
     /// Shorter times make failover faster, and make a brief stall more likely to cause one.
+    #[command(group = clap::ArgGroup::new("times").args(["suspect_after", "down_after"]).required(true).multiple(true))]
     Liveness {
         /// Ring name
         ring: RingName,
-        /// Show a node as suspect after this long (5s on a new ring)
-        #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "down_after")]
+        /// Show a node as suspect after this long, from 2s to the down time (5s on a new ring)
+        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         suspect_after: Option<Duration>,
-        /// Mark a node down and fail over its slots after this long (10s on a new ring)
+        /// Mark a node down and fail over its slots after this long, from 2s to 1h (10s on a new
+        /// ring). A longer suspect time is lowered to match
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         down_after: Option<Duration>,
     },

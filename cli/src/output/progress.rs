@@ -180,7 +180,10 @@ impl Meter {
         };
         let mut message = format!("step {} {}", transition.step, transition.step_name);
         message.push_str(&ring.chain_suffix());
-        if let Some(sentence) = transition.waiting_for.first() {
+        // Notes about the whole ring come first, and the step's own blockers last.
+        if ring.paused.is_some() {
+            message.push_str("; the ring is paused");
+        } else if let Some(sentence) = transition.waiting_for.last() {
             message.push_str(&format!("; waiting for {sentence}"));
         }
         let copies = (transition.copied.into(), transition.copies.into());
