@@ -1,6 +1,6 @@
 //! A key's answer: which slot, who owns it, at which epoch. Lock-free and allocation-free.
 
-use std::{mem::ManuallyDrop, sync::Arc};
+use std::sync::Arc;
 
 use annulus_ring::{Epoch, Generation, Handle, Lookup, Member, Slot, TokenRange};
 use arc_swap::Guard;
@@ -30,21 +30,10 @@ impl Route {
     /// One wait-free load, the hash, one load from the table.
     #[inline(always)]
     pub(crate) fn find(current: &Current, key: &[u8]) -> Result<Self, LookupError> {
-        // A destructor here would force the guard onto the stack, and copying it from there stalls
-        // on store forwarding. Both exits take the guard out again.
-        let guard = ManuallyDrop::new(current.swap().load());
-        let error = match guard.as_deref() {
-            Some(table) => match table.route(key) {
-                Ok(annulus_ring::Route { hash, slot, .. }) => {
-                    let guard = ManuallyDrop::into_inner(guard);
-                    return Ok(Self { guard, hash, slot });
-                }
-                Err(error) => LookupError::NoOwner(error),
-            },
-            None => current.no_table(),
-        };
-        release(ManuallyDrop::into_inner(guard));
-        Err(error)
+        let guard = current.swap().load();
+        let table = guard.as_deref().ok_or_else(|| current.no_table())?;
+        let annulus_ring::Route { hash, slot, .. } = table.route(key)?;
+        Ok(Self { guard, hash, slot })
     }
 
     /// The compiled snapshot that this answer is from.
@@ -99,12 +88,6 @@ impl Route {
                 .expect("a checked snapshot has a member for every handle")
         })
     }
-}
-
-#[cold]
-#[inline(never)]
-fn release(guard: Guard<Option<Arc<Lookup>>>) {
-    drop(guard);
 }
 
 /// One thread's handle for loops that look up millions of keys. It caches the table, which saves
