@@ -104,7 +104,7 @@ fn get(address: &str, path: &str) -> std::io::Result<String> {
     Ok(page)
 }
 
-async fn check(address: &str, service: &str) -> Option<ServingStatus> {
+pub async fn check(address: &str, service: &str) -> Option<ServingStatus> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).ok()?;
     let mut client = HealthClient::new(endpoint.timeout(SOON).connect_lazy());
     let response = client

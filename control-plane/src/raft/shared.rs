@@ -65,6 +65,12 @@ impl Shared {
         reader(inner.index, &inner.state)
     }
 
+    /// Copies the state and the shelf at one log index.
+    pub(super) fn copy(&self) -> Inner {
+        let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
+        inner.clone()
+    }
+
     /// The committed feature level. Does not wait for an entry that is being applied.
     pub fn level(&self) -> FeatureLevel {
         self.applied.borrow().level

@@ -1,0 +1,77 @@
+//! `docs/operations/servers.md`.
+
+use super::{
+    deployment::{Deployment, logs},
+    procedure,
+    traffic::Traffic,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: replaces three servers under load"]
+async fn nodes_relays_and_clients_survive_the_replacement_of_every_server() {
+    let mut site = Deployment::with_ring(3).await;
+    let traffic = Traffic::start(&site.cluster).await;
+
+    // Server 1 is dead, 2 is the leader and 3 is a follower when each is replaced.
+    site.wipe(&[1]).await;
+    for (old, new, leader, voters) in [
+        (1, 4, 3, [2, 3, 4]),
+        (2, 5, 2, [3, 4, 5]),
+        (3, 6, 4, [4, 5, 6]),
+    ] {
+        site.follow("Transfer leadership", &[(2, leader)]).await;
+        assert_eq!(site.cluster.leader().await + 1, leader);
+        site.follow("Replace a server", &[(1, old), (4, new)]).await;
+        site.kill(&[old]).await;
+        site.assert_voters(&voters).await;
+        traffic.checkpoint(&site.cluster).await;
+    }
+    site.execute("cluster replace 3 6=cp6:7400").await;
+    site.assert_voters(&[4, 5, 6]).await;
+
+    // Only servers that were in no initial configuration can deliver these epochs.
+    site.join("n4", "z1").await;
+    traffic.checkpoint(&site.cluster).await;
+    traffic.verify().await;
+    site.cluster.nobody_panicked();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: seven server changes under load"]
+async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one() {
+    let mut site = Deployment::with_ring(1).await;
+    let traffic = Traffic::start(&site.cluster).await;
+
+    for id in 2..=5 {
+        site.follow("Add a server", &[(4, id)]).await;
+        site.assert_voters(&[1, 2, 3, 4, 5][..id]).await;
+        traffic.checkpoint(&site.cluster).await;
+    }
+    for id in [1, 2] {
+        site.follow("Remove a server", &[(4, id)]).await;
+        site.wipe(&[id]).await;
+        traffic.checkpoint(&site.cluster).await;
+    }
+    site.serve(2, 2, "").await;
+    site.run("cluster add 2=cp2:7400")
+        .await
+        .refused(&["removed"]);
+    site.kill(&[2, 3]).await;
+    site.run("cluster remove 4").await.refused(&["quorum"]);
+
+    for line in procedure::commands("Change a server's address", &[]) {
+        if line.contains("set-address") {
+            let hint = format!("annulus cluster set-address 3 {}", site.address(9));
+            logs(&site.cluster.servers[8], &[&hint]).await;
+        }
+        site.execute(&line).await;
+    }
+    site.assert_voters(&[3, 4, 5]).await;
+
+    // The quorum now depends on the moved server.
+    site.kill(&[4]).await;
+    site.join("n4", "z1").await;
+    traffic.checkpoint(&site.cluster).await;
+    traffic.verify().await;
+    site.cluster.nobody_panicked();
+}
