@@ -38,9 +38,10 @@ mod tests {
         let ms = Duration::from_millis;
         let ceilings = |running| {
             let mut pauses = Pauses::new((ms(100), ms(1_000)));
-            [0, 100, 400, 800, 20_000].map(|waited| pauses.next_ceiling(ms(waited), running))
+            [0, 100, 400, 800, 20_000]
+                .map(|waited| pauses.next_ceiling(ms(waited), running).as_millis())
         };
-        assert_eq!(ceilings(true), [50, 50, 50, 100, 1_000].map(ms));
-        assert_eq!(ceilings(false), [100, 200, 400, 800, 1_000].map(ms));
+        assert_eq!(ceilings(true), [50, 50, 50, 100, 1_000]);
+        assert_eq!(ceilings(false), [100, 200, 400, 800, 1_000]);
     }
 }
