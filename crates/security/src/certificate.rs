@@ -1,0 +1,67 @@
+//! Reads fields of an X.509 certificate. Verification is left to rustls.
+
+use std::time::SystemTime;
+
+use humantime::format_rfc3339_seconds;
+use x509_cert::{
+    TbsCertificate,
+    der::Decode as _,
+    ext::pkix::{SubjectAltName, name::GeneralName},
+};
+
+use crate::{Identity, identity::SCHEME};
+
+pub(crate) struct Certificate(pub TbsCertificate);
+
+impl Certificate {
+    pub fn parse(der: &[u8]) -> Result<Self, String> {
+        x509_cert::Certificate::from_der(der)
+            .map(|parsed| Self(parsed.tbs_certificate))
+            .map_err(|error| format!("malformed certificate: {error}"))
+    }
+
+    pub fn expires_at(&self) -> SystemTime {
+        self.0.validity.not_after.to_system_time()
+    }
+
+    pub fn check_dates(&self) -> Result<(), String> {
+        let start = self.0.validity.not_before.to_system_time();
+        if SystemTime::now() < start {
+            let start = format_rfc3339_seconds(start);
+            return Err(format!("the certificate is not valid until {start}"));
+        }
+        check_expiry(self.expires_at())
+    }
+
+    pub fn identity(&self) -> Result<Identity, String> {
+        let extension = self
+            .0
+            .get::<SubjectAltName>()
+            .map_err(|error| format!("malformed subject alternative names: {error}"))?;
+        let names = extension.iter().flat_map(|(_, names)| &names.0);
+        let uris: Vec<_> = names
+            .filter_map(|name| match name {
+                GeneralName::UniformResourceIdentifier(uri) => Some(uri.as_str()),
+                _ => None,
+            })
+            .filter(|uri| uri.starts_with(SCHEME))
+            .collect();
+        match uris[..] {
+            [uri] => uri
+                .parse()
+                .map_err(|error| format!("the certificate has an {error}")),
+            _ => Err(format!(
+                "the certificate has {} URI SANs of the form {SCHEME}ROLE/NAME, expected 1",
+                uris.len()
+            )),
+        }
+    }
+}
+
+pub(crate) fn check_expiry(expires_at: SystemTime) -> Result<(), String> {
+    if SystemTime::now() > expires_at {
+        let end = format_rfc3339_seconds(expires_at);
+        return Err(format!("the certificate expired at {end}"));
+    }
+    Ok(())
+}

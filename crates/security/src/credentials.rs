@@ -1,0 +1,192 @@
+//! One consistent version of the CA bundle, certificate and key.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
+
+use tokio_rustls::rustls::{
+    self, ClientConfig, RootCertStore,
+    client::{Resumption, WebPkiServerVerifier},
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+
+use crate::{Error, Identity, certificate::Certificate};
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Paths of the PEM files that a process authenticates with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// One or more trusted root certificates.
+    pub ca: PathBuf,
+    /// The process's certificate, followed by any intermediates.
+    pub cert: PathBuf,
+    /// Its unencrypted private key: PKCS #8, PKCS #1 or SEC 1.
+    pub key: PathBuf,
+}
+
+impl TlsFiles {
+    /// `ca.crt`, `NAME.crt` and `NAME.key` in `dir`.
+    #[must_use]
+    pub fn in_dir(dir: impl AsRef<Path>, name: &str) -> Self {
+        let dir = dir.as_ref();
+        Self {
+            ca: dir.join("ca.crt"),
+            cert: dir.join(format!("{name}.crt")),
+            key: dir.join(format!("{name}.key")),
+        }
+    }
+}
+
+#[derive(PartialEq, Eq)]
+pub(crate) struct Contents {
+    roots: Vec<CertificateDer<'static>>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+impl Contents {
+    pub fn read(files: &TlsFiles) -> Result<Self, Error> {
+        Ok(Self {
+            roots: read_certificates(&files.ca)?,
+            chain: read_certificates(&files.cert)?,
+            key: read_key(&files.key)?,
+        })
+    }
+}
+
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
+    // Errors show the path, which must not be a key that was pasted into the setting.
+    if path.to_string_lossy().contains("-----BEGIN") {
+        return Err(Error::NotAPath);
+    }
+    let unreadable = |error| Error::file(path, format!("cannot read the file: {error}"));
+    let metadata = fs::metadata(path).map_err(unreadable)?;
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+        return Err(Error::file(
+            path,
+            "expected a regular file of at most 1 MiB",
+        ));
+    }
+    fs::read(path).map_err(unreadable)
+}
+
+/// Returns at least one certificate. PEM errors can quote the file, so they are not passed on.
+pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    CertificateDer::pem_slice_iter(&read(path)?)
+        .collect::<Result<Vec<_>, _>>()
+        .ok()
+        .filter(|certificates| !certificates.is_empty())
+        .ok_or_else(|| Error::file(path, "expected one or more PEM certificates"))
+}
+
+pub(crate) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
+    PrivateKeyDer::from_pem_slice(&read(path)?)
+        .map_err(|_| Error::file(path, "expected an unencrypted PEM private key"))
+}
+
+pub(crate) struct Credentials {
+    pub contents: Contents,
+    /// Increases when the CA bundle changes.
+    pub trust_version: u64,
+    pub certificate: Certificate,
+    pub identity: Identity,
+    pub ca_expires_at: SystemTime,
+    pub key: Arc<CertifiedKey>,
+    pub client: Arc<ClientConfig>,
+    pub server_verifier: Arc<WebPkiServerVerifier>,
+    pub client_verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl Credentials {
+    pub fn new(
+        files: &TlsFiles,
+        contents: Contents,
+        previous: Option<&Self>,
+    ) -> Result<Self, Error> {
+        let certificate = Certificate::parse(&contents.chain[0])
+            .map_err(|error| Error::file(&files.cert, error))?;
+        let identity = certificate
+            .identity()
+            .map_err(|error| Error::file(&files.cert, error))?;
+        #[allow(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, but is a much smaller build than aws-lc"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let key =
+            CertifiedKey::from_der(contents.chain.clone(), contents.key.clone_key(), &provider)
+                .map(Arc::new)
+                .map_err(|error| key_error(files, &error))?;
+
+        let (roots, ca_expires_at) =
+            root_store(&contents.roots).map_err(|error| Error::file(&files.ca, error))?;
+        let server_verifier =
+            WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+                .build()
+                .map_err(|error| Error::file(&files.ca, error))?;
+        // Given hints, some clients withhold a certificate from another CA, which hides the cause.
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+            .clear_root_hint_subjects()
+            .build()
+            .map_err(|error| Error::file(&files.ca, error))?;
+
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("ring supports TLS 1.3")
+            .with_webpki_verifier(server_verifier.clone())
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
+        client.alpn_protocols = vec![b"h2".to_vec()];
+        client.resumption = Resumption::disabled();
+
+        let trust_version = previous.map_or(0, |old| {
+            old.trust_version + u64::from(old.contents.roots != contents.roots)
+        });
+        Ok(Self {
+            contents,
+            trust_version,
+            certificate,
+            identity,
+            ca_expires_at,
+            key,
+            client: Arc::new(client),
+            server_verifier,
+            client_verifier,
+        })
+    }
+}
+
+/// The trusted roots and their earliest expiry.
+fn root_store(
+    roots: &[CertificateDer<'static>],
+) -> Result<(Arc<RootCertStore>, SystemTime), String> {
+    let mut store = RootCertStore::empty();
+    let mut expiries = Vec::new();
+    for root in roots {
+        expiries.push(Certificate::parse(root)?.expires_at());
+        store.add(root.clone()).map_err(|error| error.to_string())?;
+    }
+    let earliest = expiries.into_iter().min().ok_or("no certificate")?;
+    Ok((Arc::new(store), earliest))
+}
+
+fn key_error(files: &TlsFiles, error: &rustls::Error) -> Error {
+    match error {
+        rustls::Error::InconsistentKeys(_) => Error::file(
+            &files.key,
+            format!("the key does not match {}", files.cert.display()),
+        ),
+        rustls::Error::InvalidCertificate(error) => {
+            Error::file(&files.cert, format!("unsupported certificate: {error}"))
+        }
+        _ => Error::file(
+            &files.key,
+            "expected an RSA (2048 to 4096 bits), ECDSA (P-256, P-384) or Ed25519 key",
+        ),
+    }
+}

@@ -1,0 +1,142 @@
+//! The listening side: authentication, authorization and limits.
+
+mod accept;
+mod authorize;
+mod connections;
+mod quota;
+mod report;
+mod request;
+mod verifier;
+
+use std::{fmt, io, sync::Arc};
+
+use axum::middleware::{from_fn, map_request};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use prometheus_client::registry::Registry;
+use tokio::net::TcpStream;
+use tonic::service::Routes;
+
+pub use self::accept::Connection;
+use self::{connections::Connections, quota::Quotas, report::Report};
+use crate::{Limits, Tls};
+
+/// Connections for tonic's `serve_with_incoming`.
+pub type Incoming = BoxStream<'static, io::Result<Connection>>;
+
+/// Protects one gRPC listener. Use [`Self::incoming`] and [`Self::routes`] together.
+///
+/// Without TLS, which is the default, it admits everything and applies no limits.
+#[derive(Clone, Default)]
+pub struct Gate(Option<Arc<Shared>>);
+
+struct Shared {
+    tls: Tls,
+    limits: Limits,
+    ring: Option<String>,
+    connections: Connections,
+    quotas: Quotas,
+    report: Report,
+}
+
+impl Gate {
+    /// The gate of a server or relay.
+    #[must_use]
+    pub fn new(tls: Option<Tls>, limits: Limits) -> Self {
+        Self::build(tls, limits, None)
+    }
+
+    /// The gate of a data node of `ring`.
+    #[must_use]
+    pub fn for_ring(tls: Option<Tls>, limits: Limits, ring: &str) -> Self {
+        Self::build(tls, limits, Some(ring.to_owned()))
+    }
+
+    fn build(tls: Option<Tls>, limits: Limits, ring: Option<String>) -> Self {
+        Self(tls.map(|tls| {
+            Arc::new(Shared {
+                tls,
+                limits,
+                ring,
+                connections: Connections::default(),
+                quotas: Quotas::new(limits),
+                report: Report::new(),
+            })
+        }))
+    }
+
+    /// The credentials, if TLS is configured.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.0.as_ref().map(|gate| &gate.tls)
+    }
+
+    /// Performs handshakes concurrently. While the returned stream exists, the gate closes the
+    /// connections of peers that are revoked, expired or no longer trusted.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn incoming(
+        &self,
+        sockets: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
+    ) -> Incoming {
+        match &self.0 {
+            Some(gate) => accept::incoming(gate.clone(), sockets.boxed()),
+            None => sockets.map_ok(accept::unchecked).boxed(),
+        }
+    }
+
+    /// Applies the policy to `routes`. Call it last: a service added later is not protected.
+    #[must_use]
+    pub fn routes(&self, routes: Routes) -> Routes {
+        self.routes_with(routes, &[])
+    }
+
+    /// As [`Self::routes`], and lets the ring's clients and nodes call `data_services`, which are
+    /// full names such as `greeter.Greeter`.
+    #[must_use]
+    pub fn routes_with(&self, routes: Routes, data_services: &[&str]) -> Routes {
+        let router = routes.into_axum_router();
+        let Some(gate) = self.0.clone() else {
+            let layer =
+                map_request(|request| std::future::ready(accept::expose_addresses(request)));
+            return router.layer(layer).into();
+        };
+        let services: Arc<[String]> = data_services.iter().map(|&name| name.to_owned()).collect();
+        let layer = from_fn(move |request, next| {
+            authorize::serve(
+                gate.clone(),
+                services.clone(),
+                accept::expose_addresses(request),
+                next,
+            )
+        });
+        router.layer(layer).into()
+    }
+
+    /// Adds expiry, handshake and denial metrics, if TLS is configured.
+    pub fn register(&self, registry: &mut Registry) {
+        report::register(self, registry);
+    }
+
+    /// The number of calls refused since startup.
+    #[must_use]
+    pub fn denied_calls(&self) -> u64 {
+        self.0
+            .as_ref()
+            .map_or(0, |gate| gate.report.denied_total.get())
+    }
+
+    /// The number of established plaintext connections. Zero if TLS is not configured.
+    #[must_use]
+    pub fn plaintext_connections(&self) -> usize {
+        self.0
+            .as_ref()
+            .map_or(0, |gate| gate.connections.plaintext())
+    }
+}
+
+impl fmt::Debug for Gate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Gate").field(&self.tls()).finish()
+    }
+}

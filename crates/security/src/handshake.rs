@@ -1,0 +1,175 @@
+//! The outcome of a handshake: an authenticated peer, or a failure that names its cause.
+
+use std::{
+    io,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use tokio_rustls::rustls::{
+    self, AlertDescription as Alert, CertificateError, CommonState,
+    client::danger::ServerCertVerifier as _,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+};
+
+use crate::{
+    Error, Identity, Role, Tls,
+    certificate::{Certificate, check_expiry},
+    credentials::Credentials,
+};
+
+pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, Error> {
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+        .map_err(|_| Error::invalid("host", host, "a DNS name or an IP address, without a port"))
+}
+
+pub(crate) fn check_role(identity: &Identity, roles: &[Role]) -> Result<(), String> {
+    if roles.contains(&identity.role()) {
+        return Ok(());
+    }
+    let expected = Role::list(roles);
+    Err(format!(
+        "wrong role: the certificate is for {identity}, expected role {expected}"
+    ))
+}
+
+/// The other end of an established connection.
+pub(crate) struct Peer {
+    pub identity: std::sync::Arc<Identity>,
+    expires_at: SystemTime,
+    chain: Vec<CertificateDer<'static>>,
+    /// The version of the CA bundle that last verified `chain`.
+    trust_version: AtomicU64,
+}
+
+impl Peer {
+    pub fn new(session: &CommonState, verified_by: &Credentials) -> Result<Self, String> {
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        let certificate = Certificate::parse(chain.first().ok_or("no certificate")?)?;
+        Ok(Self {
+            identity: certificate.identity()?.into(),
+            expires_at: certificate.expires_at(),
+            chain,
+            trust_version: verified_by.trust_version.into(),
+        })
+    }
+
+    /// Checks for revocation, expiry and a removed CA. `dialed` is `None` if the peer is a client.
+    pub fn revalidate(&self, tls: &Tls, dialed: Option<&ServerName<'_>>) -> Result<(), String> {
+        tls.check_revocation(&self.identity)?;
+        check_expiry(self.expires_at)?;
+        let current = tls.current();
+        if self.trust_version.load(Relaxed) != current.trust_version {
+            let (leaf, rest, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
+            let verified = match dialed {
+                Some(name) => current
+                    .server_verifier
+                    .verify_server_cert(leaf, rest, name, &[], now)
+                    .map(drop),
+                None => current
+                    .client_verifier
+                    .verify_client_cert(leaf, rest, now)
+                    .map(drop),
+            };
+            verified.map_err(|error| Failure::from(&error).message)?;
+            self.trust_version.store(current.trust_version, Relaxed);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) struct Failure {
+    /// The metric label.
+    #[cfg_attr(not(feature = "server"), expect(dead_code))]
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Failure {
+    pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            reason,
+            message: message.into(),
+        }
+    }
+
+    fn of_certificate(error: &CertificateError) -> Self {
+        let date = |time: &UnixTime| {
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()))
+        };
+        match error {
+            CertificateError::ExpiredContext { not_after, .. } => Self::new(
+                "expired",
+                format!("the peer's certificate expired at {}", date(not_after)),
+            ),
+            CertificateError::NotValidYetContext { not_before, .. } => Self::new(
+                "not_yet_valid",
+                format!(
+                    "the peer's certificate is not valid until {}",
+                    date(not_before)
+                ),
+            ),
+            // Another CA with the same subject shows as a bad signature.
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::new(
+                "unknown_ca",
+                "the peer's certificate is signed by an unknown CA",
+            ),
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+                Self::new("wrong_host", format!("wrong host: {error}"))
+            }
+            _ => Self::new(
+                "bad_certificate",
+                format!("the peer's certificate is unusable: {error}"),
+            ),
+        }
+    }
+
+    fn of_alert(alert: Alert) -> Self {
+        let cause = match alert {
+            Alert::CertificateExpired => "expired or not yet valid",
+            Alert::UnknownCA | Alert::DecryptError => "unknown CA",
+            Alert::BadCertificate => "wrong host, or otherwise invalid",
+            Alert::UnsupportedCertificate => "wrong extended key usage",
+            _ => return Self::new("protocol", format!("the peer sent the alert {alert:?}")),
+        };
+        Self::new(
+            "rejected_by_peer",
+            format!("the peer rejected our certificate: {cause}"),
+        )
+    }
+}
+
+impl From<&rustls::Error> for Failure {
+    fn from(error: &rustls::Error) -> Self {
+        match error {
+            rustls::Error::InvalidCertificate(error) => Self::of_certificate(error),
+            rustls::Error::AlertReceived(alert) => Self::of_alert(*alert),
+            rustls::Error::NoCertificatesPresented => {
+                Self::new("no_certificate", "the peer sent no certificate")
+            }
+            rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => Self::new(
+                "plaintext",
+                "the peer answered in plaintext; it does not use TLS on this port",
+            ),
+            rustls::Error::PeerIncompatible(_) => {
+                Self::new("protocol", format!("{error}; TLS 1.3 is required"))
+            }
+            _ => Self::new("protocol", error.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        match error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+        {
+            Some(error) => error.into(),
+            None => Self::new(
+                "closed",
+                format!("the peer closed the connection ({})", error.kind()),
+            ),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Mutual TLS, roles and per-caller limits.
+//!
+//! A certificate carries an [`Identity`]. [`Tls`] holds a process's credentials, reloads them and
+//! dials with them. `Gate` (feature `server`) accepts connections, applies the [`policy`] and
+//! passes a [`Caller`] to each handler. `Authority` (feature `issue`) issues certificates.
+
+mod caller;
+mod certificate;
+mod credentials;
+mod dial;
+mod error;
+#[cfg(feature = "server")]
+mod gate;
+mod handshake;
+mod identity;
+#[cfg(feature = "issue")]
+mod issue;
+mod limits;
+pub mod policy;
+mod stream;
+mod tls;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use caller::{CALLER_HEADER, Caller};
+pub use credentials::TlsFiles;
+pub use dial::{Expect, handshake_failure};
+pub use error::Error;
+#[cfg(feature = "server")]
+pub use gate::{Connection, Gate, Incoming};
+pub use identity::{Identity, Role};
+#[cfg(feature = "issue")]
+pub use issue::{Authority, CA_VALIDITY, CERT_VALIDITY, Issued};
+pub use limits::Limits;
+pub use tls::{Mode, Tls};
+pub use tokio_rustls::{self, rustls};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,136 @@
+//! Which roles may call each RPC. An RPC that is not listed is denied.
+
+use crate::Role::{self, Admin, Client, Node, Operator, Server, Viewer};
+
+/// How an RPC treats an identity that is limited to some rings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The RPC concerns no ring.
+    Any,
+    /// The RPC concerns the whole cluster, so a limited identity is denied.
+    Cluster,
+    /// The handler checks the ring or filters its response.
+    Handler,
+    /// Field 1 of the request names the ring.
+    RingInField1,
+    /// Field 2 of the request names the ring.
+    RingInField2,
+    /// Every ring in a `WatchRequest` must be covered.
+    WatchedRings,
+    /// The ring of the serving node must be covered.
+    NodeRing,
+}
+
+/// The access rule of one RPC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Policy {
+    /// The roles that may call it.
+    pub roles: &'static [Role],
+    /// The effect of a ring limit.
+    pub scope: Scope,
+    /// Whether it counts toward the mutation rate.
+    pub mutation: bool,
+    /// Whether the gate receives the whole request first, to limit it and to read its ring.
+    pub buffered: bool,
+}
+
+impl Policy {
+    /// Whether `role` may call the RPC.
+    #[must_use]
+    pub fn allows(&self, role: Role) -> bool {
+        self.roles.contains(&role)
+    }
+}
+
+const EVERYONE: &[Role] = &Role::ALL;
+const VIEWERS: &[Role] = &[Viewer, Operator, Admin, Server];
+const OPERATORS: &[Role] = &[Operator, Admin];
+
+/// Nodes are included because they forward misrouted requests.
+pub(crate) const DATA: Policy = unbuffered(&[Client, Node], Scope::NodeRing);
+
+const fn read(roles: &'static [Role], scope: Scope) -> Policy {
+    Policy {
+        roles,
+        scope,
+        mutation: false,
+        buffered: true,
+    }
+}
+
+const fn change(roles: &'static [Role], scope: Scope) -> Policy {
+    Policy {
+        mutation: true,
+        ..read(roles, scope)
+    }
+}
+
+const fn unbuffered(roles: &'static [Role], scope: Scope) -> Policy {
+    Policy {
+        buffered: false,
+        ..read(roles, scope)
+    }
+}
+
+/// The rule for a path such as `/annulus.v1.Admin/JoinNode`.
+#[must_use]
+pub fn lookup(path: &str) -> Option<Policy> {
+    Some(match split(path)? {
+        ("annulus.v1.Admin", method) => admin(method)?,
+        ("annulus.v1.Watch", "Watch") => read(EVERYONE, Scope::WatchedRings),
+        ("annulus.v1.Watch", "ReportApplied") => read(EVERYONE, Scope::RingInField1),
+        ("annulus.v1.Link", "Open") => unbuffered(&[Node], Scope::Handler),
+        ("annulus.v1.Link", "ConfirmPermit") => read(&[Node], Scope::RingInField1),
+        (
+            "annulus.v1.Raft",
+            "Append" | "Vote" | "PreVote" | "InstallSnapshot" | "TransferLeader" | "Propose"
+            | "Enlist" | "ReadIndex" | "Inspect",
+        ) => unbuffered(&[Server], Scope::Cluster),
+        (
+            "annulus.v1.Peer",
+            "Pull" | "Tail" | "Digest" | "FencedTail" | "Sift" | "Leaves" | "Compare" | "Shadow"
+            | "Identify" | "ReadBatch",
+        )
+        | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
+            unbuffered(&[Node], Scope::NodeRing)
+        }
+        ("annulus.kv.v1.Kv", "Get" | "Put" | "Delete" | "Batch") => DATA,
+        ("grpc.health.v1.Health", "Check" | "List" | "Watch") => read(EVERYONE, Scope::Any),
+        (
+            "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
+            "ServerReflectionInfo",
+        ) => unbuffered(EVERYONE, Scope::Any),
+        _ => return None,
+    })
+}
+
+fn admin(method: &str) -> Option<Policy> {
+    Some(match method {
+        "GetSnapshot" => read(EVERYONE, Scope::RingInField1),
+        "GetClusterStatus" | "GetUpgradeStatus" | "ListRings" => read(VIEWERS, Scope::Handler),
+        "GetRing" => read(VIEWERS, Scope::RingInField2),
+        "OkToRestart" | "GetSlotsAtRisk" | "ListChanges" | "WaitChange" | "ListPlans"
+        | "GetPlan" | "ExplainRange" | "ExplainChange" | "WhyKept" | "ListEpochs"
+        | "GetRecovery" => read(VIEWERS, Scope::RingInField1),
+
+        "ListAudit" => read(OPERATORS, Scope::Handler),
+        "CreateRing" | "FoundRing" | "JoinNode" | "DrainNode" | "ReplaceNode" | "RemoveNode"
+        | "SetWeight" | "SetZone" | "DrainZone" | "SetReplication" | "ConvertRing"
+        | "PinRanges" | "UnpinRanges" | "MaintainNode" | "AbortChange" | "SettleTransition"
+        | "PauseRing" | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness"
+        | "DeleteRing" | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan"
+        | "AdoptRing" => change(OPERATORS, Scope::RingInField2),
+
+        "ListRevoked" => read(&[Admin], Scope::Cluster),
+        "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"
+        | "ReplaceServer" | "SetServerAddress" | "TransferLeadership" | "SaveBackup"
+        | "RevokeIdentity" | "RestoreIdentity" => change(&[Admin], Scope::Cluster),
+        _ => return None,
+    })
+}
+
+/// The service and method of a path.
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    path.strip_prefix('/')?.split_once('/')
+}

@@ -1,0 +1,260 @@
+//! A process's current credentials and revocation list.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    str::FromStr,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant, SystemTime},
+};
+
+use tokio::sync::watch;
+use tokio_rustls::rustls::{client::verify_server_name, server::ParsedCertificate};
+
+use crate::{
+    Error, Identity, Role, TlsFiles,
+    credentials::{Contents, Credentials},
+    handshake, lock,
+};
+
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The stages of moving a plaintext cluster to TLS, with one rolling restart each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// Accepts TLS and unrestricted plaintext, and dials plaintext.
+    Accept,
+    /// Accepts TLS and unrestricted plaintext, and dials TLS.
+    Prefer,
+    /// Uses only TLS.
+    #[default]
+    Require,
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Accept => "accept",
+            Self::Prefer => "prefer",
+            Self::Require => "require",
+        })
+    }
+}
+
+impl FromStr for Mode {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text {
+            "accept" => Ok(Self::Accept),
+            "prefer" => Ok(Self::Prefer),
+            "require" => Ok(Self::Require),
+            _ => Err(Error::invalid(
+                "TLS mode",
+                text,
+                "accept, prefer or require",
+            )),
+        }
+    }
+}
+
+/// Credentials that follow their files, and the revoked identities. Clones share both.
+///
+/// The files are read again on use, at most twice a second. An unusable replacement is logged,
+/// and the previous credentials stay in use.
+#[derive(Clone)]
+pub struct Tls(Arc<Shared>);
+
+struct Shared {
+    files: TlsFiles,
+    mode: Mode,
+    loaded: Mutex<Loaded>,
+    /// Held during a reload, so that a slow disk blocks only one thread.
+    last_read: Mutex<Instant>,
+    revoked: watch::Sender<BTreeSet<String>>,
+}
+
+struct Loaded {
+    credentials: Arc<Credentials>,
+    error: Option<Error>,
+}
+
+impl Tls {
+    /// Loads the files in [`Mode::Require`].
+    ///
+    /// # Errors
+    /// An unreadable or malformed file, a mismatched key, or a certificate without an identity.
+    pub fn load(files: TlsFiles) -> Result<Self, Error> {
+        Self::load_with_mode(files, Mode::Require)
+    }
+
+    /// Loads the files.
+    ///
+    /// # Errors
+    /// As for [`Self::load`].
+    pub fn load_with_mode(files: TlsFiles, mode: Mode) -> Result<Self, Error> {
+        let credentials = Arc::new(Credentials::new(&files, Contents::read(&files)?, None)?);
+        Ok(Self(Arc::new(Shared {
+            files,
+            mode,
+            loaded: Mutex::new(Loaded {
+                credentials,
+                error: None,
+            }),
+            last_read: Mutex::new(Instant::now()),
+            revoked: watch::Sender::default(),
+        })))
+    }
+
+    /// The migration stage.
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.0.mode
+    }
+
+    /// The source files.
+    #[must_use]
+    pub fn files(&self) -> &TlsFiles {
+        &self.0.files
+    }
+
+    /// The identity in the current certificate.
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        self.current().identity.clone()
+    }
+
+    /// When the current certificate expires.
+    #[must_use]
+    pub fn expires_at(&self) -> SystemTime {
+        self.current().certificate.expires_at()
+    }
+
+    /// The earliest expiry in the CA bundle.
+    #[must_use]
+    pub fn ca_expires_at(&self) -> SystemTime {
+        self.current().ca_expires_at
+    }
+
+    /// Why the files on disk are not in use, if the last reload failed.
+    #[must_use]
+    pub fn reload_error(&self) -> Option<String> {
+        self.reload_if_stale();
+        lock(&self.0.loaded).error.as_ref().map(Error::to_string)
+    }
+
+    /// Reads the files now.
+    ///
+    /// # Errors
+    /// As for [`Self::load`], or the new certificate is outside its validity period.
+    pub fn reload(&self) -> Result<(), Error> {
+        self.reload_locked(&mut lock(&self.0.last_read))
+    }
+
+    /// Checks that the certificate suits a listener with one of `roles`, reached at `host`.
+    ///
+    /// # Errors
+    /// It has another role, is outside its validity period or does not cover `host`.
+    pub fn check_listener(&self, roles: &[Role], host: Option<&str>) -> Result<(), Error> {
+        let current = self.current();
+        let unusable = |problem| Error::file(&self.0.files.cert, problem);
+        handshake::check_role(&current.identity, roles).map_err(unusable)?;
+        current.certificate.check_dates().map_err(unusable)?;
+        let Some(host) = host else { return Ok(()) };
+        let name = handshake::server_name(host)?;
+        ParsedCertificate::try_from(&current.key.cert[0])
+            .and_then(|parsed| verify_server_name(&parsed, &name))
+            .map_err(|error| unusable(handshake::Failure::from(&error).message))
+    }
+
+    /// Replaces the revoked identities, each written `ROLE/NAME`. Their connections are closed.
+    pub fn set_revoked(&self, identities: impl IntoIterator<Item = String>) {
+        let new = identities.into_iter().collect();
+        self.0
+            .revoked
+            .send_if_modified(|current| std::mem::replace(current, new) != *current);
+    }
+
+    /// The revoked identities, sorted.
+    #[must_use]
+    pub fn revoked(&self) -> Vec<String> {
+        self.0.revoked.borrow().iter().cloned().collect()
+    }
+
+    /// Subscribes to the revoked identities.
+    #[must_use]
+    pub fn watch_revoked(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.0.revoked.subscribe()
+    }
+
+    pub(crate) fn check_revocation(&self, identity: &Identity) -> Result<(), String> {
+        if self.0.revoked.borrow().contains(identity.principal()) {
+            return Err(format!("identity {identity} is revoked"));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn current(&self) -> Arc<Credentials> {
+        self.reload_if_stale();
+        lock(&self.0.loaded).credentials.clone()
+    }
+
+    pub(crate) fn reload_if_stale(&self) {
+        if let Ok(mut last_read) = self.0.last_read.try_lock()
+            && last_read.elapsed() >= RELOAD_INTERVAL
+        {
+            // A failure is logged and kept for `reload_error`.
+            let _ = self.reload_locked(&mut last_read);
+        }
+    }
+
+    fn reload_locked(&self, last_read: &mut Instant) -> Result<(), Error> {
+        let result = self.replace_if_changed();
+        *last_read = Instant::now();
+        let previous = std::mem::replace(&mut lock(&self.0.loaded).error, result.clone().err());
+        if let Err(error) = &result
+            && previous.as_ref() != Some(error)
+        {
+            tracing::error!(%error, "cannot reload the TLS files; keeping the previous ones");
+        }
+        result
+    }
+
+    fn replace_if_changed(&self) -> Result<(), Error> {
+        let files = &self.0.files;
+        let old = lock(&self.0.loaded).credentials.clone();
+        let contents = Contents::read(files)?;
+        if contents == old.contents {
+            return Ok(());
+        }
+        let new = Credentials::new(files, contents, Some(&old))?;
+        new.certificate
+            .check_dates()
+            .map_err(|error| Error::file(&files.cert, error))?;
+        let expires = humantime::format_rfc3339_seconds(new.certificate.expires_at());
+        tracing::info!(identity = %new.identity, %expires, "reloaded the TLS files");
+        lock(&self.0.loaded).credentials = Arc::new(new);
+        Ok(())
+    }
+}
+
+impl PartialEq for Tls {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Tls {}
+
+// Reloads and revocations replace whole values, so a panic cannot expose a partial update.
+impl std::panic::UnwindSafe for Tls {}
+impl std::panic::RefUnwindSafe for Tls {}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("files", &self.0.files)
+            .field("mode", &self.0.mode)
+            .finish_non_exhaustive()
+    }
+}

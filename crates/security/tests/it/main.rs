@@ -1,0 +1,9 @@
+//! The gate and the dialer over loopback connections.
+#![cfg(test)]
+
+mod access;
+mod certificates;
+mod handshakes;
+mod limits;
+mod rotation;
+mod support;

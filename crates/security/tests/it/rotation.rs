@@ -1,0 +1,90 @@
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
+
+use annulus_security::{CERT_VALIDITY, Issued, Limits, Tls};
+
+use crate::support::*;
+
+fn install(tls: &Tls, issued: &Issued) {
+    fs::write(&tls.files().cert, &issued.cert_pem).unwrap();
+    fs::write(&tls.files().key, &issued.key_pem).unwrap();
+}
+
+#[tokio::test]
+async fn the_ca_changes_without_a_restart() {
+    let (old, new) = (Pki::new(), Pki::new());
+    let tls = old.tls("server/s");
+    let server = Server::with(tls.clone());
+    let old_client = old.tls("viewer/old");
+    let mut stream = watch(&server.dial(&old_client)).await.unwrap();
+
+    let both = [old.ca.certificate_pem(), new.ca.certificate_pem()].concat();
+    fs::write(&tls.files().ca, both).unwrap();
+    install(&tls, &new.issue("server/s"));
+    let new_client = new.tls("viewer/new");
+    for client in [&new_client, &old_client] {
+        until(async || watch(&server.dial(client)).await.is_ok()).await;
+    }
+
+    fs::write(&tls.files().ca, new.ca.certificate_pem()).unwrap();
+    assert!(bounded(stream.message()).await.is_err());
+    assert!(
+        call(&server.dial(&old_client), WATCH)
+            .await
+            .contains("unknown CA")
+    );
+    assert_eq!(call(&server.dial(&new_client), WATCH).await, "viewer/new");
+}
+
+#[tokio::test]
+async fn an_unusable_replacement_leaves_the_old_certificate_in_use() {
+    let pki = Pki::new();
+    let tls = pki.tls("server/s");
+    let server = Server::with(tls.clone());
+    let good = pki.issue("server/next");
+    for (issued, problem) in [
+        (
+            Issued {
+                cert_pem: good.cert_pem[..100].into(),
+                ..good.clone()
+            },
+            "PEM",
+        ),
+        (
+            Issued {
+                key_pem: pki.issue("server/s").key_pem,
+                ..good.clone()
+            },
+            "does not match",
+        ),
+        (
+            pki.issue_until("server/s", SystemTime::now() - CERT_VALIDITY),
+            "expired",
+        ),
+    ] {
+        install(&tls, &issued);
+        assert!(tls.reload().unwrap_err().to_string().contains(problem));
+        server.wait_for_metric("tls_reload_failed 1").await;
+        assert_eq!(
+            call(&server.dial(&pki.tls("viewer/v")), WATCH).await,
+            "viewer/v"
+        );
+    }
+    install(&tls, &good);
+    server.wait_for_metric("tls_reload_failed 0").await;
+    assert_eq!(tls.identity().name(), "next");
+}
+
+#[tokio::test]
+async fn expiry_closes_a_stream_and_the_channel_reconnects_with_the_new_certificate() {
+    let pki = Pki::new();
+    let server = pki.server(Limits::default());
+    let tls = pki.load(&pki.issue_until("viewer/old", SystemTime::now() + Duration::from_secs(4)));
+    let channel = server.dial(&tls);
+    let mut stream = watch(&channel).await.unwrap();
+    install(&tls, &pki.issue("viewer/new"));
+    assert!(bounded(stream.message()).await.is_err());
+    until(async || call(&channel, WATCH).await == "viewer/new").await;
+}
