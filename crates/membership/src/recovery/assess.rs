@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use annulus_ring::{
-    Checksum, Epoch, Generation, Incarnation, NodeId, RingName, SessionId, Slot, Step, TransitionId,
+    Checksum, Epoch, Generation, Incarnation, Member, NodeId, RingName, SessionId, Slot, Step,
+    TransitionId,
 };
 
 use super::{HeldView, MAX_COUNTER, Mark, Standing, cannot_adopt, clock_generation, commit};
@@ -56,6 +57,8 @@ pub struct Assessment {
     pub transition: Option<(TransitionId, Step)>,
     /// Slots for which absent nodes alone form a write quorum.
     pub slots_at_risk: usize,
+    /// One sentence for each member whose state, zone or weight differs.
+    changed_members: Vec<String>,
     /// The state to adopt, with its counters at the highest known values.
     ring: RingState,
 }
@@ -111,6 +114,7 @@ pub fn assess(
         servers: known.map(Mark::of).unwrap_or_default(),
         newest,
         reported: reported.into_iter().collect(),
+        changed_members: known.map_or_else(Vec::new, |known| changed_members(known, &ring)),
         added: only_in(Some(&ring), known),
         removed: only_in(known, Some(&ring)),
         slots_changed,
@@ -206,6 +210,29 @@ fn only_in(ring: Option<&RingState>, other: Option<&RingState>) -> Vec<NodeId> {
         .collect()
 }
 
+fn changed_members(known: &RingState, ring: &RingState) -> Vec<String> {
+    let facts = |one: &Member| {
+        [
+            one.state.to_string(),
+            format!("in zone {}", one.zone),
+            format!("at weight {}", one.weight),
+        ]
+    };
+    let mut lines = Vec::new();
+    for (node, new) in &ring.members {
+        if let Some(old) = known.members.get(node)
+            && old.incarnation == new.incarnation
+        {
+            let changed = facts(old)
+                .into_iter()
+                .zip(facts(new))
+                .filter(|(old, new)| old != new);
+            lines.extend(changed.map(|(old, new)| format!("{node} was {old} and is now {new}")));
+        }
+    }
+    lines
+}
+
 /// How many slots have other replicas, and how many another owner.
 fn changed_slots(known: Option<&RingState>, ring: &RingState) -> (usize, usize) {
     // Handles are reused, so they cannot be compared across epochs.
@@ -254,6 +281,7 @@ impl Assessment {
                 .map(|node| format!("{node} was removed")),
         );
         lines.extend(self.added.iter().map(|node| format!("{node} was added")));
+        lines.extend_from_slice(&self.changed_members);
         for (count, what) in [
             (self.slots_changed, "have other replicas"),
             (self.owners_changed, "have another owner"),

@@ -172,6 +172,18 @@ fn adoption_continues_from_the_layout_that_nodes_hold() {
 }
 
 #[test]
+fn differences_name_a_drained_node_that_still_retains_copies() {
+    let mut world = cluster();
+    let state = world.state.clone().restored(NOW_MS);
+    world.drain("a").unwrap();
+    world.run_until("grace", |world| !world.ring_state().retained.is_empty());
+    assert_eq!(
+        assessed(&state, &world, "b").differences()[0],
+        "a was active and is now draining"
+    );
+}
+
+#[test]
 fn a_second_restore_is_newer_even_if_the_clock_went_back() {
     let (backup, mut world) = outdated_backup();
     let sleeper = report(&world, "e");
