@@ -165,12 +165,12 @@ impl Node {
         self.aside = aside;
     }
 
-    /// The disk is emptied; somebody kept the directory with the `living` birth, or the last one.
-    pub fn empty_disk(&mut self, birth: Birth, living: Option<Birth>) {
+    /// The disk is emptied; somebody kept the directory with the `living` incarnation, or the last one.
+    pub fn empty_disk(&mut self, birth: Birth, living: Option<Incarnation>) {
         let mut old = self.clone();
         let older = old.aside.take();
         self.start_anew(birth);
-        let lives = |node: &Self| Some(node.registration.birth) == living;
+        let lives = |node: &Self| Some(node.incarnation) == living;
         self.aside = older
             .filter(|older| lives(older) && !lives(&old))
             .or_else(|| Some(Box::new(old)));

@@ -308,10 +308,10 @@ pub const VERBS: &[Verb] = &[
     },
 ];
 
-/// The birth of the directory that is registered now.
-fn living(world: &World, id: &NodeId) -> Option<Birth> {
+/// The incarnation that is registered now.
+fn living(world: &World, id: &NodeId) -> Option<Incarnation> {
     let registered = world.ring_state()?.registered(id)?;
-    Some(registered.birth)
+    Some(registered.incarnation)
 }
 
 fn any_letter(world: &World, chance: &mut Rng) -> Option<String> {
