@@ -111,7 +111,14 @@ fn restore(world: &mut World, _: Words<'_>) {
         .flatten()
         .any(|node| node.adopted > truth.epoch);
     let current = &world.state.rings[&name];
-    if is_ahead || current.converted > truth.epoch {
+    // A node whose removal is lost may have discarded its directory. It is then an absent member, but the
+    // checkers need every member's directory.
+    let is_discarded = truth.members.values().any(|member| {
+        world.nodes[&member.node_id]
+            .life(member.incarnation)
+            .is_none()
+    });
+    if is_ahead || is_discarded || current.converted > truth.epoch {
         return;
     }
     let view = source.map(|ring| view(world, ring));
