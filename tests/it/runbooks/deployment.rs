@@ -8,11 +8,12 @@ use annulus_tests::{
     command::Ran,
     judge::Recorder,
     process::Process,
-    wait::{until, until_true},
+    wait::until,
 };
 use serde_json::Value;
 
 use super::{RING, procedure};
+use crate::daemons::check;
 
 const HOSTS: usize = 9;
 
@@ -98,12 +99,16 @@ impl Deployment {
         self.spawn(&line).await;
     }
 
-    /// Starts a host's server with its previous arguments, and waits until it listens.
+    /// Starts a host's server with its previous arguments, and waits until it responds.
     pub async fn start(&mut self, host: usize) {
         let address = self.address(host).to_owned();
         self.cluster.servers[host - 1].start();
-        let listens = || std::net::TcpStream::connect(&address).is_ok();
-        until_true(SOON, format!("cp{host} to listen"), listens).await;
+        until(SOON, format!("cp{host} to be live"), || async {
+            check(&address, "liveness")
+                .await
+                .ok_or_else(|| self.cluster.servers[host - 1].tail())
+        })
+        .await;
         self.cluster.endpoints.push(address);
     }
 
