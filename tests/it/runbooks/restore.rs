@@ -122,7 +122,9 @@ async fn a_backup_from_before_a_join_and_a_drain_is_restored_twice() {
     site.follow("Restore a backup", &[]).await;
     let differences = reports(&site, &[]).await["differences"].to_string();
     assert!(
-        differences.contains("n4 was added") && differences.contains("32 slot"),
+        differences.contains("n4 was added")
+            && differences.contains("n1 was")
+            && differences.contains("32 slot"),
         "{differences}"
     );
     recover_ring(&mut site, &traffic, &before).await;

@@ -165,12 +165,19 @@ impl Node {
         self.aside = aside;
     }
 
+    /// A node may not know its incarnation yet, and a recovered ring may not know its directory ID.
+    pub fn is(&self, registered: Option<(Birth, Incarnation)>) -> bool {
+        registered.is_some_and(|(birth, incarnation)| {
+            self.registration.birth == birth || self.incarnation == incarnation
+        })
+    }
+
     /// The disk is emptied; somebody kept the directory with the `living` incarnation, or the last one.
-    pub fn empty_disk(&mut self, birth: Birth, living: Option<Incarnation>) {
+    pub fn empty_disk(&mut self, birth: Birth, living: Option<(Birth, Incarnation)>) {
         let mut old = self.clone();
         let older = old.aside.take();
         self.start_anew(birth);
-        let lives = |node: &Self| Some(node.incarnation) == living;
+        let lives = |node: &Self| node.is(living);
         self.aside = older
             .filter(|older| lives(older) && !lives(&old))
             .or_else(|| Some(Box::new(old)));

@@ -308,10 +308,10 @@ pub const VERBS: &[Verb] = &[
     },
 ];
 
-/// The incarnation that is registered now.
-fn living(world: &World, id: &NodeId) -> Option<Incarnation> {
+/// The directory that is registered now.
+fn living(world: &World, id: &NodeId) -> Option<(Birth, Incarnation)> {
     let registered = world.ring_state()?.registered(id)?;
-    Some(registered.incarnation)
+    Some((registered.birth, registered.incarnation))
 }
 
 fn any_letter(world: &World, chance: &mut Rng) -> Option<String> {

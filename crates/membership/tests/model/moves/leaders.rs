@@ -264,13 +264,12 @@ fn says_hello(world: &mut World) {
 /// The node runs, with the directory of its living registration.
 fn comes_back(world: &mut World, id: &NodeId) {
     let registered = world.ring_state().and_then(|ring| ring.registered(id));
-    let living = registered.map(|living| living.incarnation);
+    let living = registered.map(|living| (living.birth, living.incarnation));
     let facts = registered.map(|living| (living.zone.clone(), living.weight));
     let (number, node) = (world.fresh_id(), world.nodes.get_mut(id));
     let Some(node) = node else { return };
     node.runs = true;
-    let aside = node.aside.as_ref().map(|aside| aside.incarnation);
-    if living.is_some() && aside == living {
+    if node.aside.as_ref().is_some_and(|aside| aside.is(living)) {
         node.restore();
     }
     // Its operator edits the agent's file too.
