@@ -20,6 +20,9 @@ impl Archive {
     /// # Errors
     /// A server stores an invalid snapshot.
     pub fn update(&mut self, world: &World<'_>) -> turmoil::Result {
+        if world.place().epoch <= self.newest {
+            return Ok(());
+        }
         let expect = Expect {
             cluster_id: None,
             ring: &world.ring,

@@ -84,6 +84,13 @@ impl Cluster {
         }
     }
 
+    pub fn run_for(&mut self, time: Duration) {
+        let end = self.world.sim.elapsed() + time;
+        self.wait("time to pass", |world| {
+            (world.sim.elapsed() >= end).then_some(())
+        });
+    }
+
     pub fn wait_for_writes(&mut self, count: u64) {
         let writes = |world: &World<'_>| world.desk.with(|notes| notes.writes);
         let wanted = writes(&self.world) + count;

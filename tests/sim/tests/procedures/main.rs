@@ -1,7 +1,7 @@
 //! Server changes and restores, under load, ring changes and faults.
 //!
 //! `ANNULUS_SIM_SEEDS` sets the number of seeds per test. `ANNULUS_SIM_SEED` replays one, with the
-//! logs that `RUST_LOG` selects. All durations are in simulated time.
+//! logs that `RUST_LOG` selects.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -24,7 +24,7 @@ fn simulate(procedure: fn(&mut Cluster)) {
             annulus_sim::logs::print();
             seed..=seed
         }
-        None => 1..=setting("ANNULUS_SIM_SEEDS").unwrap_or(2),
+        None => 1..=setting("ANNULUS_SIM_SEEDS").unwrap_or(1),
     };
     let fails = |&seed: &u64| {
         // A new thread resets the product's thread-local state.

@@ -55,7 +55,8 @@ fn restore(cluster: &mut Cluster, backup: &Backup, id: u64, clock: Wrong) {
 
     let routing = world.held().len();
     world.add_client();
-    cluster.wait_for_writes(10);
+    // A node that restarts now serves only after adoption, so faults can stop all writes.
+    cluster.run_for(Duration::from_secs(2));
     assert_eq!(
         cluster.world.held().len(),
         routing,
@@ -96,6 +97,9 @@ fn adopt(cluster: &mut Cluster, absent: Vec<String>) -> Generation {
         "{status:?}"
     );
     assert!(snapshot.epoch > routed, "epoch {routed} can be reissued");
+    cluster.run_for(Duration::from_secs(1));
+    // A client that has found no leader stays with a leaderless server for up to a minute.
+    cluster.world.vacate(HOSTS[2]);
     cluster.wait("clients to leave the old history", |world| {
         world
             .held()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError};
-use annulus_control_plane::raft::MemoryStorage;
+use annulus_control_plane::raft::{MemoryStorage, Node, NodeConfig, Storage, testing::Log};
 use annulus_proto::v1::ServerChangeResponse;
 use annulus_sim::net::endpoint;
 
@@ -44,6 +44,22 @@ fn replace(cluster: &mut Cluster, old: u64, id: u64, host: &'static str) {
     change(cluster, "replace", host, async move |admin| {
         admin.replace_server(old, id, &endpoint(host)).await
     });
+}
+
+#[tokio::test]
+async fn a_joining_server_restarts_with_a_vote_and_no_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = Log::open(dir.path(), 4).unwrap();
+    log.vote(2, 1).await.unwrap();
+    log.close().await;
+    let start = Node::start(NodeConfig::new(
+        4,
+        Storage::Directory(dir.path().to_owned()),
+    ));
+    let started = tokio::time::timeout(Duration::from_secs(30), start).await;
+    let node = started.expect("startup hangs").unwrap();
+    assert!(node.standing().servers.is_empty());
+    node.shutdown().await;
 }
 
 #[test]
