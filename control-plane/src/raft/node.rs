@@ -478,9 +478,10 @@ impl fmt::Debug for Node {
 impl Inner {
     /// Waits for raft's first report: before it, a server of a cluster looks like one of none.
     async fn reported(&self) -> Result<(), String> {
+        // Not `is_initialized`: a joining server can hold a vote before it has any membership.
         let initialised = self
             .raft
-            .is_initialized()
+            .with_raft_state(|state| state.membership_state.effective().nodes().next().is_some())
             .await
             .map_err(|error| error.to_string())?;
         let mut metrics = self.raft.metrics();
