@@ -39,7 +39,7 @@ impl Channels {
         if let Some(channel) = open.get(endpoint) {
             return Ok(channel.clone());
         }
-        let channel = self.dial.channel(endpoint)?;
+        let channel = self.dial.node_channel(endpoint)?;
         if open.len() >= KEPT {
             open.clear();
         }

@@ -13,6 +13,7 @@ use crate::{
     config::{Builder, Config},
     current::{Current, EpochRef},
     deadline::Deadline,
+    dial::Dial,
     endpoints::Endpoints,
     error::{ConfigError, Error, LookupError},
     file::Followed,
@@ -37,6 +38,7 @@ struct Shared {
     board: Arc<Board>,
     chance: Arc<Chance>,
     endpoints: Endpoints,
+    dial: Dial,
     /// The newest epoch that a data node was seen at and that somebody wants here.
     wanted: watch::Sender<Epoch>,
     _stop: DropGuard,
@@ -70,6 +72,7 @@ impl Client {
         let board = Arc::new(Board::default());
         let chance = Arc::new(Chance::new(config.seed));
         let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&chance));
+        let dial = config.dial.clone();
         let wanted = watch::Sender::new(Epoch(0));
         let stop = CancellationToken::new();
 
@@ -105,6 +108,7 @@ impl Client {
             board,
             chance,
             endpoints,
+            dial,
             wanted,
             _stop: stop.drop_guard(),
         };
@@ -117,6 +121,18 @@ impl Client {
     #[must_use]
     pub fn ring(&self) -> &RingName {
         self.shared.current.ring()
+    }
+
+    /// Adapts `dial` to this ring's data nodes. If this client uses TLS, a [`Dial::tcp`] does too.
+    #[must_use]
+    pub fn node_dial(&self, dial: Dial) -> Dial {
+        dial.inherit_tls(&self.shared.dial).for_nodes(self.ring())
+    }
+
+    /// The newest list of revoked identities, once a server has sent one.
+    #[must_use]
+    pub fn revocations(&self) -> watch::Receiver<Option<annulus_proto::v1::Revocations>> {
+        self.shared.dial.revocations()
     }
 
     /// Copies the servers that another client of the same cluster has learned. A new client can

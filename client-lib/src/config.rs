@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use annulus_proto::convert::MAX_WATCHER_BYTES;
 use annulus_ring::{ClusterId, Endpoint, Epoch, RingName};
+use annulus_security::Tls;
 use tokio::sync::watch;
 
 use crate::{client::Client, dial::Dial, error::ConfigError};
@@ -179,9 +180,16 @@ impl Builder {
         self
     }
 
-    /// Replaces how connections are made.
+    /// Connects with mutual TLS, to servers and to data nodes. To share credentials among several
+    /// clients, pass clones of one [`Dial::tls`] to [`Self::dial`] instead.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.change.dial = Dial::tls(*self.change.dial.settings(), tls);
+        self
+    }
+
+    /// Replaces how connections are made. A [`Dial::tcp`] keeps any TLS that is already set.
     pub fn dial(mut self, dial: Dial) -> Self {
-        self.change.dial = dial;
+        self.change.dial = dial.inherit_tls(&self.change.dial);
         self
     }
 

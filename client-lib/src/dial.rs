@@ -2,8 +2,14 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use annulus_ring::Endpoint;
+use annulus_proto::v1;
+use annulus_ring::{Endpoint, RingName};
+use annulus_security::{Expect, Mode, Tls};
+use tokio::sync::watch;
 use tonic::transport::{self, Channel};
+
+/// A server that many clients reconnect to at once needs time for their TLS handshakes.
+const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// Bounds of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,19 +47,39 @@ pub struct DialError {
 
 type Make = dyn Fn(transport::Endpoint) -> Channel + Send + Sync;
 
+#[derive(Clone)]
+enum Transport {
+    Tcp,
+    Tls(Tls),
+    Custom(Arc<Make>),
+}
+
 /// A function from an address to a channel, passed in wherever this library (and the agent)
 /// opens a connection, so that a test can replace the network.
 #[derive(Clone)]
 pub struct Dial {
     settings: DialSettings,
-    make: Arc<Make>,
+    transport: Transport,
+    expect: Option<Expect>,
+    /// Shared by clones, so that a stream from a lagging server cannot undo a revocation.
+    revocations: watch::Sender<Option<v1::Revocations>>,
 }
 
 impl Dial {
     /// Plain TCP.
     #[must_use]
     pub fn tcp(settings: DialSettings) -> Self {
-        Self::new(settings, |address| address.connect_lazy())
+        Self::over(Transport::Tcp, settings)
+    }
+
+    /// Mutual TLS. Make one per cluster and clone it: it tracks that cluster's revocations.
+    ///
+    /// A peer's certificate must name the dialed host and have the right role: a server for
+    /// [`Self::channel`], a server or relay for [`Self::snapshot_channel`], and a node for
+    /// [`crate::Channels`]. [`Self::expecting`] overrides the role.
+    #[must_use]
+    pub fn tls(settings: DialSettings, tls: Tls) -> Self {
+        Self::over(Transport::Tls(tls), settings)
     }
 
     /// Another network: `make` gets the address with every setting of `settings` on it, and
@@ -63,10 +89,88 @@ impl Dial {
         settings: DialSettings,
         make: impl Fn(transport::Endpoint) -> Channel + Send + Sync + 'static,
     ) -> Self {
+        Self::over(Transport::Custom(Arc::new(make)), settings)
+    }
+
+    fn over(transport: Transport, settings: DialSettings) -> Self {
         Self {
             settings,
-            make: Arc::new(make),
+            transport,
+            expect: None,
+            revocations: watch::Sender::default(),
         }
+    }
+
+    /// Sets the identity that peers must have. Has no effect without TLS.
+    #[must_use]
+    pub fn expecting(mut self, expect: Expect) -> Self {
+        self.expect = Some(expect);
+        self
+    }
+
+    /// A copy that expects the data nodes of `ring`.
+    #[must_use]
+    pub fn for_nodes(&self, ring: &RingName) -> Self {
+        self.clone().expecting(Expect::NodeOf(ring.to_string()))
+    }
+
+    /// The credentials, if TLS is configured.
+    #[must_use]
+    pub fn credentials(&self) -> Option<&Tls> {
+        match &self.transport {
+            Transport::Tls(tls) => Some(tls),
+            Transport::Tcp | Transport::Custom(_) => None,
+        }
+    }
+
+    /// The connect timeout, plus 5 s if connections start with a TLS handshake.
+    #[must_use]
+    pub fn setup_timeout(&self) -> Duration {
+        let connect = self.settings.connect_timeout;
+        match self.credentials().map(Tls::mode) {
+            None | Some(Mode::Accept) => connect,
+            Some(Mode::Prefer | Mode::Require) => connect.saturating_add(HANDSHAKE_ALLOWANCE),
+        }
+    }
+
+    /// Enforces `list` unless a newer one is known. Clients and agents call this once they have
+    /// checked the sender's cluster.
+    pub fn learn_revocations(&self, list: &v1::Revocations) {
+        let order = |list: &v1::Revocations| (list.history, list.version);
+        self.revocations.send_if_modified(|known| {
+            if known
+                .as_ref()
+                .is_some_and(|known| known == list || order(list) < order(known))
+            {
+                return false;
+            }
+            if let Some(tls) = self.credentials() {
+                tls.set_revoked(list.identities.iter().cloned());
+            }
+            *known = Some(list.clone());
+            true
+        });
+    }
+
+    /// The newest revocation list that this dialer or a clone has learned.
+    #[must_use]
+    pub fn revocations(&self) -> watch::Receiver<Option<v1::Revocations>> {
+        self.revocations.subscribe()
+    }
+
+    /// Upgrades plain TCP to the TLS of `other`, if it has any.
+    pub(crate) fn inherit_tls(self, other: &Self) -> Self {
+        match (&self.transport, &other.transport) {
+            (Transport::Tcp, Transport::Tls(_)) => Self {
+                settings: self.settings,
+                ..other.clone()
+            },
+            _ => self,
+        }
+    }
+
+    pub(crate) fn node_channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
+        self.connect(endpoint, self.address(endpoint)?, Expect::Node)
     }
 
     /// The bounds in force.
@@ -89,7 +193,7 @@ impl Dial {
     /// [`DialError`] when `endpoint` is no URI's authority, or outside a tokio runtime, in which
     /// the connection lives. Nothing is contacted here.
     pub fn channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
-        self.connect(endpoint, self.address(endpoint)?)
+        self.connect(endpoint, self.address(endpoint)?, Expect::Server)
     }
 
     /// The same for streams of snapshots. One comes in frames of up to 256 KiB instead of 16: that is half of the
@@ -99,13 +203,14 @@ impl Dial {
     /// As [`Self::channel`].
     pub fn snapshot_channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
         let address = self.address(endpoint)?.max_frame_size(1 << 18);
-        self.connect(endpoint, address)
+        self.connect(endpoint, address, Expect::ServerOrRelay)
     }
 
     fn connect(
         &self,
         endpoint: &Endpoint,
         address: transport::Endpoint,
+        default: Expect,
     ) -> Result<Channel, DialError> {
         if tokio::runtime::Handle::try_current().is_err() {
             let why = "not inside a tokio runtime".to_owned();
@@ -114,7 +219,11 @@ impl Dial {
                 why,
             });
         }
-        Ok((self.make)(address))
+        Ok(match &self.transport {
+            Transport::Tcp => address.connect_lazy(),
+            Transport::Tls(tls) => tls.channel(address, self.expect.clone().unwrap_or(default)),
+            Transport::Custom(make) => make(address),
+        })
     }
 
     fn address(&self, endpoint: &Endpoint) -> Result<transport::Endpoint, DialError> {
@@ -143,10 +252,21 @@ impl Default for Dial {
     }
 }
 
+impl From<Option<Tls>> for Dial {
+    /// TLS if given and plain TCP otherwise, with default settings.
+    fn from(tls: Option<Tls>) -> Self {
+        Self::over(
+            tls.map_or(Transport::Tcp, Transport::Tls),
+            DialSettings::default(),
+        )
+    }
+}
+
 impl fmt::Debug for Dial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Dial")
             .field("settings", &self.settings)
+            .field("tls", &self.credentials())
             .finish_non_exhaustive()
     }
 }

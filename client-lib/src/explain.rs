@@ -49,6 +49,15 @@ pub fn never_sent(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
+/// Whether the peer refused the caller's identity. It did not run the request.
+#[must_use]
+pub fn is_denied(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unauthenticated | Code::PermissionDenied
+    )
+}
+
 /// Whether tonic made the status itself, out of a failed connection; a server's has no source.
 pub(crate) fn is_transport(status: &Status) -> bool {
     status.source().is_some()

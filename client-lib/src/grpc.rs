@@ -119,12 +119,12 @@ impl RingChannel {
         Self::with_dial(router, Dial::default())
     }
 
-    /// Dials nodes in another way.
+    /// Dials nodes with `dial`, as adapted by [`crate::Client::node_dial`].
     #[must_use]
     pub fn with_dial(router: Router, dial: Dial) -> Self {
         Self {
+            channels: Channels::new(router.client().node_dial(dial)),
             router,
-            channels: Channels::new(dial),
         }
     }
 

@@ -74,6 +74,7 @@ mod status;
 mod watch;
 
 pub use admin::{AdminClient, AdminConfig, AdminError};
+pub use annulus_security::{self as security, Tls, TlsFiles};
 pub use changes::{Callback, Change, Changes, Ranges, Reason};
 pub use channels::Channels;
 pub use client::Client;

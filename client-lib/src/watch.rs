@@ -283,7 +283,7 @@ impl Watcher {
         };
         // A black hole behind a listening port connects and never answers: the same bound
         // holds for connecting and for the first answer together.
-        let patience = self.config.dial.settings().connect_timeout;
+        let patience = self.config.dial.setup_timeout();
         let stream = match timeout(patience, client.watch(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(answer)) => return End::Broken(answer),
@@ -434,6 +434,9 @@ impl Watcher {
         let held = self.current.held().map_or(found, |held| held.generation);
         if found < held {
             return Some(End::OlderHistory { found, held });
+        }
+        if let Some(revocations) = &list.revocations {
+            self.config.dial.learn_revocations(revocations);
         }
         let version = (list.generation, list.log_index);
         if version >= memory.servers_version {

@@ -17,4 +17,5 @@ mod router;
 mod servers;
 mod stalls;
 mod stub;
+mod tls;
 mod watch;

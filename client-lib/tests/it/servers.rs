@@ -14,6 +14,7 @@ fn servers(cluster: u128, generation: u64, log_index: u64, endpoint: &str) -> Ev
         generation,
         log_index,
         endpoints: vec![endpoint.to_owned()],
+        revocations: None,
     })
 }
 

@@ -12,6 +12,7 @@ use std::{
 
 use annulus_client::Client;
 use annulus_proto::v1;
+use annulus_security::Gate;
 use tokio::{
     net::{TcpListener, TcpSocket},
     sync::mpsc,
@@ -66,11 +67,11 @@ impl Stub {
         listener: TcpListener,
         greeting: impl Fn(&v1::WatchRequest, usize) -> Vec<Event> + Send + Sync + 'static,
     ) -> Self {
-        Self::serve(listener, Box::new(greeting))
+        Self::serve(listener, &Gate::default(), Box::new(greeting))
     }
 
     /// Apart from the above, which is compiled for every greeting.
-    fn serve(listener: TcpListener, greeting: Box<Greeting>) -> Self {
+    pub fn serve(listener: TcpListener, gate: &Gate, greeting: Box<Greeting>) -> Self {
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {
             greeting,
@@ -82,8 +83,8 @@ impl Stub {
         });
         let service = v1::watch_server::WatchServer::new(Handler(Arc::clone(&state)));
         let serving = tonic::transport::Server::builder()
-            .add_service(service)
-            .serve_with_incoming(TcpListenerStream::new(listener));
+            .add_routes(gate.routes(tonic::service::Routes::new(service)))
+            .serve_with_incoming(gate.incoming(TcpListenerStream::new(listener)));
         let server = tokio::spawn(async move { serving.await.unwrap() });
         Self {
             state,
