@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use annulus_ring::Slot;
+use annulus_security::Gate;
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 
@@ -51,6 +52,19 @@ impl Agent {
     /// # Errors
     /// [`AgentError`]: the settings, or the directory (in use, damaged, another node's).
     pub fn start(config: AgentConfig, store: Arc<dyn RangeStore>) -> Result<Self, AgentError> {
+        Self::start_with_gate(config, store, Gate::default())
+    }
+
+    /// As [`Self::start`], and reports the denials and plaintext connections of `gate` to the
+    /// leader. Get it from [`AgentConfig::gate`], and wrap the node's listener in it.
+    ///
+    /// # Errors
+    /// As for [`Self::start`].
+    pub fn start_with_gate(
+        config: AgentConfig,
+        store: Arc<dyn RangeStore>,
+        gate: Gate,
+    ) -> Result<Self, AgentError> {
         config.validate()?;
         let identity = IdentityFile::open(&config.dir, &config.ring, &config.node_id)?;
         let metrics = Arc::new(Metrics::default());
@@ -69,7 +83,7 @@ impl Agent {
         );
         tasks.spawn(
             "control stream",
-            Link::new(shared.clone(), views, directives, orders)
+            Link::new(shared.clone(), gate, views, directives, orders)
                 .run()
                 .boxed(),
         );

@@ -136,7 +136,11 @@ impl Shared {
         if let Some(channel) = channels.get(endpoint) {
             return Ok(channel.clone());
         }
-        let channel = self.config.dial.channel(endpoint)?;
+        let channel = self
+            .config
+            .dial
+            .for_nodes(&self.config.ring)
+            .channel(endpoint)?;
         channels.insert(endpoint.clone(), channel.clone());
         Ok(channel)
     }

@@ -5,5 +5,6 @@ pub(crate) mod monitor;
 mod servers;
 pub(crate) mod stream;
 pub(crate) mod tasks;
+mod tls;
 mod views;
 mod wire;

@@ -14,6 +14,7 @@ use annulus_proto::{
     v1::{self, from_agent, link_client::LinkClient, to_agent},
 };
 use annulus_ring::{ClusterId, Endpoint, FeatureLevel, Incarnation, copies::Held};
+use annulus_security::{Expect, Gate};
 use annulus_util::Backoff;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use tokio::{
@@ -29,6 +30,7 @@ use crate::{
     control::{
         adopt::{Order, StepError},
         servers::Servers,
+        tls,
         views::Views,
         wire::{View, WireError},
     },
@@ -74,6 +76,7 @@ impl Warnings {
 
 pub(crate) struct Link {
     shared: Arc<Shared>,
+    gate: Gate,
     views: watch::Sender<Option<View>>,
     directives: watch::Sender<Option<Arc<Directive>>>,
     orders: mpsc::Sender<Order>,
@@ -136,6 +139,8 @@ enum LinkError {
     Dial(#[from] annulus_client::DialError),
     #[error("{code:?}: {message}")]
     Status { code: tonic::Code, message: String },
+    #[error("{}: {}", .0.name, .0.message)]
+    Denied(v1::Refused),
     #[error("the server closed the control stream")]
     Ended,
     #[error("no message from the server for {0:?}")]
@@ -163,6 +168,11 @@ enum LinkError {
 
 impl From<Status> for LinkError {
     fn from(status: Status) -> Self {
+        if annulus_client::explain::is_denied(&status)
+            && let Some(cause) = annulus_proto::grpc::cause(&status)
+        {
+            return Self::Denied(cause);
+        }
         Self::Status {
             code: status.code(),
             message: annulus_client::explain::status(&status),
@@ -173,6 +183,7 @@ impl From<Status> for LinkError {
 impl Link {
     pub(crate) fn new(
         shared: Arc<Shared>,
+        gate: Gate,
         views: watch::Sender<Option<View>>,
         directives: watch::Sender<Option<Arc<Directive>>>,
         orders: mpsc::Sender<Order>,
@@ -181,6 +192,7 @@ impl Link {
         Self {
             servers: Servers::open(&shared.config.dir, &shared.config.control, cluster_id),
             shared,
+            gate,
             views,
             directives,
             orders,
@@ -311,6 +323,10 @@ impl Link {
                     retry.next_delay()
                 }
                 Err(error) => {
+                    if matches!(error, LinkError::Denied(_)) {
+                        let status = &self.shared.status;
+                        status.send_modify(|status| status.refused = Some(error.to_string()));
+                    }
                     if welcomed {
                         info!(%error, %endpoint, %epoch, "lost the control stream to the leader, reconnecting");
                     } else if failing.is_due(&endpoint) {
@@ -373,6 +389,7 @@ impl Link {
         };
         Ok(v1::Hello {
             lineage: Some(lineage),
+            tls: tls::status(&config.dial, &self.gate),
             ..hello.into()
         })
     }
@@ -380,7 +397,8 @@ impl Link {
     /// One link, from dialling to its end.
     async fn once(&mut self, endpoint: &Endpoint, welcomed: &mut bool) -> Result<End, LinkError> {
         let silence = self.shared.config.silence;
-        let channel = self.shared.config.dial.snapshot_channel(endpoint)?;
+        let dial = self.shared.config.dial.clone().expecting(Expect::Server);
+        let channel = dial.snapshot_channel(endpoint)?;
         let (out, outgoing) = mpsc::channel(16);
         let hello = from_agent::Message::Hello(self.hello().await?);
         let greeted = Moment::now();
@@ -440,6 +458,9 @@ impl Link {
         }
         let outdated = origin.history.max(origin.generation) < history;
         if !outdated {
+            if let Some(revocations) = &origin.revocations {
+                self.shared.config.dial.learn_revocations(revocations);
+            }
             self.servers.learn(found, origin).await;
         }
         Ok(outdated)
@@ -549,6 +570,7 @@ impl Link {
         let mut renew = tokio::time::interval(shared.config.renew);
         renew.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut seq = 0;
+        let mut sent_tls = None;
         let mut probes = FuturesUnordered::new();
         let mut renewals = Renewals::default();
         let mut heard = Instant::now();
@@ -586,7 +608,9 @@ impl Link {
                 _ = renew.tick() => {
                     seq += 1;
                     renewals.sent(seq, Moment::now());
-                    send(out, from_agent::Message::Renew(v1::Renew { seq })).await?;
+                    let tls = tls::status(&shared.config.dial, &self.gate)
+                        .filter(|now| sent_tls.replace(now.clone()).as_ref() != Some(now));
+                    send(out, from_agent::Message::Renew(v1::Renew { seq, tls })).await?;
                 }
                 Some(result) = probes.next() => {
                     if let Some(result) = result {

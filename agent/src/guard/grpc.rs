@@ -75,10 +75,11 @@ impl<S> Guarded<S> {
     /// this node knows, and within the time that the caller gave. Whoever passed it on already is refused.
     ///
     /// Such a request is held in memory, whole: for calls with one message of up to
-    /// [`annulus_client::grpc::MAX_REQUEST_BYTES`].
+    /// [`annulus_client::grpc::MAX_REQUEST_BYTES`]. With TLS, pass the agent's own `dial`; the owner
+    /// then sees this node as the caller.
     #[must_use]
     pub fn forwarding(mut self, dial: Dial) -> Self {
-        self.others = Some(Channels::new(dial));
+        self.others = Some(Channels::new(dial.for_nodes(&self.guard.view().ring)));
         self
     }
 }

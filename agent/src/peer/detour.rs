@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The owner stays the one source of copies, tails and digests, and judges the request as ever: the
-//! member between passes bytes on and vouches for nothing. So a broken cable between two nodes delays
+//! member between passes bytes on and vouches only for the sender's name. So a broken cable between two nodes delays
 //! a change and does not stop it.
 
 use std::{
@@ -85,6 +85,7 @@ impl Service<Request<Body>> for PeerServer {
         let Some(receiver) = request.headers_mut().remove(FOR) else {
             return self.inner.call(request);
         };
+        super::sender::record(&mut request);
         let shared = self.shared.clone();
         Box::pin(async move {
             let passed = pass_on(&shared, &receiver, request).await;

@@ -30,6 +30,7 @@ mod batch;
 pub(crate) mod detour;
 pub(crate) mod fetch;
 pub(crate) mod probe;
+mod sender;
 pub(crate) mod shadow;
 
 /// Most payload bytes of one chunk, unless a single record is larger.
@@ -435,6 +436,7 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<Chunks>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::PullRequest {
             stamp,
             session,
@@ -452,6 +454,7 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn tail(&self, request: Request<v1::TailRequest>) -> Result<Response<Chunks>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::TailRequest {
             stamp,
             session,
@@ -471,6 +474,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::FencedTailRequest>,
     ) -> Result<Response<Chunks>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::FencedTailRequest {
             stamp,
             wave,
@@ -492,6 +496,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::SiftRequest>,
     ) -> Result<Response<Self::SiftStream>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::SiftRequest {
             stamp,
             session,
@@ -518,6 +523,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::ShadowRequest>,
     ) -> Result<Response<v1::ShadowResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::ShadowRequest {
             stamp,
             session,
@@ -536,6 +542,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::LeavesRequest>,
     ) -> Result<Response<v1::LeavesResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::LeavesRequest {
             stamp,
             session,
@@ -563,6 +570,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::CompareRequest>,
     ) -> Result<Response<Self::CompareStream>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::CompareRequest {
             stamp,
             session,
@@ -604,6 +612,7 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::DigestRequest>,
     ) -> Result<Response<v1::DigestResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
         let v1::DigestRequest {
             stamp,
             session,
@@ -629,6 +638,9 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<v1::ReadBatchRequest>,
     ) -> Result<Response<v1::ReadBatchResponse>, Status> {
+        for read in request.get_ref().reads.iter().flat_map(|one| &one.read) {
+            sender::check(&self.shared, &request, batch::stamp(read))?;
+        }
         self.serve_batch(request.into_inner())
             .await
             .map(Response::new)

@@ -50,7 +50,8 @@ pub(crate) async fn run(shared: &Shared, probe: v1::Probe) -> Option<v1::ProbeRe
 async fn dial(shared: &Shared, target: &v1::ProbeTarget, limit: Duration) -> Result<(), String> {
     let endpoint = Endpoint::new(&target.endpoint).map_err(|error| error.to_string())?;
     // A new connection each time: an established one can outlive the listener.
-    let channel = shared.config.dial.channel(&endpoint);
+    let dial = shared.config.dial.for_nodes(&shared.config.ring);
+    let channel = dial.channel(&endpoint);
     let mut client = PeerClient::new(channel.map_err(|error| error.to_string())?);
     let found = timeout(limit, client.identify(v1::IdentifyRequest {}))
         .await

@@ -8,6 +8,7 @@ use std::{
 
 use annulus_client::Dial;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
+use annulus_security::{Gate, Limits, Role};
 
 /// Everything an agent must be told. [`AgentConfig::new`] fills in the defaults.
 #[derive(Clone, Debug)]
@@ -134,6 +135,34 @@ impl AgentConfig {
             tend: Duration::from_secs(1),
             dial: Dial::default(),
         }
+    }
+
+    /// The gate for this node's listener. It shares the TLS of [`Self::dial`], and so enforces the
+    /// revocations that the agent learns. Without TLS it admits every caller.
+    ///
+    /// # Errors
+    /// The certificate has expired, or is not for this node, ring and advertised host.
+    pub fn gate(&self, limits: Limits) -> Result<Gate, annulus_security::Error> {
+        let Some(tls) = self.dial.credentials() else {
+            return Ok(Gate::default());
+        };
+        let host = self
+            .endpoint
+            .as_str()
+            .rsplit_once(':')
+            .map(|(host, _)| host);
+        tls.check_listener(&[Role::Node], host)?;
+        let (identity, node, ring) = (tls.identity(), self.node_id.as_str(), self.ring.as_str());
+        if identity.name() != node || !identity.covers(ring) {
+            return Err(annulus_security::Error::File {
+                path: tls.files().cert.clone(),
+                problem: format!(
+                    "the certificate is for {}, expected node/{node} with access to ring {ring}",
+                    identity.uri()
+                ),
+            });
+        }
+        Ok(Gate::for_ring(Some(tls.clone()), limits, ring))
     }
 
     /// Whether the settings go together.

@@ -11,6 +11,7 @@ use annulus_ring::{
     Layout, Member, MemberState, NodeId, Position, Replication, RingName, Slot, SlotChange,
     SlotTable, Snapshot, Step, Transition, TransitionId, Weight, Zone,
 };
+use annulus_security::{Gate, Limits, Tls};
 use bytes::Bytes;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_stream::{StreamExt, wrappers::TcpListenerStream};
@@ -83,6 +84,8 @@ pub struct Script {
 }
 
 pub struct Leader {
+    /// With a directory for certificates, the leader and its nodes require TLS.
+    certificates: Option<tempfile::TempDir>,
     script: Mutex<Script>,
     reports: watch::Sender<BTreeMap<String, Reported>>,
     changed: watch::Sender<u64>,
@@ -94,6 +97,17 @@ fn handle(node: &str) -> Handle {
 
 impl Leader {
     pub async fn start() -> (Arc<Self>, Endpoint, tokio::task::JoinHandle<()>) {
+        Self::start_with(None).await
+    }
+
+    pub fn credentials(&self, identity: &str) -> Option<Tls> {
+        let dir = self.certificates.as_ref()?;
+        Some(crate::tls::credentials(dir.path(), identity))
+    }
+
+    pub async fn start_with(
+        certificates: Option<tempfile::TempDir>,
+    ) -> (Arc<Self>, Endpoint, tokio::task::JoinHandle<()>) {
         let script = Script {
             epoch: 0,
             previous: Checksum::default(),
@@ -124,6 +138,7 @@ impl Leader {
             lost: Vec::new(),
         };
         let leader = Arc::new(Self {
+            certificates,
             script: Mutex::new(script),
             reports: watch::Sender::default(),
             changed: watch::Sender::new(0),
@@ -137,10 +152,12 @@ impl Leader {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
         let service = link_server::LinkServer::new(Service(self.clone()));
+        let gate = Gate::new(self.credentials("server/leader"), Limits::default());
+        let routes = gate.routes(tonic::service::Routes::new(service));
         let task = tokio::spawn(async move {
-            let server = tonic::transport::Server::builder().add_service(service);
+            let server = tonic::transport::Server::builder().add_routes(routes);
             server
-                .serve_with_incoming(TcpListenerStream::new(listener))
+                .serve_with_incoming(gate.incoming(TcpListenerStream::new(listener)))
                 .await
                 .unwrap();
         });

@@ -29,6 +29,7 @@ mod rules;
 mod shadow;
 mod stories;
 mod take_over;
+mod tls;
 mod transition;
 mod window;
 

@@ -23,6 +23,7 @@ pub struct Node {
     pub dir: Arc<tempfile::TempDir>,
     pub store: Arc<MemoryStore>,
     pub agent: Agent,
+    pub dial: Dial,
     pub guard: EpochGuard,
     /// Replicated writes to it are lost while this is set.
     pub deaf: AtomicBool,
@@ -93,12 +94,18 @@ impl Node {
             config.copy_limits.streams_in = one;
             config.copy_limits.streams_out = one;
         }
+        if let Some(tls) = leader.credentials(&format!("node/{name}")) {
+            config.dial = Dial::tls(settings, tls);
+        }
+        let gate = config.gate(annulus_security::Limits::default()).unwrap();
+        let dial = config.dial.for_nodes(&config.ring);
         let agent = Agent::start(config, store.clone()).unwrap();
-        let service = agent.peer_service();
+        let routes = gate.routes(tonic::service::Routes::new(agent.peer_service()));
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let server = tokio::spawn(async move {
-            let server = tonic::transport::Server::builder().add_service(service);
+            let server = tonic::transport::Server::builder().add_routes(routes);
             server
-                .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)))
+                .serve_with_incoming(gate.incoming(incoming))
                 .await
                 .unwrap();
         });
@@ -111,6 +118,7 @@ impl Node {
             dir,
             store,
             agent,
+            dial,
             guard,
             deaf,
             refused: AtomicU32::new(0),

@@ -22,18 +22,22 @@ pub struct Ring {
 impl Ring {
     /// Agents, of which a and b are founded with slots [a, b] and [b, a].
     pub async fn founded(names: &[&'static str]) -> Self {
-        Self::founded_by(names, &["a", "b"], 2).await
+        Self::founded_by(names, &["a", "b"], 2, None).await
     }
 
     /// The same with many slots, of which all but the first are [b, a]. Nodes copy one at a time.
     pub async fn of_many_ranges(names: &[&'static str], ranges: u32) -> Self {
-        Self::founded_by(names, &["a", "b"], ranges as usize).await
+        Self::founded_by(names, &["a", "b"], ranges as usize, None).await
     }
 
     /// Agents, of which a, b and c are founded with slots [a, b, c] and [b, c, a], w = 2, r = 2;
     /// g is a member without a range.
     pub async fn of_three() -> Self {
-        let ring = Self::founded_by(&["a", "b", "c", "g"], &["a", "b", "c"], 2).await;
+        Self::of_three_with(None).await
+    }
+
+    pub async fn of_three_with(certificates: Option<tempfile::TempDir>) -> Self {
+        let ring = Self::founded_by(&["a", "b", "c", "g"], &["a", "b", "c"], 2, certificates).await;
         let epoch = ring
             .leader
             .publish(|script| script.members = vec!["a", "b", "c", "g"]);
@@ -41,12 +45,17 @@ impl Ring {
         ring
     }
 
-    async fn founded_by(names: &[&'static str], founders: &[&'static str], ranges: usize) -> Self {
+    async fn founded_by(
+        names: &[&'static str],
+        founders: &[&'static str],
+        ranges: usize,
+        certificates: Option<tempfile::TempDir>,
+    ) -> Self {
         let _told = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
             .try_init();
-        let (leader, control, task) = Leader::start().await;
+        let (leader, control, task) = Leader::start_with(certificates).await;
         leader.script().one_by_one = ranges > 2;
         let mut nodes = Vec::new();
         for name in names {

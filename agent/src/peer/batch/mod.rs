@@ -4,7 +4,7 @@
 //! read keeps its own stamp, admission check and result. A slot larger than one chunk, or a peer that
 //! lacks the RPC, uses the per-slot RPC.
 
-use annulus_proto::v1::slot_read::Read;
+use annulus_proto::v1::{PeerStamp, slot_read::Read};
 
 use crate::context::throttle::reads::Kind;
 
@@ -19,5 +19,14 @@ fn kind(read: &Read) -> Kind {
         Read::Pull(_) => Kind::Copy,
         Read::Tail(_) | Read::FencedTail(_) => Kind::Tail,
         Read::Digest(_) => Kind::Digest,
+    }
+}
+
+pub(super) fn stamp(read: &Read) -> Option<&PeerStamp> {
+    match read {
+        Read::Pull(request) => request.stamp.as_ref(),
+        Read::Tail(request) => request.stamp.as_ref(),
+        Read::FencedTail(request) => request.stamp.as_ref(),
+        Read::Digest(request) => request.stamp.as_ref(),
     }
 }
