@@ -23,7 +23,7 @@ pub(crate) use self::batch::Progress;
 use crate::{
     limits::{self, LimitError, MAX_MESSAGE_BYTES},
     pb::{self, kv_client::KvClient as Stub},
-    refused::{Cause, Refused},
+    refused::{Cause, Refused, refused_at_gate},
 };
 
 /// Why a request came to nothing, or may have.
@@ -140,7 +140,7 @@ pub struct KvClientConfig {
     pub deadline: Duration,
     /// Bounds of routing. Default 50 attempts, paused up to 200 ms, within the deadline.
     pub router: RouterConfig,
-    /// How connections to data nodes are made.
+    /// How connections to data nodes are made. The default inherits the ring client's TLS.
     pub dial: Dial,
 }
 
@@ -178,8 +178,8 @@ impl KvClient {
     #[must_use]
     pub fn with_config(client: Client, config: KvClientConfig) -> Self {
         Self {
+            channels: Channels::new(client.node_dial(config.dial)),
             router: Router::new(client, config.router),
-            channels: Channels::new(config.dial),
             deadline: config.deadline,
         }
     }
@@ -389,6 +389,11 @@ fn timeout_ms(deadline: Instant) -> u32 {
 
 /// A call that broke: certainly not made, or perhaps made.
 fn broken(status: &Status) -> CallError {
+    match refused_at_gate(status) {
+        Some(Cause::Unavailable(text)) => return CallError::Unavailable(text.into()),
+        Some(denied) => return CallError::Failed(denied.into()),
+        None => {}
+    }
     let text = explain::status(status).into();
     if explain::never_sent(status) {
         CallError::Unavailable(text)

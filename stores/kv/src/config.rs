@@ -32,7 +32,7 @@ pub struct KvConfig {
     pub copy_limits: CopyLimits,
     /// [`annulus_agent::AgentConfig::shadow_reads`].
     pub shadow_reads: Option<NonZeroU32>,
-    /// How connections are made.
+    /// How connections are made. With [`Dial::tls`], the listener uses the same credentials.
     pub dial: Dial,
     /// For tests: how many ms later this node takes in what is replicated to it, or fetched by it
     /// for a copy that was complete. Default 0.

@@ -1,7 +1,10 @@
 //! Why a node did not serve a request, as a value and as a message.
 
 use annulus_agent::{guard::Refusal, store::StoreError};
+use annulus_client::explain;
+use annulus_proto::{grpc, v1};
 use annulus_ring::{Epoch, NodeId};
+use tonic::{Code, Status};
 
 use crate::{limits::LimitError, pb};
 
@@ -47,7 +50,7 @@ pub enum Cause {
     /// The write was given a position and not acknowledged in time: it may or may not be seen.
     #[error("outcome unknown: {0}")]
     Unknown(String),
-    /// The request breaks a limit.
+    /// The request breaks a limit or an access rule.
     #[error("{name}: {message}")]
     Invalid {
         /// [`LimitError::name`], or another name.
@@ -91,6 +94,15 @@ impl Cause {
     pub(crate) fn at(self, epoch: Epoch) -> Refused {
         Refused { epoch, cause: self }
     }
+}
+
+/// The cause, if the listener's access rules or limits refused a call before it ran.
+pub(crate) fn refused_at_gate(status: &Status) -> Option<Cause> {
+    let v1::Refused { name, message } = grpc::cause(status)?;
+    if explain::is_denied(status) {
+        return Some(Cause::Invalid { name, message });
+    }
+    (status.code() == Code::ResourceExhausted).then_some(Cause::Unavailable(message))
 }
 
 impl From<LimitError> for Cause {

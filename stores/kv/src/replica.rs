@@ -7,6 +7,7 @@ use annulus_agent::{
     store::{Copy, RangeStore, Record},
 };
 use annulus_ring::{Epoch, Generation, Position, SessionId, Slot};
+use annulus_security::Caller;
 use futures::future::join_all;
 use tonic::{Request, Response, Status};
 
@@ -207,7 +208,9 @@ impl Replica for ReplicaService {
         &self,
         request: Request<pb::ReplicateRequest>,
     ) -> Result<Response<pb::ReplicateResponse>, Status> {
+        let caller = Caller::of(&request);
         let request = request.into_inner();
+        caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
         let count = request.items.len();
         if !node.settings.replicate_delay.is_zero() {
@@ -263,7 +266,9 @@ impl Replica for ReplicaService {
         &self,
         request: Request<pb::ConfirmReignRequest>,
     ) -> Result<Response<pb::ConfirmReignResponse>, Status> {
+        let caller = Caller::of(&request);
         let request = request.into_inner();
+        caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
         let astray = node
             .check_addressee(

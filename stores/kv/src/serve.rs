@@ -10,6 +10,7 @@ use std::{
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard};
 use annulus_daemon::HEALTH_SERVICE;
 use annulus_ring::{Endpoint, NameError};
+use annulus_security::{Gate, Limits};
 use futures::{FutureExt, Stream, future::BoxFuture, stream::BoxStream};
 use prometheus_client::registry::Registry;
 use tokio::{
@@ -52,6 +53,12 @@ pub enum StartError {
     /// The agent did not start.
     #[error(transparent)]
     Agent(#[from] AgentError),
+    /// The certificate does not suit this node.
+    #[error(transparent)]
+    Tls(#[from] annulus_security::Error),
+    /// [`Server::start_on`] cannot authenticate connections that it does not accept itself.
+    #[error("Server::start_on does not support TLS; use Server::start")]
+    TlsWithoutListener,
     /// The address is taken, or not this machine's.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -105,10 +112,21 @@ impl Server {
     /// [`StartError`].
     // Boxed, as is the end: with a bare future, every program that awaits it would compile the node again.
     pub fn start(config: KvConfig) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::listen(config).boxed()
+        Self::start_with_limits(config, Limits::default())
     }
 
-    async fn listen(config: KvConfig) -> Result<Self, StartError> {
+    /// As [`Self::start`], with other per-caller limits. They apply only with TLS.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start_with_limits(
+        config: KvConfig,
+        limits: Limits,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::listen(config, limits).boxed()
+    }
+
+    async fn listen(config: KvConfig, limits: Limits) -> Result<Self, StartError> {
         let listen = |address| async move {
             let listening = TcpListener::bind(address).await;
             let listening = listening.and_then(|listener| Ok((listener.local_addr()?, listener)));
@@ -127,9 +145,10 @@ impl Server {
             Some(address) => Some(listen(address).await?.1),
             None => None,
         };
+        let gate = agent_config(&config, endpoint.clone()).gate(limits)?;
         let store = Store::open(&config.dir)?;
-        let incoming = nodelay(listener);
-        let mut server = Self::start_on(&config, endpoint, store, incoming, address)?;
+        let incoming = gate.incoming(nodelay(listener));
+        let mut server = Self::assemble(&config, &gate, endpoint, store, incoming, address)?;
         if let Some(listener) = metrics_listener {
             server.serve_metrics(listener);
         }
@@ -151,15 +170,36 @@ impl Server {
     where
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
+        if config.dial.credentials().is_some() {
+            return Err(StartError::TlsWithoutListener);
+        }
+        Self::assemble(config, &Gate::default(), endpoint, store, incoming, address)
+    }
+
+    fn assemble<IO>(
+        config: &KvConfig,
+        gate: &Gate,
+        endpoint: Endpoint,
+        store: Store,
+        incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
+        address: SocketAddr,
+    ) -> Result<Self, StartError>
+    where
+        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
+    {
         if !config.replicate_delay().is_zero() {
             store.take_repairs_late(config.replicate_delay());
         }
         let found = store.reigns();
         let agent = agent_config(config, endpoint.clone());
-        let agent = Arc::new(Agent::start(agent, Arc::new(store.clone()))?);
+        let agent = Arc::new(Agent::start_with_gate(
+            agent,
+            Arc::new(store.clone()),
+            gate.clone(),
+        )?);
         let (repairer, alarm) = (agent.repairer(), agent.repairer());
         let settings = Settings {
-            dial: config.dial.clone(),
+            dial: config.dial.for_nodes(&config.ring),
             endpoint: Some(endpoint),
             replicate_delay: config.replicate_delay(),
             seal_patience: None,
@@ -172,12 +212,13 @@ impl Server {
         let mut registry = Registry::default();
         agent.metrics().register(&mut registry);
         node.metrics.register(&node.store.stats(), &mut registry);
+        gate.register(registry.sub_registry_with_prefix("annulus"));
         let registry = Arc::new(Mutex::new(registry));
 
         let stop = CancellationToken::new();
         let mut routes = routes(&node);
         routes.add_service(agent.peer_service());
-        let listener = serve(routes, incoming, stop.clone());
+        let listener = serve(routes, gate, incoming, stop.clone());
         let health = &node.health;
         let weak = Arc::downgrade(&agent);
         let is_ready = move || weak.upgrade().is_some_and(|agent| agent.is_ready());
@@ -325,6 +366,7 @@ pub(crate) fn nodelay(listener: TcpListener) -> BoxStream<'static, io::Result<Tc
 /// Serves until `stop`; then takes no more, and gives what is under way a moment to end.
 pub(crate) fn serve<IO>(
     routes: RoutesBuilder,
+    gate: &Gate,
     incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
     stop: CancellationToken,
 ) -> JoinHandle<()>
@@ -345,7 +387,7 @@ where
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
-        .add_routes(routes);
+        .add_routes(gate.routes(routes));
     tokio::spawn(async move {
         let serving = server.serve_with_incoming_shutdown(incoming, stop.cancelled());
         let patience = async {

@@ -14,7 +14,7 @@ use crate::{
     node::Node,
     pb::{self, kv_client::KvClient, kv_server::Kv},
     read::Answer,
-    refused::{Cause, Refused},
+    refused::{Cause, Refused, refused_at_gate},
     wire,
     write::Item,
 };
@@ -253,6 +253,7 @@ impl KvService {
         match tokio::time::timeout_at(patience, answer).await {
             Ok(Ok(response)) => Some(response.into_inner()),
             Ok(Err(status)) if explain::never_sent(&status) => None,
+            Ok(Err(status)) if refused_at_gate(&status).is_some() => None,
             Ok(Err(status)) => unknown(explain::status(&status)),
             Err(_) => unknown("no response".to_owned()),
         }

@@ -1,10 +1,11 @@
 //! The process beside one server: an agent, and the service that other nodes copy from.
 
-use std::{net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
+use std::{fmt, net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, CopyLimits};
 use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
 use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
+use annulus_security::{Gate, Limits, Tls};
 use prometheus_client::{encoding::text, registry::Registry};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -13,13 +14,20 @@ use tonic::{
     transport::{self, server::TcpIncoming},
 };
 
-use crate::store::{OpenError, RedisStore};
+use crate::{
+    server::redact,
+    store::{OpenError, RedisStore},
+};
 
 /// How long open calls may delay a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Concurrent calls on one connection.
+const MAX_STREAMS: u32 = 1_024;
+/// The interval and timeout of HTTP/2 pings.
+const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Settings of one node.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct RedisNodeConfig {
     /// Where it keeps which copies it holds; made when missing. One directory, one server.
     pub dir: PathBuf,
@@ -44,6 +52,23 @@ pub struct RedisNodeConfig {
     pub copy_limits: CopyLimits,
 }
 
+impl fmt::Debug for RedisNodeConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisNodeConfig")
+            .field("dir", &self.dir)
+            .field("ring", &self.ring)
+            .field("node_id", &self.node_id)
+            .field("zone", &self.zone)
+            .field("weight", &self.weight)
+            .field("listen", &self.listen)
+            .field("advertise", &self.advertise)
+            .field("server", &redact(&self.server))
+            .field("control", &self.control)
+            .field("copy_limits", &self.copy_limits)
+            .finish()
+    }
+}
+
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -54,6 +79,9 @@ pub enum StartError {
     /// The agent's directory or settings.
     #[error(transparent)]
     Agent(#[from] AgentError),
+    /// The certificate does not suit this node.
+    #[error(transparent)]
+    Tls(#[from] annulus_security::Error),
     /// The address to listen on.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -86,6 +114,7 @@ pub enum StartError {
 pub struct RedisNode {
     address: SocketAddr,
     agent: Arc<Agent>,
+    gate: Gate,
     health: Health,
     stop: CancellationToken,
     polling: JoinHandle<()>,
@@ -98,18 +127,37 @@ impl RedisNode {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: RedisNodeConfig) -> Result<Self, StartError> {
-        Self::start_boxed(config).await
+        Self::start_boxed(config, None, Limits::default()).await
+    }
+
+    /// As [`Self::start`]. `tls` protects connections to the control plane and between agents, but
+    /// not those to Redis. `limits` apply only with `tls`.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_secure(
+        config: RedisNodeConfig,
+        tls: Option<Tls>,
+        limits: Limits,
+    ) -> Result<Self, StartError> {
+        Self::start_boxed(config, tls, limits).await
     }
 
     /// Boxed, so that the server is compiled and optimized here rather than in each caller.
     #[inline(never)]
     fn start_boxed(
         config: RedisNodeConfig,
+        tls: Option<Tls>,
+        limits: Limits,
     ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
-        Box::pin(Self::listen(config))
+        Box::pin(Self::listen(config, tls, limits))
     }
 
-    async fn listen(config: RedisNodeConfig) -> Result<Self, StartError> {
+    async fn listen(
+        config: RedisNodeConfig,
+        tls: Option<Tls>,
+        limits: Limits,
+    ) -> Result<Self, StartError> {
         let listen = |source| StartError::Listen {
             address: config.listen,
             source,
@@ -125,11 +173,6 @@ impl RedisNode {
             None => Endpoint::new(address.to_string())
                 .map_err(|source| StartError::Address { address, source })?,
         };
-        let store = RedisStore::open(&config.dir, &config.server)?;
-        // A server that is not there would be noticed by the first change otherwise, in its middle.
-        let asked = store.clone();
-        let answered = tokio::task::spawn_blocking(move || asked.ask()).await;
-        answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
         let mut agent = AgentConfig::new(
             config.dir.join("agent"),
             config.ring,
@@ -140,7 +183,18 @@ impl RedisNode {
             config.control,
         );
         agent.copy_limits = config.copy_limits;
-        let agent = Arc::new(Agent::start(agent, Arc::new(store.clone()))?);
+        agent.dial = tls.into();
+        let gate = agent.gate(limits)?;
+        let store = RedisStore::open(&config.dir, &config.server)?;
+        // A server that is not there would be noticed by the first change otherwise, in its middle.
+        let asked = store.clone();
+        let answered = tokio::task::spawn_blocking(move || asked.ask()).await;
+        answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
+        let agent = Arc::new(Agent::start_with_gate(
+            agent,
+            Arc::new(store.clone()),
+            gate.clone(),
+        )?);
         store.follow(agent.guard());
         let stop = CancellationToken::new();
         let health = Health::new(stop.clone());
@@ -151,11 +205,15 @@ impl RedisNode {
         let routes = Routes::new(health.service()).add_service(agent.peer_service());
         let services = [HEALTH_SERVICE, annulus_proto::v1::peer_server::SERVICE_NAME];
         let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-        let server = transport::Server::builder().add_routes(routes);
+        let server = transport::Server::builder()
+            .max_concurrent_streams(MAX_STREAMS)
+            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_timeout(Some(KEEPALIVE))
+            .add_routes(gate.routes(routes));
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let incoming = gate.incoming(annulus_daemon::with_backoff(incoming));
         let stopped = stop.clone();
         let serving = health.spawn("gRPC listener", async move {
-            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-            let incoming = annulus_daemon::with_backoff(incoming);
             let serving = server.serve_with_incoming_shutdown(incoming, stopped.cancelled());
             if let Err(error) = serving.await {
                 tracing::error!(%error, "server stopped");
@@ -164,6 +222,7 @@ impl RedisNode {
         Ok(Self {
             address,
             agent,
+            gate,
             health,
             stop,
             polling,
@@ -187,6 +246,8 @@ impl RedisNode {
     pub fn serve_metrics(&self, listener: TcpListener) {
         let mut registry = Registry::default();
         self.agent.metrics().register(&mut registry);
+        self.gate
+            .register(registry.sub_registry_with_prefix("annulus"));
         let registry = Arc::new(registry);
         annulus_daemon::http::serve(listener, &self.health, move || {
             let mut page = String::new();

@@ -45,7 +45,6 @@ pub struct ServerError {
 }
 
 /// One server, with a few connections to it.
-#[derive(Debug)]
 pub(crate) struct Server {
     /// For people: without user and password.
     url: String,
@@ -55,9 +54,9 @@ pub(crate) struct Server {
 
 struct Kept(Connection);
 
-impl std::fmt::Debug for Kept {
+impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Connection")
+        f.debug_tuple("Server").field(&self.url).finish()
     }
 }
 
@@ -75,10 +74,7 @@ impl Server {
             true => address.to_owned(),
             false => format!("redis://{address}"),
         };
-        let shown = match (url.split_once("://"), url.rsplit_once('@')) {
-            (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),
-            _ => url.clone(),
-        };
+        let shown = redact(&url);
         let client = Client::open(url.as_str()).map_err(|source| ServerError {
             url: shown.clone(),
             doing: "parse its address",
@@ -253,6 +249,26 @@ impl Server {
     }
 }
 
+/// A Redis address without the parts that can hold a password, even if it is malformed.
+pub(crate) fn redact(address: &str) -> String {
+    let (scheme, rest) = address
+        .split_once("://")
+        .filter(|(scheme, _)| !scheme.contains(':'))
+        .unwrap_or(("redis", address));
+    let (rest, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
+    let place = rest.rsplit_once('@').map_or(rest, |(_, place)| place);
+    let after_host = place
+        .rsplit(']')
+        .next()
+        .and_then(|rest| rest.split_once(':'));
+    let has_bad_port =
+        after_host.is_some_and(|(_, port)| !port.chars().all(|c| c.is_ascii_digit() || c == '/'));
+    if has_bad_port || query.contains('@') {
+        return format!("{scheme}://(hidden)");
+    }
+    format!("{scheme}://{place}")
+}
+
 /// The key of the mark that says that `key` was deleted.
 fn gone(key: &[u8]) -> Vec<u8> {
     [GONE_PREFIX, key].concat()
@@ -298,6 +314,23 @@ mod tests {
         assert_eq!(ttl(-1), Some(0));
         assert_eq!(ttl(-2), None, "gone between the two commands");
         assert_eq!(entry(&[Value::Nil, Value::Int(-2)]), None);
+    }
+
+    #[test]
+    fn a_password_is_never_shown() {
+        for address in [
+            "user:secret@host:1",
+            "redis://:secret@host:x",
+            "redis://:secret?secret@host",
+            "redis://user:secret",
+            ":secret://secret@host",
+            "unix:///redis.sock?pass=secret@secret",
+            "unix:///redis.sock?pass=secret",
+        ] {
+            let shown = format!("{:?}", Server::new(address));
+            assert!(!shown.contains("secret"), "{shown}");
+        }
+        assert_eq!(redact("u:secret@[::1]:6379/0"), "redis://[::1]:6379/0");
     }
 
     #[test]

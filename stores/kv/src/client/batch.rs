@@ -19,7 +19,7 @@ use super::{BatchItem, Error, KvClient, WriteOptions, Written, broken, head};
 use crate::{
     limits::{self, MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
     pb,
-    refused::{Cause, Refused},
+    refused::{Cause, Refused, refused_at_gate},
 };
 
 /// Messages under way at once.
@@ -284,6 +284,15 @@ impl KvClient {
         let response = match timeout_at(lot.target.deadline, stub.batch(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
+                if let Some(denied @ Cause::Invalid { .. }) = refused_at_gate(&status) {
+                    return all(count, || {
+                        Came::Over(Error::RefusedWrite {
+                            node: lot.target.node_id.clone(),
+                            endpoint: lot.target.endpoint.clone(),
+                            refused: denied.clone().at(lot.target.stamp.epoch),
+                        })
+                    });
+                }
                 return match broken(&status) {
                     annulus_client::CallError::Unavailable(text) => {
                         all(count, || not_reached(lot, text.to_string()))

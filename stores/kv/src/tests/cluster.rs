@@ -10,6 +10,7 @@ use annulus_ring::{
     Layout, Lookup, Member, MemberState, NodeId, Replication, RingName, Slot, SlotTable, Snapshot,
     Step, Transition, Weight, Zone,
 };
+use annulus_security::{Gate, Limits};
 use futures::Stream;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_stream::{StreamExt, wrappers::WatchStream};
@@ -140,9 +141,16 @@ impl Cluster {
             endpoint: Some(endpoint.clone()),
             ..settings
         };
+        let tls = settings.dial.credentials().cloned();
+        let gate = Gate::for_ring(tls, Limits::default(), self.snapshot.ring.as_str());
         let node = Node::start(guard.clone(), store, settings);
         let stop = CancellationToken::new();
-        let serving = serve::serve(serve::routes(&node), serve::nodelay(listener), stop.clone());
+        let serving = serve::serve(
+            serve::routes(&node),
+            &gate,
+            gate.incoming(serve::nodelay(listener)),
+            stop.clone(),
+        );
         TestNode {
             node,
             guard,
@@ -392,6 +400,11 @@ async fn serve_watch(
     routes.add_service(service);
     (
         endpoint,
-        serve::serve(routes, serve::nodelay(listener), CancellationToken::new()),
+        serve::serve(
+            routes,
+            &Gate::default(),
+            serve::nodelay(listener),
+            CancellationToken::new(),
+        ),
     )
 }

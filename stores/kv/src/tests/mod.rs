@@ -6,3 +6,4 @@ mod older;
 mod overload;
 mod paths;
 mod stories;
+mod tls;

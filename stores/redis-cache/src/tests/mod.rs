@@ -4,6 +4,7 @@
 
 mod entries;
 mod ring;
+mod tls;
 
 use std::{
     net::TcpListener,

@@ -1,0 +1,42 @@
+//! The agent's listener with TLS.
+
+use annulus_client::{Channels, Dial};
+use annulus_proto::v1::{IdentifyRequest, peer_client::PeerClient};
+use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
+use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Tls};
+
+use super::Redis;
+use crate::{CopyLimits, RedisNode, RedisNodeConfig};
+
+#[tokio::test]
+#[ignore = "needs redis-server"]
+async fn a_secure_agent_serves_only_callers_with_a_certificate() {
+    let (redis, dir) = (Redis::start(), tempfile::tempdir().unwrap());
+    let authority = Authority::create(dir.path(), CA_VALIDITY).unwrap();
+    let issued = authority.issue(&"node/n1".parse().unwrap(), &[], CERT_VALIDITY);
+    let tls = Tls::load(issued.unwrap().write(dir.path(), "n1").unwrap()).unwrap();
+    let control = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = RedisNodeConfig {
+        dir: dir.path().join("data"),
+        ring: RingName::new("cache").unwrap(),
+        node_id: NodeId::new("n1").unwrap(),
+        zone: Zone::new("z").unwrap(),
+        weight: Weight::new(100).unwrap(),
+        listen: "127.0.0.1:0".parse().unwrap(),
+        advertise: None,
+        server: redis.address.clone(),
+        control: vec![Endpoint::new(control.local_addr().unwrap().to_string()).unwrap()],
+        copy_limits: CopyLimits::default(),
+    };
+    let node = RedisNode::start_secure(config, Some(tls.clone()), Limits::default());
+    let node = node.await.unwrap();
+    let endpoint = Endpoint::new(node.local_addr().to_string()).unwrap();
+    let identify = async |tls: Option<Tls>| {
+        let channel = Channels::new(Dial::from(tls)).to(&endpoint).unwrap();
+        PeerClient::new(channel).identify(IdentifyRequest {}).await
+    };
+    assert_eq!(identify(Some(tls)).await.unwrap().get_ref().node_id, "n1");
+    let refused = identify(None).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::Unauthenticated);
+    node.shutdown().await;
+}
