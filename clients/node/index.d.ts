@@ -190,6 +190,15 @@ export interface ClientOptions {
   connectTimeoutMs?: number;
   /** Base and cap of the pause between two streams. Default [100, 5,000]. */
   backoffMs?: readonly [base: number, cap: number];
+  /** Enables mutual TLS. */
+  tls?: TlsFiles | null;
+}
+
+/** Paths of PEM files. They are read again for each connection, so they can be rotated. */
+export interface TlsFiles {
+  ca: string;
+  cert: string;
+  key: string;
 }
 
 /** Routes keys of one ring. It keeps the process alive until it is closed. */

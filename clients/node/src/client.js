@@ -3,8 +3,6 @@
 import { EventEmitter, once } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import * as grpc from '@grpc/grpc-js';
-
 import { Current } from './current.js';
 import { Outage, parseEndpoints } from './endpoints.js';
 import { Keep, read } from './keep.js';
@@ -12,6 +10,7 @@ import * as messages from './messages.js';
 import { Refused } from './refused.js';
 import { Servers } from './servers.js';
 import { endpointIsGood, nameIsGood } from './snapshot.js';
+import { HANDSHAKE_MS, openChannel, secureContext } from './tls.js';
 import { Malformed } from './wire.js';
 
 /**
@@ -82,6 +81,7 @@ const DEFAULTS = {
   silenceMs: 15_000,
   connectTimeoutMs: 2_000,
   backoffMs: [100, 5_000],
+  tls: null,
 };
 
 /** Routes keys of one ring. */
@@ -338,14 +338,14 @@ export class Client {
     const asked = { ring: this.#ring, have, watcher: this.#options.name, patient: this.#patient };
     const clusterId = Buffer.from(this.#current.table?.snapshot.clusterId ?? '', 'hex');
     const request = messages.WATCH_REQUEST.encode({ ...asked, clusterId, listServers: true });
-    // The scheme is said, or a host called "unix" would be taken for one.
-    const channel = new grpc.Client(`dns:${endpoint}`, grpc.credentials.createInsecure(), CHANNEL);
+    const { tls, connectTimeoutMs } = this.#options;
+    const channel = openChannel(endpoint, CHANNEL, tls);
     const call = channel.makeServerStreamRequest(WATCH, asIs, asIs, request);
     // The loop below throws what ends the stream. What comes after the loop was left is nobody's.
     call.on('error', () => {});
     const cancel = () => call.cancel();
     this.#closing.signal.addEventListener('abort', cancel);
-    const patience = new Patience(this.#options.connectTimeoutMs, cancel);
+    const patience = new Patience(Math.min(connectTimeoutMs + (tls ? HANDSHAKE_MS : 0), MAX_MS), cancel);
     call.once('metadata', () => {
       this.#endpoint = endpoint;
       patience.extend(this.#options.silenceMs);
@@ -568,5 +568,6 @@ function checked(endpoints, ring, options) {
   needMs('backoffMs, its base', base);
   needMs('backoffMs, its cap', cap);
   if (cap < base || more.length) throw new RangeError('backoffMs: base and cap, the cap not below the base');
+  if (all.tls !== null) secureContext(all.tls);
   return all;
 }

@@ -78,6 +78,15 @@ export async function until(holds, seconds = 60) {
   }
 }
 
+/** Held all at once, so that none is given twice. */
+export async function freeEndpoints(count) {
+  const held = Array.from({ length: count }, () => createServer().listen(0, '127.0.0.1'));
+  await Promise.all(held.map((server) => once(server, 'listening')));
+  const endpoints = held.map((server) => `127.0.0.1:${server.address().port}`);
+  await Promise.all(held.map((server) => new Promise((done) => server.close(done))));
+  return endpoints;
+}
+
 // A port that was free a moment ago.
 const closed = createServer().listen(0, '127.0.0.1');
 await once(closed, 'listening');

@@ -5,13 +5,12 @@ import { execFile, spawn } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { once } from 'node:events';
 import { createWriteStream } from 'node:fs';
-import { createServer } from 'node:net';
 import { join, resolve } from 'node:path';
 import { test } from 'node:test';
 import { isDeepStrictEqual, promisify } from 'node:util';
 
 import { Client } from '../src/index.js';
-import { folderOf, hex64, until } from './common.js';
+import { folderOf, freeEndpoints, hex64, until } from './common.js';
 
 const BINARY = process.env.ANNULUS_BIN && resolve(process.env.ANNULUS_BIN);
 /** Any bytes, and those that text or a C string would spoil. */
@@ -20,15 +19,6 @@ const KEYS = [
   ...['', '\0', 'a\n', '\r\n', 'größe'].map((text) => Buffer.from(text)),
   Buffer.from([0xff, 0xfe]),
 ];
-
-/** Held all at once, so that none is given twice. */
-async function freeEndpoints(count) {
-  const held = Array.from({ length: count }, () => createServer().listen(0, '127.0.0.1'));
-  await Promise.all(held.map((server) => once(server, 'listening')));
-  const endpoints = held.map((server) => `127.0.0.1:${server.address().port}`);
-  await Promise.all(held.map((server) => new Promise((done) => server.close(done))));
-  return endpoints;
-}
 
 /** Runs the binary: processes that stay until the test or `end` ends them, and commands. */
 async function machine(t) {

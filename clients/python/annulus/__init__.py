@@ -5,8 +5,9 @@ from .placement import Placement, Token
 from .refused import REASONS, Refused
 from .snapshot import EpochRef, Member
 from .table import Lookup, NoOwner, Table
+from .tls import Tls
 
 __all__ = [
     "Change", "Client", "EpochRef", "Lookup", "Member", "NoOwner", "NoSnapshot", "REASONS",
-    "Refused", "Stale", "Status", "Table", "Placement", "Token",
+    "Refused", "Stale", "Status", "Table", "Placement", "Token", "Tls",
 ]

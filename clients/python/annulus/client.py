@@ -12,6 +12,7 @@ from .refused import Refused
 from .servers import Servers
 from .snapshot import EpochRef, Expect, endpoint_is_good, name_is_good
 from .table import Lookup, Table
+from .tls import HANDSHAKE_SECONDS, Tls, open_channel
 from .wire import Malformed
 
 _BYE = {
@@ -105,7 +106,7 @@ class Client:
     ``endpoints`` are servers of the control plane, "host:port"; ``directory`` keeps the last two
     good snapshots for a start without them; ``file`` is read once, for use without any server.
     Lookups go on by what is held for as long as it takes, unless ``refuse_after`` (seconds) says
-    that older knowledge must raise ``Stale``. Times are in seconds.
+    that older knowledge must raise ``Stale``. Times are in seconds. ``tls`` enables mutual TLS.
     """
 
     def __init__(
@@ -121,7 +122,11 @@ class Client:
         silence: float = 15.0,
         connect_timeout: float = 2.0,
         backoff: Tuple[float, float] = (0.1, 5.0),
+        tls: Optional[Tls] = None,
     ):
+        if tls is not None and not isinstance(tls, Tls):
+            raise TypeError("tls: expected annulus.Tls(ca, cert, key)")
+        self._tls = tls
         if not name_is_good(ring):
             raise ValueError("%r is not a valid ring name" % ring)
         endpoints = parse_endpoints(endpoints)
@@ -351,11 +356,12 @@ class Client:
         if table is not None:
             request["cluster_id"] = bytes.fromhex(table.snapshot.cluster_id)
             request["have"] = table.place._asdict()  # type: ignore[assignment]
-        with grpc.insecure_channel(endpoint, options) as channel:
+        with open_channel(endpoint, options, self._tls, self._connect_timeout) as channel:
             watch = channel.unary_stream("/annulus.v1.Watch/Watch")
             report = channel.unary_unary("/annulus.v1.Watch/ReportApplied")
             call = self._call = watch(messages.WATCH_REQUEST.encode(request))
-            patience = _Patience(self._connect_timeout, call.cancel)
+            handshake = HANDSHAKE_SECONDS if self._tls else 0
+            patience = _Patience(self._connect_timeout + handshake, call.cancel)
             try:
                 if self._closed.is_set():
                     return _Farewell()

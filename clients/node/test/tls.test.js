@@ -1,0 +1,83 @@
+/** Mutual TLS against a real server and node. Needs ANNULUS_BIN. */
+
+import assert from 'node:assert/strict';
+import { execFileSync, spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { copyFileSync, readFileSync } from 'node:fs';
+import { join, resolve } from 'node:path';
+import { test } from 'node:test';
+import { inspect } from 'node:util';
+
+import { Client } from '../src/index.js';
+import { folderOf, freeEndpoints, until } from './common.js';
+
+const BINARY = process.env.ANNULUS_BIN && resolve(process.env.ANNULUS_BIN);
+const flagsOf = (name) => `--tls-ca ours/ca.crt --tls-cert ours/${name}.crt --tls-key ours/${name}.key`;
+
+async function cluster(t) {
+  const processes = [];
+  const cwd = await folderOf(t, () => Promise.all(processes.map((one) => one.kill('SIGKILL') && once(one, 'exit'))));
+  const run = (line) => execFileSync(BINARY, line.trim().split(' '), { cwd, stdio: 'pipe' });
+  const start = (line) => processes.push(spawn(BINARY, line.split(' '), { cwd, stdio: 'ignore' }));
+  const issue = (role, name, flags = '', ca = 'ours') => {
+    run(`cert issue --dir ${ca} --role ${role} --name ${name} ${flags}`);
+    return { ca: join(cwd, 'ours/ca.crt'), cert: join(cwd, ca, `${name}.crt`), key: join(cwd, ca, `${name}.key`) };
+  };
+  const [server, node] = await freeEndpoints(2);
+  run('cert init --dir ours');
+  run('cert init --dir theirs');
+  issue('server', 's1', '--host 127.0.0.1');
+  issue('node', 'n1');
+  issue('admin', 'root');
+  const endpoints = `--endpoints ${server}`;
+  start(`serve --id 1 --listen ${server} --data-dir s1 ${flagsOf('s1')}`);
+  run(`cluster init 1=${server} ${endpoints} --timeout 60s ${flagsOf('root')}`);
+  run(`ring create users --slot-bits 4 ${endpoints} ${flagsOf('root')}`);
+  start(`kv serve --ring users --node n1 --zone z --listen ${node} --data-dir n1 ${endpoints} ${flagsOf('n1')}`);
+  return { cwd, issue, server, node };
+}
+
+async function refused(t, endpoint, tls, cause) {
+  const client = new Client(endpoint, 'users', { tls });
+  t.after(() => client.close());
+  await until(() => client.status().lastError?.includes(cause));
+  assert.equal(client.status().place, null);
+  return client;
+}
+
+test('mutual TLS', { skip: !BINARY && 'ANNULUS_BIN is not set' }, async (t) => {
+  const { cwd, issue, server, node } = await cluster(t);
+  const app = issue('client', 'app');
+
+  await t.test('a replaced certificate is used without a restart', async (t) => {
+    const tls = issue('client', 'app', '', 'theirs');
+    const client = await refused(t, server, tls, 'unknown ca');
+    copyFileSync(app.cert, tls.cert);
+    copyFileSync(app.key, tls.key);
+    assert.ok(await client.waitFor(1, 60_000), client.status().lastError);
+  });
+
+  for (const [endpoint, tls, cause] of [
+    [server, null, 'plaintext request to a TLS port'],
+    [server, { ...app, ca: join(cwd, 'theirs/ca.crt') }, 'unable to verify'],
+    [server, issue('client', 'other', '--ring other'), 'may not use ring'],
+    [server.replace('127.0.0.1', 'localhost'), app, 'does not match'],
+    [node, app, 'wrong role'],
+  ]) {
+    await t.test(`a refusal names its cause: ${cause}`, (t) => refused(t, endpoint, tls, cause));
+  }
+
+  await t.test('bad files fail at once without showing the key', () => {
+    for (const [change, cause] of [
+      [{ ca: app.key }, 'tls.ca'],
+      [{ cert: undefined }, 'tls.cert'],
+      [{ key: join(cwd, 'ours/n1.key') }, 'does not match'],
+      [{ key: readFileSync(app.key, 'utf8') }, 'expected the path'],
+    ]) {
+      assert.throws(
+        () => new Client(server, 'users', { tls: { ...app, ...change } }),
+        (error) => error.message.includes(cause) && !inspect(error).includes('PRIVATE'),
+      );
+    }
+  });
+});

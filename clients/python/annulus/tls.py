@@ -1,0 +1,98 @@
+"""Mutual TLS for the watch."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import grpc
+
+# A server that many clients reconnect to at once needs time for their handshakes.
+HANDSHAKE_SECONDS = 5.0
+_SNAPSHOT_SOURCES = ("annulus://server/", "annulus://relay/")
+
+
+@dataclass(frozen=True)
+class Tls:
+    """Paths of PEM files. They are read again for each connection, so they can be rotated.
+
+    Raises ``ValueError`` if the files are unusable.
+    """
+
+    ca: str | os.PathLike[str]
+    cert: str | os.PathLike[str]
+    key: str | os.PathLike[str]
+
+    def __post_init__(self) -> None:
+        """Reports bad files at once, rather than from the watch thread."""
+        for name, path in vars(self).items():
+            # The value is not shown, in case it is the key itself.
+            if not os.path.isfile(os.fspath(path)):
+                raise ValueError(
+                    f"tls {name}: no such file; expected the path of a PEM file"
+                )
+        _context(self)
+
+
+def _context(tls: Tls) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.hostname_checks_common_name = False
+    context.set_alpn_protocols(["h2"])
+    try:
+        context.load_verify_locations(tls.ca)
+    except OSError as error:
+        raise ValueError(f"{tls.ca}: expected CA certificates: {error}") from None
+    try:
+        # Without a password, OpenSSL would prompt for one.
+        context.load_cert_chain(tls.cert, tls.key, password="")
+    except OSError as error:
+        expected = "expected a certificate and its unencrypted key"
+        raise ValueError(f"{tls.cert}, {tls.key}: {expected}: {error}") from None
+    return context
+
+
+def _check_server(tls: Tls, endpoint: str, timeout: float) -> None:
+    """Makes a trial handshake, because grpcio hides the peer's certificate and TLS alerts."""
+    host, _, port = endpoint.rpartition(":")
+    host = host.strip("[]")
+    context = _context(tls)
+    with socket.create_connection((host, int(port)), timeout) as plain:
+        plain.settimeout(HANDSHAKE_SECONDS)
+        try:
+            with context.wrap_socket(plain, server_hostname=host) as secure:
+                certificate: dict[str, Any] = secure.getpeercert() or {}
+                # In TLS 1.3, a rejection of our certificate arrives after the handshake.
+                secure.recv(1)
+        except OSError as error:
+            plaintext = "WRONG_VERSION_NUMBER" in str(error)
+            cause = "the peer does not use TLS" if plaintext else error
+            raise ConnectionError(f"TLS handshake failed: {cause}") from None
+    names = certificate.get("subjectAltName", ())
+    found = [
+        name for kind, name in names if kind == "URI" and name.startswith("annulus://")
+    ]
+    if len(found) != 1 or not found[0].startswith(_SNAPSHOT_SOURCES):
+        raise ConnectionError(
+            f"wrong role: the certificate is for {', '.join(found) or 'no identity'}, "
+            "expected role server or relay"
+        )
+
+
+def open_channel(
+    endpoint: str, options: Sequence[tuple[str, int]], tls: Tls | None, timeout: float
+) -> grpc.Channel:
+    """A channel to a server or relay, with the current credentials."""
+    import grpc
+
+    if tls is None:
+        return grpc.insecure_channel(endpoint, options)
+    _check_server(tls, endpoint, timeout)
+    files = (Path(path).read_bytes() for path in (tls.ca, tls.key, tls.cert))
+    return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(*files), options)
