@@ -409,6 +409,7 @@ impl From<Hello> for v1::Hello {
             takes_deltas: hello.takes_deltas,
             build: Some(v1::Build::current()),
             lineage: None,
+            tls: None,
         }
     }
 }

@@ -18,6 +18,9 @@ pub use server::standard;
 pub const STANDARD_ERRORS: &str = "annulus-standard-errors";
 /// Response headers with this prefix become the `metadata` of the `ErrorInfo`.
 pub const ERROR_METADATA: &str = "annulus-error-";
+
+/// Request metadata with the reason for a change, in UTF-8. The audit trail records it.
+pub const REASON_METADATA: &str = "annulus-reason-bin";
 /// The `domain` of every `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "annulus";
 
