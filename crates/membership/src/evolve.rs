@@ -13,6 +13,7 @@ use crate::{
     Maintenance, Members, Outcome, Pins, Plan, PlanId, Recovery, Registered, RequestId,
     RetainedCopies, RingConfig, RingState, RosterEntry, State, TransitionState, Wave, WaveId,
     Waves,
+    audit::Verdict,
     decide::{Decision, applied},
     plan::{MAX_PLAN_BYTES, MAX_PLANS},
 };
@@ -24,11 +25,23 @@ impl State {
         decision: Decision,
     ) -> (Applied, Option<RingName>) {
         let name = match command {
+            Command::Audited { action, command } => {
+                let (applied, published) = self.evolve(command, decision);
+                let verdict = Verdict::Applied {
+                    change: applied.change,
+                    plan: applied.plan,
+                };
+                self.record(self.wall_ms, action.clone(), verdict);
+                return (applied, published);
+            }
             Command::Ring { ring, .. } => Some(ring.clone()),
             Command::Init { .. }
             | Command::Tick { .. }
             | Command::RaiseLevel { .. }
             | Command::RetireServer { .. }
+            | Command::Record { .. }
+            | Command::RevokeIdentity { .. }
+            | Command::RestoreIdentity { .. }
             | Command::Checkpoint => None,
         };
         let Some(name) = name else {
@@ -87,6 +100,23 @@ impl State {
             Event::LevelRaised { level } => self.feature_level = *level,
             Event::ServerRetired { id } => {
                 self.retired_servers.insert(*id);
+            }
+            Event::Recorded { action, verdict } => {
+                self.record(self.wall_ms, action.clone(), verdict.clone());
+            }
+            Event::IdentityRevoked {
+                identity,
+                revocation,
+            } => {
+                let revoked = &mut self.revocations;
+                revoked
+                    .identities
+                    .insert(identity.clone(), revocation.clone());
+                revoked.version += 1;
+            }
+            Event::IdentityRestored { identity } => {
+                self.revocations.identities.remove(identity);
+                self.revocations.version += 1;
             }
             Event::Ticked { elapsed_ms } => {
                 self.ring_time_ms += elapsed_ms;
@@ -165,6 +195,9 @@ impl RingState {
             | Event::Ticked { .. }
             | Event::LevelRaised { .. }
             | Event::ServerRetired { .. }
+            | Event::Recorded { .. }
+            | Event::IdentityRevoked { .. }
+            | Event::IdentityRestored { .. }
             | Event::RingDeleted { .. }
             | Event::RingCreated { .. } => {}
             Event::RecoveryBegun { reason, generation } => {

@@ -33,7 +33,7 @@ pub mod recovery;
 mod rules;
 
 // Modules are addressed from the crate root, so the folders are not part of the API.
-pub use model::{command, event, outcome, pins, rejection, spans, state};
+pub use model::{access, audit, command, event, outcome, pins, rejection, spans, state};
 pub use query::{kept, told, view};
 pub use reconcile::{due, greet, reports, wanted};
 pub use rules::{burial, conversion, evidence, expected, fold, restart};

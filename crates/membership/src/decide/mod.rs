@@ -3,6 +3,7 @@
 //! Nothing here mutates. A rejection is an answer, the same on every server.
 
 mod abort;
+mod access;
 mod advance;
 mod begin;
 mod brake;
@@ -114,6 +115,17 @@ impl State {
             Command::RaiseLevel { level } => Ok(self.raise_level(*level)),
             Command::Checkpoint => Ok(Decision::default()),
             Command::RetireServer { id } => Ok(vec![Event::ServerRetired { id: *id }].into()),
+            Command::Audited { command, .. } => self.decide(command),
+            Command::Record { action, verdict } => {
+                let (action, verdict) = (action.clone(), verdict.clone());
+                Ok(vec![Event::Recorded { action, verdict }].into())
+            }
+            Command::RevokeIdentity {
+                identity,
+                actor,
+                reason,
+            } => access::revoke(self, identity, actor, reason),
+            Command::RestoreIdentity { identity } => access::restore(self, identity),
             Command::Init { cluster_id } => match self.cluster_id {
                 None => Ok(vec![Event::Initialised {
                     cluster_id: *cluster_id,

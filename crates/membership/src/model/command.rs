@@ -12,7 +12,11 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Liveness, PinKind, PlanId, Spans, WarmUp, recovery::Part};
+use crate::{
+    Liveness, PinKind, PlanId, Spans, WarmUp,
+    audit::{Action, Verdict},
+    recovery::Part,
+};
 
 macro_rules! id128 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -135,6 +139,34 @@ pub enum Command {
         /// The server.
         id: u64,
     },
+    /// Applies `command` and records it in the audit trail, or does neither.
+    Audited {
+        /// The request that led to the command.
+        action: Action,
+        /// The command.
+        command: Box<Command>,
+    },
+    /// Records a rejected request, or an action outside the state machine, in the audit trail.
+    Record {
+        /// The request.
+        action: Action,
+        /// Its result.
+        verdict: Verdict,
+    },
+    /// Makes every daemon refuse an identity. Safe to repeat.
+    RevokeIdentity {
+        /// `ROLE/NAME`.
+        identity: String,
+        /// The caller's identity.
+        actor: String,
+        /// May be empty.
+        reason: String,
+    },
+    /// Ends a revocation.
+    RestoreIdentity {
+        /// `ROLE/NAME`.
+        identity: String,
+    },
     /// Something about one ring.
     Ring {
         /// Which.
@@ -142,6 +174,26 @@ pub enum Command {
         /// What.
         command: RingCommand,
     },
+}
+
+impl Command {
+    /// Wraps the command in [`Command::Audited`].
+    #[must_use]
+    pub fn audited(self, action: Action) -> Self {
+        Self::Audited {
+            action,
+            command: Box::new(self),
+        }
+    }
+
+    /// The command without its audit wrapper.
+    #[must_use]
+    pub fn inner(&self) -> &Self {
+        match self {
+            Self::Audited { command, .. } => command.inner(),
+            other => other,
+        }
+    }
 }
 
 /// A command about one ring.

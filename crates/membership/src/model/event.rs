@@ -10,6 +10,8 @@ use annulus_ring::{
 use crate::{
     Afterwards, Change, ChangeId, Coordinates, CopySet, Liveness, Plan, PlanId, Registered,
     Rejection, Requorum, RingConfig, RingState, Wave, WaveId,
+    access::Revocation,
+    audit::{Action, Verdict},
 };
 
 /// A fact about the whole control plane or one ring.
@@ -242,6 +244,25 @@ pub enum Event {
         /// The server.
         id: u64,
     },
+    /// An action entered the audit trail.
+    Recorded {
+        /// The request.
+        action: Action,
+        /// Its result.
+        verdict: Verdict,
+    },
+    /// An identity was revoked.
+    IdentityRevoked {
+        /// `ROLE/NAME`.
+        identity: String,
+        /// Its time, caller and reason.
+        revocation: Revocation,
+    },
+    /// A revocation ended.
+    IdentityRestored {
+        /// `ROLE/NAME`.
+        identity: String,
+    },
     /// Soak and grace changed.
     TimesSet {
         /// The new soak.
@@ -304,6 +325,9 @@ impl Event {
             | Self::Ticked { .. }
             | Self::LevelRaised { .. }
             | Self::ServerRetired { .. }
+            | Self::Recorded { .. }
+            | Self::IdentityRevoked { .. }
+            | Self::IdentityRestored { .. }
             | Self::TimesSet { .. }
             | Self::NodeForgotten { .. }
             | Self::RingDeleted { .. }

@@ -1,5 +1,7 @@
 //! The replicated state and the commands, events and outcomes that refer to it.
 
+pub mod access;
+pub mod audit;
 pub mod command;
 pub(crate) mod deleted;
 pub mod event;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     Birth, Burial, Chain, Change, ChangeId, Conversion, DeletedRings, Members, Outcome, Pins, Plan,
     PlanId, Recovery, Registration, Rejection, RequestId, RingConfig, WaveId, Waves,
+    access::Revocations, audit::Trail,
 };
 
 /// Everything the control plane has decided.
@@ -42,6 +43,12 @@ pub struct State {
     /// Rings that were deleted.
     #[serde(default, skip_serializing_if = "DeletedRings::is_empty")]
     pub deleted: DeletedRings,
+    /// Recent operator actions.
+    #[serde(default, skip_serializing_if = "Trail::is_empty")]
+    pub audit: Trail,
+    /// Revoked identities.
+    #[serde(default, skip_serializing_if = "Revocations::is_unused")]
+    pub revocations: Revocations,
 }
 
 /// Answers by request id, oldest first out: see [`crate::MAX_ANSWERS`].

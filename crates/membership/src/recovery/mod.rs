@@ -24,7 +24,10 @@ pub(crate) use commit::{adopt, begin};
 pub use manifest::HeldView;
 pub use standing::{Mark, Standing};
 
-use crate::{Rejection, State};
+use crate::{
+    Rejection, State,
+    audit::{Action, SYSTEM, Verdict},
+};
 
 /// Counters stay at or below this, so that JSON readers with only doubles keep them exact.
 const MAX_COUNTER: u64 = (1 << 53) - 1;
@@ -71,6 +74,12 @@ impl State {
                 floor,
             ));
         }
+        let action = Action {
+            actor: SYSTEM.to_owned(),
+            name: "restore_backup".to_owned(),
+            ..Action::default()
+        };
+        self.record(now_ms, action, Verdict::DONE);
         self
     }
 }

@@ -77,7 +77,12 @@ impl Command {
         match self {
             Self::Init { .. } | Self::Tick { .. } => FeatureLevel::FIRST,
             Self::Ring { command, .. } => command.level(),
-            Self::Checkpoint | Self::RetireServer { .. } => FeatureLevel(2),
+            Self::Checkpoint
+            | Self::RetireServer { .. }
+            | Self::Record { .. }
+            | Self::RevokeIdentity { .. }
+            | Self::RestoreIdentity { .. } => FeatureLevel(2),
+            Self::Audited { command, .. } => FeatureLevel(2).max(command.level()),
             Self::RaiseLevel { level } => FeatureLevel(2).max(*level),
         }
     }

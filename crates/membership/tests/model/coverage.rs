@@ -31,10 +31,11 @@ const UNREACHABLE: &[(&str, &str)] = &[
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
 /// Commands and rejections that the main run leaves to the restore episodes and to
-/// `tests/lifecycle/recovery.rs`.
+/// `tests/lifecycle/{audit,recovery}.rs`.
 const TESTED_ELSEWHERE: &str = "RetireServer SetTimes Forget Delete BeginRecovery Adopt Recovering \
     NotRecovering NodesAbsent CannotAdopt AbandonedHistory RingDeleted RingHasMembers StillMember \
-    UnknownNode TimeTooLong";
+    UnknownNode TimeTooLong Audited Record RevokeIdentity RestoreIdentity LocksOut TooManyRevoked \
+    NotRevoked";
 
 fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)

@@ -987,6 +987,27 @@ pub enum Rejection {
         /// The number of slots that would return to the node.
         ranges: usize,
     },
+    /// The caller would be left without access.
+    #[error("revoking {identity} could lock out every admin; use another admin's certificate")]
+    LocksOut {
+        /// The identity to revoke.
+        identity: String,
+    },
+    /// The revocation list is full.
+    #[error(
+        "the cluster has reached its limit of {limit} revoked identities; restore those whose \
+         certificates have expired, or replace the CA"
+    )]
+    TooManyRevoked {
+        /// The limit.
+        limit: usize,
+    },
+    /// There is no revocation to end.
+    #[error("{identity} is not revoked; `annulus access list` shows the revoked identities")]
+    NotRevoked {
+        /// The identity to restore.
+        identity: String,
+    },
     /// The ring is frozen.
     #[error("ring {ring} is in recovery; see `annulus ring recover {ring}`")]
     Recovering {

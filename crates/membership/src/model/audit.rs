@@ -1,0 +1,145 @@
+//! The bounded audit trail.
+//!
+//! The proposer writes all text, so servers of different versions store the same records.
+
+use std::collections::VecDeque;
+
+use annulus_ring::{Epoch, Generation, RingName};
+use serde::{Deserialize, Serialize};
+
+use crate::{ChangeId, PlanId, State};
+
+/// Records kept of changes to rings.
+pub const MAX_RING_RECORDS: usize = 5_000;
+/// Records kept of server changes, backups and access changes.
+pub const MAX_CLUSTER_RECORDS: usize = 1_000;
+/// Records kept of rejected requests.
+pub const MAX_REJECTED_RECORDS: usize = 1_000;
+/// The actor of an action that has no caller.
+pub const SYSTEM: &str = "system";
+
+/// A request, with its caller and reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Action {
+    /// The caller's identity.
+    pub actor: String,
+    /// The operation, such as `drain_node`.
+    pub name: String,
+    /// Absent for an action on the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ring: Option<RingName>,
+    /// The arguments, for display.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub details: String,
+    /// The caller's reason; may be empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+/// The result of an action.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// An action of several steps began. A later record has its result.
+    Started,
+    /// The action took effect, or its change was queued.
+    Applied {
+        /// The change that it created.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        change: Option<ChangeId>,
+        /// The plan that it stored or committed.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        plan: Option<PlanId>,
+    },
+    /// The action was rejected.
+    Rejected {
+        /// The stable reason name.
+        name: String,
+        /// The error message.
+        message: String,
+    },
+}
+
+impl Verdict {
+    /// Applied, without a change or plan.
+    pub const DONE: Self = Self::Applied {
+        change: None,
+        plan: None,
+    };
+
+    /// `started`, `applied` or `rejected`.
+    #[must_use]
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::Started => "started",
+            Self::Applied { .. } => "applied",
+            Self::Rejected { .. } => "rejected",
+        }
+    }
+}
+
+/// One entry of the trail.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// Consecutive, from 1.
+    pub id: u64,
+    /// Unix time in ms.
+    pub wall_ms: u64,
+    /// The request.
+    pub action: Action,
+    /// Its result.
+    pub verdict: Verdict,
+    /// The ring's position after the action, if the ring exists then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<(Generation, Epoch)>,
+}
+
+/// The newest records. Each class has its own bound, so that rejected requests cannot evict
+/// changes, and ring changes cannot evict access changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trail {
+    last_id: u64,
+    rings: VecDeque<Record>,
+    cluster: VecDeque<Record>,
+    rejected: VecDeque<Record>,
+}
+
+impl Trail {
+    /// Whether nothing was ever recorded.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.last_id == 0
+    }
+
+    /// All kept records, oldest first, in O(records).
+    #[must_use]
+    pub fn records(&self) -> Vec<&Record> {
+        let classes = [&self.rings, &self.cluster, &self.rejected];
+        let mut records: Vec<_> = classes.into_iter().flatten().collect();
+        records.sort_by_key(|record| record.id);
+        records
+    }
+}
+
+impl State {
+    /// Appends to the audit trail.
+    pub(crate) fn record(&mut self, wall_ms: u64, action: Action, verdict: Verdict) {
+        let ring = action.ring.as_ref().and_then(|name| self.rings.get(name));
+        let trail = &mut self.audit;
+        let (class, limit) = match (&verdict, &action.ring) {
+            (Verdict::Rejected { .. }, _) => (&mut trail.rejected, MAX_REJECTED_RECORDS),
+            (_, Some(_)) => (&mut trail.rings, MAX_RING_RECORDS),
+            (_, None) => (&mut trail.cluster, MAX_CLUSTER_RECORDS),
+        };
+        if class.len() >= limit {
+            class.pop_front();
+        }
+        trail.last_id += 1;
+        class.push_back(Record {
+            id: trail.last_id,
+            wall_ms,
+            action,
+            verdict,
+            epoch: ring.map(|ring| (ring.generation, ring.epoch)),
+        });
+    }
+}

@@ -1,0 +1,171 @@
+//! The audit trail and revocations.
+
+use annulus_membership::{
+    Command, Entry, Outcome, RequestId, RingCommand, RingConfig, State,
+    access::MAX_REVOKED,
+    audit::{Action, MAX_REJECTED_RECORDS, MAX_RING_RECORDS, Verdict},
+};
+use annulus_ring::{ClusterId, Epoch, FeatureLevel, RingName};
+
+fn cluster(level: u32) -> State {
+    State {
+        cluster_id: Some(ClusterId(1)),
+        feature_level: FeatureLevel(level),
+        ..State::new()
+    }
+}
+
+/// Returns "ok" or the rejection's name.
+fn apply(state: &mut State, id: Option<u128>, command: Command) -> String {
+    let entry = Entry {
+        wall_ms: 7,
+        request_id: id.map(RequestId),
+        command,
+    };
+    match state.apply(&entry).outcome {
+        Outcome::Applied(_) => "ok".to_owned(),
+        Outcome::Rejected(rejection) => rejection.name(),
+    }
+}
+
+fn action(ring: Option<&str>) -> Action {
+    Action {
+        actor: "admin/ann".to_owned(),
+        ring: ring.map(|ring| RingName::new(ring).unwrap()),
+        ..Action::default()
+    }
+}
+
+fn create() -> Command {
+    let config = RingConfig {
+        slot_bits: 2,
+        ..RingConfig::default()
+    };
+    let command = Command::Ring {
+        ring: RingName::new("r").unwrap(),
+        command: RingCommand::Create {
+            config,
+            accept: false,
+        },
+    };
+    command.audited(action(Some("r")))
+}
+
+fn record(ring: Option<&str>, verdict: Verdict) -> Command {
+    Command::Record {
+        action: action(ring),
+        verdict,
+    }
+}
+
+fn revoke(identity: &str, actor: &str) -> Command {
+    Command::RevokeIdentity {
+        identity: identity.to_owned(),
+        actor: actor.to_owned(),
+        reason: String::new(),
+    }
+}
+
+fn restore(identity: &str) -> Command {
+    Command::RestoreIdentity {
+        identity: identity.to_owned(),
+    }
+}
+
+#[test]
+fn a_retried_command_is_recorded_once_with_its_epoch() {
+    let mut state = cluster(2);
+    for (id, outcome) in [(1, "ok"), (1, "ok"), (2, "RingExists")] {
+        assert_eq!(apply(&mut state, Some(id), create()), outcome);
+    }
+    let records = state.audit.records();
+    assert_eq!(records.len(), 1);
+    assert_eq!(records[0].action, action(Some("r")));
+    assert_eq!(
+        (records[0].wall_ms, records[0].epoch.unwrap().1),
+        (7, Epoch(1))
+    );
+}
+
+#[test]
+fn level_1_stores_no_records_or_revocations() {
+    let mut state = cluster(1);
+    for command in [
+        create(),
+        record(None, Verdict::DONE),
+        revoke("node/a", "admin/ann"),
+        restore("node/a"),
+    ] {
+        assert_eq!(apply(&mut state, None, command), "FeatureLevelTooLow");
+    }
+    let json = serde_json::to_string(&state).unwrap();
+    assert!(
+        !json.contains("audit") && !json.contains("revocations"),
+        "{json}"
+    );
+}
+
+#[test]
+fn a_flood_evicts_only_records_of_its_own_class() {
+    let mut state = cluster(2);
+    apply(&mut state, None, record(None, Verdict::DONE));
+    let rejected = Verdict::Rejected {
+        name: "NoWeight".to_owned(),
+        message: String::new(),
+    };
+    for verdict in [Verdict::DONE, rejected] {
+        for _ in 0..=MAX_RING_RECORDS {
+            apply(&mut state, None, record(Some("r"), verdict.clone()));
+        }
+    }
+    let records = state.audit.records();
+    assert_eq!(records.len(), 1 + MAX_RING_RECORDS + MAX_REJECTED_RECORDS);
+    assert_eq!((records[0].id, records[1].id), (1, 3));
+}
+
+#[test]
+fn the_revocation_version_counts_changes_and_the_caller_keeps_access() {
+    let mut state = cluster(2);
+    for (command, outcome, version) in [
+        (revoke("admin/ann", "admin/ann"), "LocksOut", 0),
+        (revoke("admin/bob", "admin/ann"), "ok", 1),
+        (revoke("admin/bob", "admin/ann"), "ok", 1),
+        (revoke("admin/ann", "admin/bob"), "LocksOut", 1),
+        (restore("admin/bob"), "ok", 2),
+        (restore("admin/bob"), "NotRevoked", 2),
+    ] {
+        assert_eq!(apply(&mut state, None, command), outcome);
+        assert_eq!(state.revocations.version, version);
+    }
+    for index in 0..=MAX_REVOKED {
+        let outcome = apply(
+            &mut state,
+            None,
+            revoke(&format!("node/n{index}"), "admin/ann"),
+        );
+        assert_eq!(
+            outcome,
+            if index < MAX_REVOKED {
+                "ok"
+            } else {
+                "TooManyRevoked"
+            }
+        );
+    }
+}
+
+#[test]
+fn a_restore_keeps_records_and_revocations_and_is_recorded() {
+    let mut state = cluster(2);
+    apply(
+        &mut state,
+        None,
+        revoke("node/a", "admin/ann").audited(action(None)),
+    );
+    let stored: State = serde_json::from_slice(&serde_json::to_vec(&state).unwrap()).unwrap();
+    let restored = stored.restored(9);
+    assert_eq!(restored.revocations, state.revocations);
+    let records = restored.audit.records();
+    assert_eq!(records[0], state.audit.records()[0]);
+    assert_eq!(records[1].action.name, "restore_backup");
+}
