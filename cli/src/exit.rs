@@ -4,7 +4,7 @@ use std::{fmt, process::ExitCode, sync::Arc};
 
 use annulus_client::AdminError;
 
-use crate::output::hints;
+use crate::output::{hints, redact::redact};
 
 /// Exit code of a command that did what was asked.
 pub const OK: u8 = 0;
@@ -83,8 +83,8 @@ impl Failure {
     pub fn new(kind: Kind, message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self {
             kind,
-            message: message.to_string(),
-            next: next.to_string(),
+            message: redact(&message.to_string()),
+            next: redact(&next.to_string()),
             reason: None,
             unanswered: None,
         }

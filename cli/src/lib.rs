@@ -45,7 +45,7 @@ use crate::{
     admin::survey,
     commands::{Cli, Command},
     exit::{Failure, Result},
-    output::hints,
+    output::{hints, redact::redact},
 };
 
 /// Reads the command line, does what it says, and gives the exit code.
@@ -57,7 +57,10 @@ pub fn run() -> ExitCode {
 }
 
 fn run_command() -> ExitCode {
-    let matches = command().get_matches();
+    let matches = match command().try_get_matches() {
+        Ok(matches) => matches,
+        Err(error) => return usage_error(&error),
+    };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.normalize(&matches);
     let daemon = is_daemon(&cli.command);
@@ -78,10 +81,21 @@ fn run_command() -> ExitCode {
         .or_else(|failure| {
             runtime.block_on(commands::repeat::resolve(&cli.global, &matches, failure))
         })
-        .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global.endpoints, failure)));
+        .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)));
     // A blocking read of standard input may still be waiting: it must not hold up the end.
     runtime.shutdown_background();
     end(result, ring_of(&matches), cli.global.output)
+}
+
+/// Prints clap's message, without any secret that it quotes.
+fn usage_error(error: &clap::Error) -> ExitCode {
+    let text = error.to_string();
+    let redacted = redact(&text);
+    if !error.use_stderr() || redacted == text {
+        error.exit();
+    }
+    eprintln!("{}", redacted.trim_end());
+    ExitCode::from(exit::USAGE)
 }
 
 /// The `ring` argument of the innermost subcommand.

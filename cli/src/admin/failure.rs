@@ -9,6 +9,15 @@ use crate::exit::{Failure, Kind};
 /// The next step after a malformed response.
 pub const REPORT_BUG: &str = "try another server with --endpoints, and report this as a bug";
 
+/// The next step after a failed handshake.
+pub const CHECK_TLS: &str = "check --tls-ca, --tls-cert and --tls-key, and that each server has a \
+                             certificate for its address in --endpoints";
+
+/// Whether a connection failed in the TLS handshake. Client errors carry their causes as text.
+pub fn is_handshake(error: &impl ToString) -> bool {
+    error.to_string().contains("TLS handshake")
+}
+
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
@@ -102,6 +111,16 @@ fn next_step(reason: &str, message: &str) -> String {
         "StaleLayout" => "retry with the current layout epoch in --expect-layout",
         "StaleTarget" => "retry: the ring changed during the request",
         "FlipsBack" => "wait for the rollback; `annulus status RING` shows its progress",
+        "TlsRequired" => {
+            "pass --tls-ca, --tls-cert and --tls-key, or set ANNULUS_TLS_CA, ANNULUS_TLS_CERT and \
+             ANNULUS_TLS_KEY"
+        }
+        "AccessDenied" | "NoIdentity" => {
+            "use a certificate with the required role and ring; see `annulus cert issue --help`"
+        }
+        "IdentityRevoked" => {
+            "use a certificate with another name, or ask an admin to restore access"
+        }
         "ChangeEnded" => "`annulus change list RING` lists the changes",
         _ => "",
     }

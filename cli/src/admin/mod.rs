@@ -5,33 +5,61 @@ pub mod survey;
 
 use std::{sync::Arc, time::Duration};
 
-use annulus_client::{AdminClient, AdminConfig, AdminError, Client, admin::Read};
+use annulus_client::{AdminClient, AdminConfig, AdminError, Client, Dial, admin::Read};
 use annulus_proto::{snapshot::DecodeError, v1};
 use annulus_ring::{Placement, RingName, Snapshot};
+use annulus_security::policy;
 
 use crate::{
     exit::{Failure, Kind, Result},
     input::{Global, values},
 };
 
-/// A client for these servers that tries each call for `timeout`. Connects on the first call.
-pub fn connect(endpoints: &[String], timeout: Duration) -> Result<AdminClient> {
-    let endpoints = endpoints
-        .iter()
-        .map(|text| values::endpoint(text.trim(), "--endpoints"))
-        .collect::<Result<_>>()?;
-    let config = AdminConfig {
-        deadline: timeout,
-        ..AdminConfig::new(endpoints)
-    };
-    AdminClient::start(config)
-        .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))
-}
+/// How long a watch stream gets to deliver a snapshot before a second download is started.
+const WATCH_HEAD_START: Duration = Duration::from_millis(300);
 
 impl Global {
-    /// A client for `--endpoints` and `--timeout`.
+    /// The same options with other servers and another timeout.
+    pub(crate) fn at(&self, endpoints: Vec<String>, timeout: Duration) -> Self {
+        Self {
+            endpoints,
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Connection settings with the caller's credentials.
+    pub(crate) fn dial(&self) -> Result<Dial> {
+        self.tls.load(None).map(Dial::from)
+    }
+
+    /// A client for these options. Connects on the first call.
     pub(crate) fn admin(&self) -> Result<AdminClient> {
-        connect(&self.endpoints, self.timeout)
+        let endpoints = self
+            .endpoints
+            .iter()
+            .map(|text| values::endpoint(text.trim(), "--endpoints"))
+            .collect::<Result<_>>()?;
+        let config = AdminConfig {
+            deadline: self.timeout,
+            dial: self.dial()?,
+            ..AdminConfig::new(endpoints)
+        };
+        let client = AdminClient::start(config)
+            .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?;
+        Ok(match &self.reason {
+            Some(reason) => client.with_reason(reason),
+            None => client,
+        })
+    }
+
+    /// Whether the caller's role may read status. Asking regardless would be logged as a denial.
+    fn may_read_status(&self) -> bool {
+        let Ok(Some(tls)) = self.tls.load(None) else {
+            return true;
+        };
+        policy::lookup("/annulus.v1.Admin/GetRing")
+            .is_some_and(|policy| policy.allows(tls.identity().role()))
     }
 }
 
@@ -46,15 +74,25 @@ pub fn read_mode(local: bool) -> Read {
 
 /// Waits for the first snapshot of a client's ring; a ring that the control plane does not know
 /// or that is in recovery is not waited for.
-pub async fn first_snapshot(admin: &AdminClient, client: &Client, limit: Duration) -> Result {
+pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
+    let admin = global.admin()?;
     let refused = async {
-        match admin.ring(client.ring(), Read::Linearizable).await {
+        let recovery = if global.may_read_status() {
+            admin
+                .ring(client.ring(), Read::Linearizable)
+                .await
+                .map(|status| status.recovery)
+        } else {
+            tokio::time::sleep(WATCH_HEAD_START).await;
+            admin
+                .snapshot_bytes(client.ring(), None, Read::Linearizable)
+                .await
+                .map(|_| None)
+        };
+        let ring = client.ring();
+        match recovery {
             Err(error @ (AdminError::Refused { .. } | AdminError::Invalid { .. })) => error,
-            Ok(v1::RingStatus {
-                ring,
-                recovery: Some(reason),
-                ..
-            }) => AdminError::Refused {
+            Ok(Some(reason)) => AdminError::Refused {
                 name: "Recovering".to_owned(),
                 message: format!(
                     "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
@@ -65,17 +103,18 @@ pub async fn first_snapshot(admin: &AdminClient, client: &Client, limit: Duratio
         }
     };
     tokio::select! {
-        biased;
-        ready = client.ready(limit) => match ready {
-            Ok(_) => Ok(()),
-            Err(error) => Err(Failure::unavailable(
-                error,
-                "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running: \
-                 `annulus cluster status`",
-            )),
-        },
-        error = refused => Err(error.into()),
-    }
+            biased;
+            ready = client.ready(global.timeout) => match ready {
+                Ok(_) => Ok(()),
+    Err(error) if failure::is_handshake(&error) => Err(Failure::unavailable(error, failure::CHECK_TLS)),
+                Err(error) => Err(Failure::unavailable(
+                    error,
+                    "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running: \
+                     `annulus cluster status`",
+                )),
+            },
+            error = refused => Err(error.into()),
+        }
 }
 
 /// A snapshot's strategy name and placement. The placement is empty for a strategy that is newer
@@ -105,10 +144,7 @@ pub async fn newest_snapshot(
             let Ok((snapshot, bytes)) = admin.snapshot_bytes(ring, None, Read::Local).await else {
                 return Err(failure);
             };
-            eprintln!(
-                "STALE: {}",
-                survey::diagnose(&global.endpoints, failure).await
-            );
+            eprintln!("STALE: {}", survey::diagnose(global, failure).await);
             Ok((Arc::new(snapshot), bytes))
         }
         Err(failure) => Err(failure),

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use annulus_client::{AdminClient, AdminConfig, AdminError, admin::Read};
+use annulus_client::{AdminError, admin::Read};
 use annulus_ring::Endpoint;
 use futures::future::join_all;
 
 use crate::{
+    admin::failure::{CHECK_TLS, is_handshake},
     exit::Failure,
+    input::Global,
     output::views::{ClusterView, ServerView},
 };
 
@@ -15,11 +17,19 @@ use crate::{
 pub const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// Adds each server's reachability to the failure of an unanswered call. Other failures pass through.
-pub async fn diagnose(endpoints: &[String], failure: Failure) -> Failure {
+pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
     let Some(error) = &failure.unanswered else {
         return failure;
     };
-    let survey = survey(endpoints).await;
+    if !global.may_read_status() {
+        let next = if is_handshake(error) {
+            CHECK_TLS
+        } else {
+            "check --endpoints, or run `annulus status` as a viewer"
+        };
+        return Failure::new(failure.kind(), met(error), next);
+    }
+    let survey = survey(global).await;
     match **error {
         AdminError::Unknown { .. } => Failure::unknown(
             survey.sentence(error),
@@ -30,12 +40,13 @@ pub async fn diagnose(endpoints: &[String], failure: Failure) -> Failure {
 }
 
 /// Asks every server by itself whether it is there.
-pub async fn survey(endpoints: &[String]) -> Survey {
-    let endpoints: Vec<Endpoint> = endpoints
+pub async fn survey(global: &Global) -> Survey {
+    let endpoints: Vec<Endpoint> = global
+        .endpoints
         .iter()
         .filter_map(|text| text.trim().parse().ok())
         .collect();
-    let first = probe(&endpoints).await;
+    let first = probe(global, &endpoints).await;
     // One without its own data directory knows of no servers, and must not speak for the rest.
     let known = first.iter().filter_map(|(_, view)| view.as_ref());
     let known = known.max_by_key(|view| (view.servers.len(), view.freshness.applied_index));
@@ -46,7 +57,7 @@ pub async fn survey(endpoints: &[String]) -> Survey {
         .filter_map(|server| server.endpoint.parse().ok())
         .filter(|endpoint| !endpoints.contains(endpoint))
         .collect();
-    let second = probe(&others).await;
+    let second = probe(global, &others).await;
     let answers: Vec<_> = first.into_iter().chain(second).collect();
     let newest = answers
         .iter()
@@ -69,13 +80,9 @@ pub async fn survey(endpoints: &[String]) -> Survey {
     }
 }
 
-async fn probe(endpoints: &[Endpoint]) -> Vec<(Endpoint, Option<ClusterView>)> {
+async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option<ClusterView>)> {
     join_all(endpoints.iter().map(|endpoint| async move {
-        let config = AdminConfig {
-            deadline: PROBE_LIMIT,
-            ..AdminConfig::new(vec![endpoint.clone()])
-        };
-        let view = match AdminClient::start(config) {
+        let view = match global.at(vec![endpoint.to_string()], PROBE_LIMIT).admin() {
             Ok(client) => client.cluster_status(Read::Local).await.ok(),
             Err(_) => None,
         };
@@ -108,17 +115,25 @@ impl Survey {
             Some(_) => {
                 let silent = self.named(&self.silent);
                 let strangers = self.named(&self.strangers);
-                let all = self.servers.len();
-                let (there, needed) = (all - silent.len() - strangers.len(), all / 2 + 1);
+                let voters = self.servers.iter().filter(|server| server.voter);
+                let all = voters.clone().count();
+                let there = voters
+                    .map(|server| &server.endpoint)
+                    .filter(|at| !self.silent.contains(at) && !self.strangers.contains(at))
+                    .count();
+                let needed = all / 2 + 1;
                 let mut sentence = if there < needed {
                     format!("no quorum: {there} of {all} reachable, {needed} needed")
                 } else {
                     format!(
-                        "{there} of {all} servers reachable, but none can reach a leader: {error}"
+                        "{there} of {all} voters reachable, but none can reach a leader: {error}"
                     )
                 };
                 if there < needed && !silent.is_empty() {
                     sentence.push_str(&format!("; no response from {}", silent.join(", ")));
+                }
+                if there < needed && all < self.servers.len() {
+                    sentence.push_str("; learners do not count");
                 }
                 for stranger in strangers {
                     sentence.push_str(&format!("; {stranger} {STRANGER}"));
@@ -139,6 +154,7 @@ impl Survey {
 
     fn failure(&self, error: &AdminError) -> Failure {
         let next = match &self.stale {
+            None if is_handshake(error) => CHECK_TLS,
             None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
             Some(_) if self.servers.is_empty() => {
                 "run `annulus cluster init` once, with all servers in --endpoints in ID order"
@@ -175,6 +191,9 @@ const STRANGER: &str = "reports that it belongs to no cluster: it was started wi
 
 /// Why no cluster was founded: those of its servers that do not answer, or else what they said.
 pub fn not_founded(error: &AdminError, servers: &[(u64, Endpoint)], silent: &[String]) -> Failure {
+    if is_handshake(error) {
+        return Failure::unavailable(met(error), CHECK_TLS);
+    }
     let silent: Vec<String> = servers
         .iter()
         .filter(|(_, endpoint)| silent.iter().any(|silent| silent == endpoint.as_str()))
@@ -272,6 +291,20 @@ mod tests {
             text.contains("server 2 at 127.0.0.1:7002, server 3 at 127.0.0.1:7003"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn learners_do_not_count_toward_the_quorum() {
+        let error = AdminError::Unavailable { tried: Vec::new() };
+        for (silent, expected) in [
+            ([2, 3], "no quorum: 1 of 3 reachable, 2 needed"),
+            ([3, 4], "2 of 3 voters reachable"),
+        ] {
+            let mut survey = survey(4, &silent);
+            survey.servers[3].voter = false;
+            let text = survey.sentence(&error);
+            assert!(text.starts_with(expected), "{text}");
+        }
     }
 
     #[test]

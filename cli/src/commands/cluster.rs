@@ -4,10 +4,7 @@ mod servers;
 pub mod upgrade;
 mod verify;
 
-use std::{
-    io::{self, Write},
-    time::Duration,
-};
+use std::io::{self, Write};
 
 use annulus_client::AdminError;
 use annulus_ring::FeatureLevel;
@@ -110,12 +107,13 @@ impl Render for Founded {
 
 /// Initializes the cluster through its own servers, whatever `--endpoints` says. Returns its ID.
 pub async fn initialize(
+    global: &Global,
     servers: &[(u64, String)],
     level: Option<FeatureLevel>,
-    timeout: Duration,
 ) -> Result<String> {
     let endpoints: Vec<_> = servers.iter().map(|(_, text)| text.clone()).collect();
-    let admin = crate::admin::connect(&endpoints, timeout)?;
+    let global = global.at(endpoints, global.timeout);
+    let admin = global.admin()?;
     let servers = servers
         .iter()
         .map(|(id, text)| Ok((*id, values::endpoint(text, "server")?)))
@@ -123,10 +121,10 @@ pub async fn initialize(
     match admin.init_cluster_at(servers.clone(), level).await {
         Ok(id) => Ok(id.to_string()),
         Err(error @ AdminError::Unavailable { .. }) => {
-            let silent = survey::survey(&endpoints).await.silent;
+            let silent = survey::survey(&global).await.silent;
             Err(survey::not_founded(&error, &servers, &silent))
         }
-        Err(error) => Err(survey::diagnose(&endpoints, error.into()).await),
+        Err(error) => Err(survey::diagnose(&global, error.into()).await),
     }
 }
 
@@ -136,7 +134,7 @@ async fn refuse_second_cluster(global: &Global, servers: &[(u64, String)]) -> Re
     if !global.endpoints_given || global.endpoints.iter().all(is_listed) {
         return Ok(());
     }
-    let existing = survey::survey(&global.endpoints).await.stale;
+    let existing = survey::survey(global).await.stale;
     let members = existing.map(|view| view.servers).unwrap_or_default();
     let (listed, others): (Vec<_>, Vec<_>) = members
         .iter()
@@ -160,7 +158,7 @@ async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<Featur
         servers
     };
     refuse_second_cluster(global, &servers).await?;
-    let cluster_id = initialize(&servers, level, global.timeout).await?;
+    let cluster_id = initialize(global, &servers, level).await?;
     let server = |(id, endpoint): (u64, String)| FoundedServer {
         id: id.into(),
         endpoint,

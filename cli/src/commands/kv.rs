@@ -117,34 +117,23 @@ const SAY_EVERY: Duration = Duration::from_secs(2);
 /// # Errors
 /// Usage for a bad name or endpoint; refused if there is no such ring; unavailable if no snapshot
 /// comes in time.
-pub async fn connect(
-    ring: &str,
-    endpoints: &[String],
-    name: &str,
-    limit: Duration,
-) -> Result<KvClient> {
+pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient> {
     let client = Client::builder(ring)
-        .endpoints(endpoints)
+        .endpoints(&global.endpoints)
+        .dial(global.dial()?)
         .name(name)
         .connect_lazy()
         .map_err(|error| Failure::usage(error, "correct the ring's name or --endpoints"))?;
-    let admin = crate::admin::connect(endpoints, limit)?;
-    first_snapshot(&admin, &client, limit).await?;
+    first_snapshot(global, &client).await?;
     let config = KvClientConfig {
-        deadline: limit,
+        deadline: global.timeout,
         ..KvClientConfig::default()
     };
     Ok(KvClient::with_config(client, config))
 }
 
 async fn of(global: &Global, ring: &RingName) -> Result<KvClient> {
-    connect(
-        ring.as_str(),
-        &global.endpoints,
-        "annulus kv",
-        global.timeout,
-    )
-    .await
+    connect(global, ring.as_str(), "annulus kv").await
 }
 
 /// A data node's failure in an operator's words.

@@ -1,6 +1,9 @@
 //! The top-level commands. Each module owns its arguments, its API call and its view.
 
+pub mod access;
+pub mod audit;
 pub mod backup;
+pub mod cert;
 pub mod change;
 pub mod cluster;
 pub mod explain;
@@ -106,6 +109,15 @@ pub enum Command {
     /// Show a key's slot, owner and replicas
     #[command(after_help = "Example:\n  annulus lookup users user:42")]
     Lookup(lookup::LookupArgs),
+    /// Create a CA and issue TLS certificates
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
+    /// Revoke and restore identities
+    #[command(subcommand)]
+    Access(access::AccessCommand),
+    /// List who changed what, when and why
+    #[command(after_help = "Example:\n  annulus audit")]
+    Audit(audit::AuditArgs),
     /// Run a node of the reference key-value store, or read and write keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -139,6 +151,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "status", "lookup", "watch", "watchers", "explain", "why-kept",
         ],
     ),
+    ("Secure a cluster", &["cert", "access", "audit"]),
     ("Analyze placement offline", &["simulate", "compare"]),
 ];
 
@@ -169,7 +182,7 @@ pub fn command() -> clap::Command {
 pub async fn run(global: &Global, command: Command) -> Result {
     match command {
         Command::Dev(args) => dev::run(global, &args).await,
-        Command::Serve(args) => serve::run(&args).await,
+        Command::Serve(args) => serve::run(global, &args).await,
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Backup(command) => backup::run(global, &command).await,
         Command::Ring(command) => ring::run(global, command).await,
@@ -184,6 +197,9 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Watchers(args) => watchers::run(global, &args).await,
         Command::Relay(args) => relay::run(global, args).await,
         Command::Lookup(args) => lookup::run(global, &args).await,
+        Command::Cert(command) => cert::run(global, &command),
+        Command::Access(command) => access::run(global, command).await,
+        Command::Audit(args) => audit::run(global, &args).await,
         Command::Kv(command) => kv::run(global, command).await,
         Command::Redis(command) => redis::run(global, command).await,
         Command::Simulate(args) => simulate::run(global, &args),
@@ -263,6 +279,12 @@ mod tests {
                 .for_each(assert_parses);
             pending.extend(next.get_subcommands().cloned());
         }
+    }
+
+    #[test]
+    fn the_reason_of_a_pause_is_also_the_audit_reason() {
+        let cli = Cli::parse_from(["annulus", "ring", "pause", "users", "--reason", "x"]);
+        assert_eq!(cli.global.reason.as_deref(), Some("x"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::{
     admin::{read_mode, survey},
     exit::{Failure, Kind, Result},
     input::Global,
-    output::{render, views::ClusterView},
+    output::{render, tls::expiry_warning, views::ClusterView},
 };
 
 /// `annulus status`.
@@ -26,6 +26,11 @@ pub struct StatusArgs {
 /// still fails: a script must not take it for an answer.
 pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     let admin = global.admin()?;
+    if let Some(tls) = global.tls.load(None)?
+        && let Some(warning) = expiry_warning("your certificate", tls.expires_at())
+    {
+        eprintln!("WARNING: {warning}");
+    }
     let read = read_mode(args.local);
     let print = |mut cluster: ClusterView| {
         if let Some(ring) = &args.ring {
@@ -45,7 +50,7 @@ pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     };
     if !args.local
         && failure.kind() == Kind::Unavailable
-        && let Some(stale) = survey::survey(&global.endpoints).await.stale
+        && let Some(stale) = survey::survey(global).await.stale
     {
         print(stale)?;
     }

@@ -163,11 +163,11 @@ impl Render for Seen {
 pub async fn run(global: &Global, args: &WatchArgs) -> Result {
     let client = Client::builder(&args.ring)
         .endpoints(&global.endpoints)
+        .dial(global.dial()?)
         .name("annulus watch")
         .connect_lazy()
         .map_err(|error| Failure::usage(error, "correct --endpoints"))?;
-    let admin = global.admin()?;
-    first_snapshot(&admin, &client, global.timeout).await?;
+    first_snapshot(global, &client).await?;
     tokio::select! {
         ended = follow(&client, global.output, args.count) => ended,
         () = render::stdout_closed() => Ok(()),

@@ -1,13 +1,10 @@
 //! `annulus watchers`: how far the programs are that watch a ring, over all servers.
 
-use std::{
-    io::{self, Write},
-    time::Duration,
-};
+use std::io::{self, Write};
 
-use annulus_client::{AdminClient, AdminConfig, admin::Read};
+use annulus_client::admin::Read;
 use annulus_proto::v1;
-use annulus_ring::{Endpoint, RingName};
+use annulus_ring::RingName;
 use clap::Args;
 use futures::future::join_all;
 use serde::Serialize;
@@ -31,27 +28,25 @@ const SLOWEST: usize = 10;
 
 /// Runs `annulus watchers`.
 pub async fn run(global: &Global, args: &WatchersArgs) -> Result {
-    let admin = global.admin()?;
-    let told = adoption(&admin, &args.ring, global.timeout).await?;
+    let told = adoption(global, &args.ring).await?;
     render::print(global.output, &Adopted::new(args.ring.to_string(), told))
 }
 
 /// What each server knows of the ring's watchers, asked at the same time.
 async fn adoption(
-    admin: &AdminClient,
+    global: &Global,
     ring: &RingName,
-    timeout: Duration,
 ) -> Result<Vec<(String, Result<v1::Adoption, String>)>> {
+    let admin = global.admin()?;
     // Also says by name if nobody answers, or the ring does not exist.
     let _known = admin.ring(ring, Read::Linearizable).await?;
     let status = admin.cluster_status(Read::Linearizable).await;
     let servers = status?.servers;
     let ask = async |endpoint: String| {
-        let config = AdminConfig {
-            deadline: timeout.min(PROBE_LIMIT),
-            ..AdminConfig::new(vec![Endpoint::new(&endpoint).map_err(|it| it.to_string())?])
-        };
-        let one = AdminClient::start(config).map_err(|error| error.to_string())?;
+        let one = global
+            .at(vec![endpoint], global.timeout.min(PROBE_LIMIT))
+            .admin()
+            .map_err(|error| error.to_string())?;
         let status = one.ring(ring, Read::Local).await;
         let status = status.map_err(|error| error.to_string())?;
         Ok(status.adoption.unwrap_or_default())

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use annulus_security::{Mode, Tls};
 use serde::de::DeserializeOwned;
 
 use crate::exit::{Failure, Result};
@@ -48,6 +49,10 @@ pub fn load<T: DeserializeOwned>(path: &Path, keys: Keys) -> Result<T> {
 
 /// [`load`] from text.
 fn parse<T: DeserializeOwned>(text: &str, keys: Keys) -> Result<T, String> {
+    // A syntax error would quote a line of the key.
+    if text.contains("PRIVATE KEY-----") {
+        return Err("it contains a private key; tls_key takes the path of a file".to_owned());
+    }
     let table: toml::Table = text
         .parse()
         .map_err(|error: toml::de::Error| for_people(&error))?;
@@ -106,15 +111,24 @@ fn unknown(found: &str, keys: Keys) -> String {
 /// Refuses to listen where others could reach what nobody protects.
 ///
 /// # Errors
-/// [`crate::exit::Kind::Usage`], naming the flag `what`, unless `listen` is loopback or `insecure`
-/// is set.
-pub fn loopback_unless(insecure: bool, what: &str, listen: std::net::SocketAddr) -> Result {
-    if insecure || listen.ip().is_loopback() {
+/// [`crate::exit::Kind::Usage`], naming the flag `what`, unless `listen` is loopback, TLS is
+/// required or `insecure` is set.
+pub fn loopback_unless(
+    insecure: bool,
+    tls: Option<&Tls>,
+    what: &str,
+    listen: std::net::SocketAddr,
+) -> Result {
+    let mode = tls.map(Tls::mode);
+    if insecure || mode == Some(Mode::Require) || listen.ip().is_loopback() {
         return Ok(());
     }
     Err(Failure::usage(
         format!("{what} {listen} is not loopback, and traffic is not encrypted or authenticated"),
-        "listen on 127.0.0.1, or pass --insecure on a trusted network",
+        match mode {
+            Some(_) => "keep --insecure until --tls-mode is require",
+            None => "pass --tls-ca, --tls-cert and --tls-key, or --insecure on a trusted network",
+        },
     ))
 }
 
@@ -207,10 +221,16 @@ mod tests {
     #[test]
     fn other_addresses_than_loopback_need_insecure() {
         let open = "0.0.0.0:7001".parse().expect("an address");
-        assert!(loopback_unless(false, "--listen", open).is_err());
-        assert!(loopback_unless(true, "--listen", open).is_ok());
+        assert!(loopback_unless(false, None, "--listen", open).is_err());
+        assert!(loopback_unless(true, None, "--listen", open).is_ok());
         assert!(
-            loopback_unless(false, "--listen", "[::1]:7001".parse().expect("an address")).is_ok()
+            loopback_unless(
+                false,
+                None,
+                "--listen",
+                "[::1]:7001".parse().expect("an address")
+            )
+            .is_ok()
         );
     }
 }

@@ -20,6 +20,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
+        tls::ModeArgs,
         values::{self, parse_address, parse_rate},
     },
 };
@@ -67,7 +68,10 @@ pub struct KvServeArgs {
     /// Delay replication responses (for tests)
     #[arg(long, hide = true, value_name = "MS")]
     pub replicate_delay_ms: Option<u64>,
-    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    /// The stage of a migration to TLS.
+    #[command(flatten)]
+    pub mode: ModeArgs,
+    /// Allow unauthenticated plaintext on non-loopback addresses
     #[arg(long)]
     pub insecure: bool,
     /// Exit when standard input closes (for child processes)
@@ -95,6 +99,10 @@ pub const KEYS: &[&str] = &[
     "shadow_reads",
     "replicate_delay_ms",
     "insecure",
+    "tls_ca",
+    "tls_cert",
+    "tls_key",
+    "tls_mode",
 ];
 
 #[derive(Debug, Default, Deserialize)]
@@ -121,6 +129,10 @@ struct File {
     shadow_reads: Option<u32>,
     replicate_delay_ms: Option<u64>,
     insecure: Option<bool>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    tls_mode: Option<String>,
 }
 
 /// Runs `annulus kv serve` until a signal comes.
@@ -175,11 +187,15 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
     let mut copy_limits = args.copying.or(file.copy_limits());
     copy_limits.eases &= !args.no_ease;
     let listen = required(args.listen.or(file.listen), "--listen", "listen")?;
+    let tls = global
+        .tls
+        .or(file.tls_ca, file.tls_cert, file.tls_key)
+        .load(args.mode.or(file.tls_mode)?)?;
     let insecure = args.insecure || file.insecure.unwrap_or(false);
-    config::loopback_unless(insecure, "--listen", listen)?;
+    config::loopback_unless(insecure, tls.as_ref(), "--listen", listen)?;
     let metrics_listen = args.metrics.or(file.metrics_listen);
     if let Some(address) = metrics_listen {
-        config::loopback_unless(insecure, "--metrics", address)?;
+        config::loopback_unless(insecure, tls.as_ref(), "--metrics", address)?;
     }
     let control = match file.control {
         Some(control) if !global.endpoints_given => values::endpoints(&control, "control")?,
@@ -214,6 +230,7 @@ fn settings(global: &Global, args: &KvServeArgs, file: File) -> Result<KvConfig>
             .replicate_delay_ms
             .or(file.replicate_delay_ms)
             .unwrap_or(0),
+        dial: tls.into(),
         ..base
     })
 }

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig};
 use annulus_ring::{NodeId, RingName, Zone};
+use annulus_security::Limits;
 use clap::{Args, Subcommand};
 use tokio::net::TcpListener;
 
@@ -16,6 +17,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
+        tls::ModeArgs,
         values::{self, parse_address},
     },
 };
@@ -70,7 +72,10 @@ pub struct RedisServeArgs {
     /// How fast entries move through it.
     #[command(flatten)]
     pub copying: CopyingArgs,
-    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    /// The stage of a migration to TLS.
+    #[command(flatten)]
+    pub mode: ModeArgs,
+    /// Allow unauthenticated plaintext on non-loopback addresses
     #[arg(long)]
     pub insecure: bool,
     /// Exit when standard input closes (for child processes)
@@ -87,10 +92,11 @@ pub async fn run(global: &Global, command: RedisCommand) -> Result {
 
 /// Runs until a signal comes.
 async fn serve(global: &Global, args: RedisServeArgs) -> Result {
-    config::loopback_unless(args.insecure, "--listen", args.listen)?;
+    let tls = global.tls.load(args.mode.or(None)?)?;
+    config::loopback_unless(args.insecure, tls.as_ref(), "--listen", args.listen)?;
     let metrics = match args.metrics {
         Some(address) => {
-            config::loopback_unless(args.insecure, "--metrics", address)?;
+            config::loopback_unless(args.insecure, tls.as_ref(), "--metrics", address)?;
             let failure =
                 |error| super::cannot_start(format!("cannot listen on {address}: {error}"));
             Some(TcpListener::bind(address).await.map_err(failure)?)
@@ -110,7 +116,7 @@ async fn serve(global: &Global, args: RedisServeArgs) -> Result {
         control: values::endpoints(&global.endpoints, "--endpoints")?,
         copy_limits: args.copying.or(CopyLimits::default()),
     };
-    let node = RedisNode::start(config)
+    let node = RedisNode::start_secure(config, tls, Limits::default())
         .await
         .map_err(super::cannot_start)?;
     if let Some(listener) = metrics {

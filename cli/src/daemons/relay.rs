@@ -4,6 +4,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use annulus_relay::{Config, Relay};
 use annulus_ring::RingName;
+use annulus_security::Limits;
 use clap::Args;
 
 use crate::{
@@ -11,6 +12,7 @@ use crate::{
     exit::{Failure, Result},
     input::{
         Global,
+        tls::ModeArgs,
         values::{self, parse_address},
     },
 };
@@ -39,7 +41,10 @@ pub struct RelayArgs {
     /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
-    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    /// The stage of a migration to TLS.
+    #[command(flatten)]
+    pub mode: ModeArgs,
+    /// Allow unauthenticated plaintext on non-loopback addresses
     #[arg(long)]
     pub insecure: bool,
     /// Exit when standard input closes (for child processes)
@@ -47,9 +52,23 @@ pub struct RelayArgs {
     pub until_stdin_closes: bool,
 }
 
+/// The default limits, raised where they would undercut `--watch-streams`.
+fn limits(watch_streams: u32) -> Limits {
+    let default = Limits::default();
+    // Each watcher also reports its epoch, and may overlap with its own reconnection.
+    let peak = watch_streams.saturating_mul(2);
+    Limits {
+        connections: default.connections.max(peak),
+        connections_per_identity: default.connections_per_identity.max(watch_streams),
+        streams_per_identity: default.streams_per_identity.max(peak),
+        ..default
+    }
+}
+
 /// Runs `annulus relay` until a signal comes.
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
-    super::config::loopback_unless(args.insecure, "--listen", args.listen)?;
+    let tls = global.tls.load(args.mode.or(None)?)?;
+    super::config::loopback_unless(args.insecure, tls.as_ref(), "--listen", args.listen)?;
     let upstream = if args.upstream.is_empty() {
         values::endpoints(&global.endpoints, "--endpoints")?
     } else {
@@ -61,7 +80,11 @@ pub async fn run(global: &Global, args: RelayArgs) -> Result {
     config.metrics_listen = args.metrics;
     config.streams.streams = args.watch_streams;
     config.streams.streams_per_address = args.watch_streams_per_address;
-    let mut relay = Relay::start(config).await.map_err(super::cannot_start)?;
+    let started = match tls {
+        Some(tls) => Relay::start_secure(config, tls, limits(args.watch_streams)).await,
+        None => Relay::start(config).await,
+    };
+    let mut relay = started.map_err(super::cannot_start)?;
     let mut closing = Closing::listen()?;
     eprintln!("listening on {}", relay.local_addr());
     let why = tokio::select! {

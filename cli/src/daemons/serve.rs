@@ -20,7 +20,11 @@ use crate::{
         kv_node,
     },
     exit::{Failure, Result},
-    input::values::{from_one, parse_address},
+    input::{
+        Global,
+        tls::{ModeArgs, TlsArgs},
+        values::{from_one, parse_address},
+    },
 };
 
 /// `annulus serve`.
@@ -47,7 +51,10 @@ pub struct ServeArgs {
     /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub metrics: Option<SocketAddr>,
-    /// Allow non-loopback addresses, although traffic is not encrypted or authenticated
+    /// The stage of a migration to TLS.
+    #[command(flatten)]
+    pub mode: ModeArgs,
+    /// Allow unauthenticated plaintext on non-loopback addresses
     #[arg(long)]
     pub insecure: bool,
     /// Exit when standard input closes (for child processes)
@@ -56,8 +63,8 @@ pub struct ServeArgs {
 }
 
 /// Runs `annulus serve` until a signal comes.
-pub async fn run(args: &ServeArgs) -> Result {
-    let config = settings(args)?;
+pub async fn run(global: &Global, args: &ServeArgs) -> Result {
+    let config = settings(&global.tls, args)?;
     make_parent(&config.data_dir).map_err(|error| {
         let shown = config.data_dir.display();
         Failure::failed(
@@ -112,6 +119,10 @@ struct File {
     data_dir: Option<PathBuf>,
     initial_cluster: Option<InitialCluster>,
     insecure: Option<bool>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    tls_mode: Option<String>,
     metrics_listen: Option<SocketAddr>,
     #[serde(default)]
     log: LogConfig,
@@ -126,7 +137,7 @@ struct File {
 }
 
 /// The file's settings, flags put over them.
-fn settings(args: &ServeArgs) -> Result<Config> {
+fn settings(tls: &TlsArgs, args: &ServeArgs) -> Result<Config> {
     let file = match &args.config {
         Some(path) => {
             let keys = config::Keys {
@@ -141,7 +152,8 @@ fn settings(args: &ServeArgs) -> Result<Config> {
     let id = args.id.and_then(NonZeroU64::new).or(file.server_id);
     let advertise = args.advertise.clone().or(file.advertise);
     let data_dir = args.data_dir.clone().or(file.data_dir);
-    let settings = Config {
+    let mut settings = Config {
+        tls_mode: args.mode.or(file.tls_mode)?,
         advertise: advertise
             .map(|text| super::advertise::parse(&text))
             .transpose()?,
@@ -159,6 +171,13 @@ fn settings(args: &ServeArgs) -> Result<Config> {
             required(data_dir, "--data-dir", "data_dir")?,
         )
     };
+    // Loading the files here gives a bad one the same message and exit code as in other commands.
+    if let Some(tls) = tls
+        .or(file.tls_ca, file.tls_cert, file.tls_key)
+        .load(settings.tls_mode)?
+    {
+        settings.set_tls(tls.files().clone());
+    }
     let whence = match &args.config {
         Some(path) => format!("configuration {}: ", path.display()),
         None => String::new(),
@@ -178,6 +197,10 @@ mod tests {
 
     use super::*;
     use crate::exit::Kind;
+
+    fn settings(args: &ServeArgs) -> Result<Config> {
+        super::settings(&TlsArgs::default(), args)
+    }
 
     fn file(text: &str) -> tempfile::NamedTempFile {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");

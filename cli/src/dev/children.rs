@@ -55,7 +55,12 @@ impl Process {
         let both = log.try_clone().map_err(|error| failed("log", error))?;
         let binary = std::env::current_exe()
             .map_err(|error| failed("cannot locate the executable", error))?;
-        let mut child = Command::new(binary)
+        let mut command = Command::new(binary);
+        // The user's credentials belong to another cluster.
+        for variable in crate::input::tls::VARIABLES {
+            command.env_remove(variable);
+        }
+        let mut child = command
             .args(&self.args)
             .arg("--until-stdin-closes")
             .stdin(Stdio::piped())

@@ -10,6 +10,7 @@ use annulus_ring::{NodeId, RingName, Strategy};
 use tokio::net::TcpStream;
 
 use super::{
+    certs::{self, Certs},
     children::{Process, free_ports, stop_all},
     plan::{self, Plan},
 };
@@ -19,6 +20,7 @@ use crate::{
         ring::{CreateArgs, bootstrap_request, create_request},
     },
     exit::{Failure, Kind, Result},
+    input::Global,
 };
 
 /// How long servers and nodes may take to come up.
@@ -34,6 +36,10 @@ pub struct Cluster {
     pub endpoints: Vec<String>,
     /// Asks any server.
     pub admin: AdminClient,
+    /// The endpoints and credentials of `admin`.
+    pub options: Global,
+    /// Every participant's credentials.
+    pub certs: Certs,
     dir: PathBuf,
     node_ports: Vec<u16>,
     throttle_bytes_per_s: u64,
@@ -41,7 +47,13 @@ pub struct Cluster {
 
 impl Cluster {
     /// Chooses ports and prepares directories; starts nothing.
-    pub fn prepare(dir: &Path, plan: &Plan, well_known_ports: bool) -> Result<Self> {
+    pub fn prepare(
+        global: &Global,
+        dir: &Path,
+        plan: &Plan,
+        certs: Certs,
+        well_known_ports: bool,
+    ) -> Result<Self> {
         let logs = dir.join("logs");
         std::fs::create_dir_all(&logs).map_err(|error| {
             Failure::usage(
@@ -62,14 +74,20 @@ impl Cluster {
             .collect();
         let servers = (1..)
             .zip(&endpoints)
-            .map(|(id, endpoint)| server(id, endpoint, dir, &logs))
+            .map(|(id, endpoint)| server(id, endpoint, dir, &logs, &certs))
             .collect();
-        let admin = crate::admin::connect(&endpoints, CALL_TIMEOUT)?;
+        let options = Global {
+            tls: certs.args(certs::ADMIN),
+            ..global.at(endpoints.clone(), CALL_TIMEOUT)
+        };
+        let admin = options.admin()?;
         let mut cluster = Self {
             servers,
             nodes: Vec::new(),
             endpoints,
             admin,
+            options,
+            certs,
             dir: dir.to_owned(),
             node_ports,
             throttle_bytes_per_s: plan.throttle_bytes_per_s,
@@ -93,7 +111,11 @@ impl Cluster {
             format!("--throttle={}", self.throttle_bytes_per_s),
             format!("--endpoints={}", self.endpoints.join(",")),
         ];
-        Process::new(&name, &self.dir.join("logs"), args.to_vec())
+        Process::new(
+            &name,
+            &self.dir.join("logs"),
+            [args.to_vec(), self.certs.flags(&name)].concat(),
+        )
     }
 
     /// Starts the servers and the first nodes, founds cluster and ring.
@@ -109,7 +131,7 @@ impl Cluster {
             }
         }
         loop {
-            match initialize(&servers, None, CALL_TIMEOUT).await {
+            match initialize(&self.options, &servers, None).await {
                 Ok(_) => break,
                 Err(failure) => self.again(failure, deadline).await?,
             }
@@ -210,7 +232,7 @@ impl Cluster {
     }
 }
 
-fn server(id: u64, endpoint: &str, dir: &Path, logs: &Path) -> Process {
+fn server(id: u64, endpoint: &str, dir: &Path, logs: &Path, certs: &Certs) -> Process {
     let name = format!("s{id}");
     let args = [
         "serve".to_owned(),
@@ -218,7 +240,7 @@ fn server(id: u64, endpoint: &str, dir: &Path, logs: &Path) -> Process {
         format!("--listen={endpoint}"),
         format!("--data-dir={}", dir.join(&name).display()),
     ];
-    Process::new(&name, logs, args.to_vec())
+    Process::new(&name, logs, [args.to_vec(), certs.flags(&name)].concat())
 }
 
 /// The name of node `number`.

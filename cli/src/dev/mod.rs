@@ -12,6 +12,7 @@
 //! What it shows is the real thing: the same binary, real processes, real disks and sockets. Only
 //! the copy throttle is set so that there is time to see (and to kill) something.
 
+mod certs;
 mod children;
 mod cluster;
 mod display;
@@ -31,7 +32,7 @@ use annulus_kv::{
 use annulus_ring::Strategy;
 use clap::Args;
 
-use self::{cluster::Cluster, display::Display, plan::Plan, summary::Summary};
+use self::{certs::Certs, cluster::Cluster, display::Display, plan::Plan, summary::Summary};
 use crate::{
     admin::survey,
     commands::kv,
@@ -65,6 +66,9 @@ pub struct DevArgs {
     /// Layout of the demo ring: slots, tokens or rendezvous
     #[arg(long, default_value = "slots")]
     pub layout: Strategy,
+    /// Create a CA and certificates, and use mutual TLS and roles on every connection
+    #[arg(long)]
+    pub tls: bool,
 }
 
 /// How long one operation of the load may take before its caller gives up.
@@ -80,7 +84,12 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
     let start = Instant::now();
     let plan = Plan::new(args)?;
     let mut home = Home::new(args)?;
-    let mut cluster = Cluster::prepare(&home.dir, &plan, args.serve)?;
+    let certs = if args.tls {
+        Certs::create(home.dir.join("certs"))?
+    } else {
+        Certs::default()
+    };
+    let mut cluster = Cluster::prepare(global, &home.dir, &plan, certs, args.serve)?;
     let display = Display::new();
     let mut closing = Closing::listen()?;
     let told = tokio::select! {
@@ -96,7 +105,7 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
             Ok(())
         }
         Ok(()) => Ok(()),
-        Err(failure) => Err(survey::diagnose(&cluster.endpoints, failure).await),
+        Err(failure) => Err(survey::diagnose(&cluster.options, failure).await),
     };
     cluster.stop().await;
     if told.is_err() {
@@ -123,8 +132,18 @@ async fn tell(
         plan::ZONES,
         home.dir.display()
     ));
+    if let Some(dir) = cluster.certs.dir() {
+        display.say(format!(
+            "mutual TLS is on, certificates in {}",
+            dir.display()
+        ));
+    }
     cluster.found(plan.layout).await?;
-    let client = kv::connect(plan::RING, &cluster.endpoints, "annulus dev", PATIENCE).await?;
+    let app = Global {
+        tls: cluster.certs.args(certs::APP),
+        ..global.at(cluster.endpoints.clone(), PATIENCE)
+    };
+    let client = kv::connect(&app, plan::RING, "annulus dev").await?;
     first_write(&client, &plan.keys[0]).await?;
     let ready = start.elapsed();
     display.say(format!(
@@ -191,16 +210,21 @@ async fn first_write(client: &KvClient, key: &[u8]) -> Result {
 async fn serve(cluster: &Cluster, closing: &mut Closing) {
     let endpoints = cluster.endpoints.join(",");
     let ring = plan::RING;
+    let [exports, as_app, security] = cluster
+        .certs
+        .dir()
+        .map(certs::suggestions)
+        .unwrap_or_default();
     eprintln!(
         "\nThe cluster stays up until Ctrl-C. Try, in another terminal:\n\
-         \n  export ANNULUS_ENDPOINTS={endpoints}\
+         \n  export ANNULUS_ENDPOINTS={endpoints}{exports}\
          \n  annulus status\
          \n  annulus node list {ring}\
          \n  annulus lookup {ring} user:00000042\
-         \n  annulus kv put {ring} greeting hello\
-         \n  annulus kv get {ring} greeting\
+         \n  annulus kv put {ring} greeting hello{as_app}\
+         \n  annulus kv get {ring} greeting{as_app}\
          \n  annulus watch {ring}                  # leave it open while you\
-         \n  annulus node drain {ring} n5\
+         \n  annulus node drain {ring} n5{security}\
          \n  # then kill -9 a server process and repeat these commands\n"
     );
     let why = closing.wait(false).await;

@@ -2,6 +2,7 @@
 
 pub mod key;
 pub mod slots;
+pub mod tls;
 pub mod values;
 
 use std::time::Duration;
@@ -49,6 +50,17 @@ pub struct Global {
         value_parser = parse_timeout
     )]
     pub timeout: Duration,
+    /// Why you are making this change; recorded in the audit trail
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        value_name = "TEXT"
+    )]
+    pub reason: Option<String>,
+    /// The credentials to connect and listen with.
+    #[command(flatten)]
+    pub tls: tls::TlsArgs,
 }
 
 impl Global {

@@ -35,6 +35,7 @@ impl From<v1::ClusterStatus> for ClusterView {
             heard_ms_ago: server.heard_ms_ago.map(Into::into),
             trouble: server.trouble,
             diverged: server.diverged,
+            tls: server.tls.map(Into::into),
         };
         Self {
             cluster_id: hex::encode(&status.cluster_id),
@@ -141,6 +142,7 @@ impl From<v1::NodeStatus> for NodeView {
             linked: node.linked,
             heard_ms_ago: node.heard_ms_ago.map(Into::into),
             adopted_epoch: node.adopted_epoch.map(Into::into),
+            tls: node.tls.map(Into::into),
             word: node.word,
             recovering_left_ms: node.recovering_left_ms.map(Into::into),
             maintenance_left_ms: node.maintenance_left_ms.map(Into::into),

@@ -4,6 +4,8 @@ mod answers;
 pub mod changes;
 pub mod hints;
 pub mod progress;
+pub mod redact;
 pub mod render;
+pub mod tls;
 pub mod token;
 pub mod views;

@@ -99,7 +99,7 @@ pub fn print_item(output: Output, value: &impl Render) -> Result {
     write_all(line.as_bytes())
 }
 
-fn no_csv() -> Failure {
+pub fn no_csv() -> Failure {
     Failure::usage(
         "only `annulus simulate` and `annulus compare` print CSV",
         "use -o json",

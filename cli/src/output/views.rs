@@ -12,6 +12,7 @@ use annulus_ring::Strategy;
 use serde::Serialize;
 
 use crate::output::render::{self, Render, Wide, span};
+pub use crate::output::tls::TlsView;
 
 /// Who answered, and how old the answer may be.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -84,6 +85,8 @@ pub struct ServerView {
     pub trouble: Option<String>,
     /// Its state cannot be trusted; `trouble` says why.
     pub diverged: bool,
+    /// Absent if the server has no certificate or was not reached.
+    pub tls: Option<TlsView>,
 }
 
 /// A ring.
@@ -226,6 +229,8 @@ pub struct NodeView {
     pub heard_ms_ago: Option<Wide>,
     /// The epoch it acts by; only the leader knows.
     pub adopted_epoch: Option<Wide>,
+    /// As last reported to the leader; absent without a certificate.
+    pub tls: Option<TlsView>,
 }
 
 impl NodeView {
@@ -384,6 +389,7 @@ impl ClusterView {
             self.feature_level
         )?;
         writeln!(out, "{}", self.freshness.sentence())?;
+        super::tls::write_servers(out, &self.servers)?;
         for ring in &self.unknown_rings {
             writeln!(
                 out,
@@ -584,6 +590,7 @@ impl RingView {
                 "  handover    batch {id}: {ranges} slot(s) from {owner} to {successor}"
             )?;
         }
+        super::tls::write_nodes(out, &self.nodes)?;
         writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
         writeln!(
             out,

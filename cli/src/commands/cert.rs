@@ -1,0 +1,161 @@
+//! `annulus cert`: an offline certificate authority.
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    time::{Duration, SystemTime},
+};
+
+use annulus_ring::RingName;
+use annulus_security::{Authority, Error, Identity, Role, TlsFiles};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+
+use crate::{
+    exit::{Failure, Result},
+    input::{
+        Global,
+        values::{parse_duration, trimmed},
+    },
+    output::{
+        render::{self, Render},
+        tls::date,
+    },
+};
+
+/// `annulus cert ..`.
+#[derive(Debug, Subcommand)]
+pub enum CertCommand {
+    /// Create a certificate authority: ca.crt and ca.key
+    #[command(after_help = "Example:\n  annulus cert init --dir certs")]
+    Init {
+        /// Directory to write to; created if necessary
+        #[arg(long)]
+        dir: PathBuf,
+        /// Lifetime of the CA
+        #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = parse_duration)]
+        valid_for: Duration,
+    },
+    /// Issue a certificate: NAME.crt and NAME.key
+    #[command(
+        after_help = "Example:\n  annulus cert issue --dir certs --role node --name n1 --host 10.0.0.5 --ring users"
+    )]
+    Issue(IssueArgs),
+}
+
+/// `annulus cert issue`.
+#[derive(Debug, Args)]
+pub struct IssueArgs {
+    /// Directory that holds ca.crt and ca.key
+    #[arg(long)]
+    dir: PathBuf,
+    /// One of viewer, client, node, operator, admin, server and relay
+    #[arg(long)]
+    role: Role,
+    /// Name of the holder; for a node, the same as its --node
+    #[arg(long)]
+    name: String,
+    /// DNS names or IP addresses of a server, relay or node; repeatable [default: loopback]
+    #[arg(long = "host", value_name = "HOST,..", value_delimiter = ',', value_parser = trimmed::<String>)]
+    hosts: Vec<String>,
+    /// Limit access to these rings; repeatable [default: all rings]
+    #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',', value_parser = trimmed::<RingName>)]
+    rings: Vec<RingName>,
+    /// Lifetime of the certificate; it never outlives the CA
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_duration)]
+    valid_for: Duration,
+    /// Write to this directory instead, for example to renew a certificate
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+}
+
+/// Runs `annulus cert ..`.
+pub fn run(global: &Global, command: &CertCommand) -> Result {
+    if global.output == render::Output::Csv {
+        return Err(render::no_csv());
+    }
+    let written = match command {
+        CertCommand::Init { dir, valid_for } => {
+            let authority = Authority::create(dir, *valid_for)
+                .map_err(|error| failure(error, "choose another --dir"))?;
+            Written::new(None, &TlsFiles::in_dir(dir, "ca"), authority.expires_at())
+        }
+        CertCommand::Issue(args) => issue(args)?,
+    };
+    render::print(global.output, &written)
+}
+
+fn issue(args: &IssueArgs) -> Result<Written> {
+    if args.name.eq_ignore_ascii_case("ca") {
+        return Err(Failure::usage(
+            "the name ca is reserved for the CA's files",
+            "choose another --name",
+        ));
+    }
+    let rings = args.rings.iter().map(RingName::as_str);
+    let identity =
+        Identity::new(args.role, &args.name, rings).map_err(|error| failure(error, ""))?;
+    let authority = Authority::open(&args.dir).map_err(|error| {
+        let dir = args.dir.display();
+        Failure::usage(
+            error,
+            format!("correct --dir, or create a CA with `annulus cert init --dir {dir}`"),
+        )
+    })?;
+    let issued = authority
+        .issue(&identity, &args.hosts, args.valid_for)
+        .map_err(|error| failure(error, ""))?;
+    let files = issued
+        .write(args.out.as_ref().unwrap_or(&args.dir), &args.name)
+        .map_err(|error| failure(error, "write to another directory with --out"))?;
+    if args.role.listens() && args.hosts.is_empty() {
+        eprintln!(
+            "note: without --host, the certificate is valid only for localhost, 127.0.0.1 and ::1"
+        );
+    }
+    Ok(Written::new(
+        Some(identity.uri()),
+        &files,
+        issued.expires_at,
+    ))
+}
+
+fn failure(error: Error, next: &str) -> Failure {
+    match error {
+        Error::Invalid { .. } => {
+            Failure::usage(error, "correct the command; --help shows its usage")
+        }
+        _ => Failure::failed(error, next),
+    }
+}
+
+#[derive(Serialize)]
+struct Written {
+    /// The URI SAN; a CA has none.
+    identity: Option<String>,
+    cert: String,
+    key: String,
+    expires_at: String,
+}
+
+impl Written {
+    fn new(identity: Option<String>, files: &TlsFiles, expires_at: SystemTime) -> Self {
+        Self {
+            identity,
+            cert: files.cert.display().to_string(),
+            key: files.key.display().to_string(),
+            expires_at: date(expires_at),
+        }
+    }
+}
+
+impl Render for Written {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        let holder = self.identity.as_deref().unwrap_or("a new CA");
+        writeln!(
+            out,
+            "wrote {} and {} for {holder}, valid until {}",
+            self.cert, self.key, self.expires_at
+        )
+    }
+}
