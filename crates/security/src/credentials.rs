@@ -73,7 +73,16 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
             "expected a regular file of at most 1 MiB",
         ));
     }
-    fs::read(path).map_err(unreadable)
+    fs::read(path).map(normalize).map_err(unreadable)
+}
+
+/// The PEM parser silently skips a section whose marker does not start a line. PEM is ASCII, so
+/// dropping all other bytes removes byte-order marks and decodes UTF-16.
+fn normalize(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.retain(|&byte| byte != 0 && byte.is_ascii());
+    let text = String::from_utf8_lossy(&bytes).replace("----------BEGIN", "-----\n-----BEGIN");
+    let lines = text.lines().flat_map(|line| [line.trim(), "\n"]);
+    lines.collect::<String>().into_bytes()
 }
 
 /// Returns at least one certificate. PEM errors can quote the file, so they are not passed on.

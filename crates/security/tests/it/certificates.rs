@@ -143,3 +143,22 @@ fn errors_never_quote_a_key() {
         assert!(!shown.contains(issued.key_pem.lines().nth(2).unwrap()));
     }
 }
+
+#[test]
+fn no_root_is_lost_to_the_encoding_of_a_bundle() {
+    let pki = Pki::new();
+    let files = pki.files(&pki.issue("viewer/v"));
+    let sooner = Authority::generate(CA_VALIDITY / 2).unwrap();
+    let (first, second) = (pki.ca.certificate_pem(), sooner.certificate_pem());
+    let marked = format!("\u{feff}{first}\u{feff}{second}");
+    for bundle in [
+        marked.as_bytes().to_vec(),
+        marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        [first, second].concat().replace('\n', " \r\n  ").into(),
+        [first.trim(), second.trim()].concat().into(),
+    ] {
+        fs::write(&files.ca, bundle).unwrap();
+        let tls = Tls::load(files.clone()).unwrap();
+        assert_eq!(tls.ca_expires_at(), sooner.expires_at());
+    }
+}
