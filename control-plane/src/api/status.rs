@@ -173,6 +173,12 @@ pub(crate) enum ApiError {
          see `annulus backup restore --help`"
     )]
     WrongCluster { node: ClusterId, server: ClusterId },
+    /// The identity to revoke belongs to a running server.
+    #[error(
+        "server {server} uses {identity}; first give it a certificate with another name, or run \
+         `annulus cluster remove {server}`"
+    )]
+    IdentityInUse { identity: String, server: u64 },
     /// This server ends.
     #[error("this server is shutting down: {0}; use another server")]
     Stopping(String),
@@ -212,7 +218,7 @@ impl ApiError {
         Status::with_details_and_metadata(self.code(), message, details, metadata)
     }
 
-    fn code(&self) -> Code {
+    pub(super) fn code(&self) -> Code {
         match self {
             Self::Convert(_) | Self::Hash(_) | Self::Field { .. } => Code::InvalidArgument,
             Self::Rejected(rejection) => code_of(rejection),
@@ -227,6 +233,7 @@ impl ApiError {
             Self::BadPeer { silent: false, .. }
             | Self::Forgotten { .. }
             | Self::Servers(_)
+            | Self::IdentityInUse { .. }
             | Self::LeaderTooOld(_)
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
@@ -248,7 +255,7 @@ impl ApiError {
     }
 
     /// Stable, for scripts: `Refused.name`.
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         let name = match self {
             Self::Convert(ConvertError::Name { source, .. }) => match source {
                 NameError::Empty { .. } => "EmptyName",
@@ -288,6 +295,7 @@ impl ApiError {
             Self::Servers(error) => error.name(),
             Self::Recovering { .. } => "Recovering",
             Self::WrongCluster { .. } => "WrongCluster",
+            Self::IdentityInUse { .. } => "IdentityInUse",
             Self::Passed(_) => "Passed",
         };
         name.to_owned()
@@ -340,6 +348,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::NoTransition { .. }
         | Rejection::NoWave { .. }
         | Rejection::NotPinned { .. }
+        | Rejection::NotRevoked { .. }
         | Rejection::UnknownZone { .. }
         | Rejection::NothingRetained { .. }
         | Rejection::NoSuchCopy { .. } => Code::NotFound,
@@ -352,6 +361,7 @@ fn code_of(rejection: &Rejection) -> Code {
         Rejection::TooManyRings { .. }
         | Rejection::TooManyMembers { .. }
         | Rejection::TooManyPins { .. }
+        | Rejection::TooManyRevoked { .. }
         | Rejection::QueueFull { .. } => Code::ResourceExhausted,
         Rejection::StaleLayout { .. }
         | Rejection::StaleTarget
@@ -361,6 +371,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::AlreadyInitialised
         | Rejection::FeatureLevelTooLow { .. }
         | Rejection::SingleReplica
+        | Rejection::LocksOut { .. }
         | Rejection::NotFounded { .. }
         | Rejection::NotLinked { .. }
         | Rejection::RestoresDeadNode { .. }

@@ -11,7 +11,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::dial::was_refused;
+use super::dial::was_not_delivered;
 use super::network::Lane;
 use super::node::Node;
 use super::runtime::apart;
@@ -184,7 +184,7 @@ pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Atte
 /// Whether a command may carry, or stand for, a list for every range of a ring.
 fn names_ranges(command: &Command) -> bool {
     matches!(
-        command,
+        command.inner(),
         Command::Ring {
             command: RingCommand::Found { .. }
                 | RingCommand::Start { .. }
@@ -283,7 +283,7 @@ fn nothing_happened(status: &Status) -> bool {
     status.metadata().contains_key(NOT_APPENDED)
         || status.code() == tonic::Code::FailedPrecondition
         || status.code() == tonic::Code::InvalidArgument
-        || was_refused(status)
+        || was_not_delivered(status)
 }
 
 /// The index a linearizable read must wait for, as leader; a majority confirmed since the call.

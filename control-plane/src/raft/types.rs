@@ -66,6 +66,10 @@ impl fmt::Display for LogEntry {
             Command::RaiseLevel { level } => write!(f, "raise the feature level to {level}"),
             Command::Checkpoint => f.write_str("checkpoint"),
             Command::RetireServer { id } => write!(f, "retire server {id}"),
+            Command::Audited { action, .. } => write!(f, "{} by {}", action.name, action.actor),
+            Command::Record { action, .. } => write!(f, "audit record of {}", action.name),
+            Command::RevokeIdentity { identity, .. } => write!(f, "revoke {identity}"),
+            Command::RestoreIdentity { identity } => write!(f, "restore {identity}"),
             Command::Ring { ring, .. } => write!(f, "command on ring {ring}"),
         }
     }

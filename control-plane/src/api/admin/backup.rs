@@ -1,11 +1,12 @@
 //! Streams a backup of this server's state.
 
+use annulus_membership::audit::Verdict;
 use annulus_proto::v1;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tonic::Status;
 
-use super::Admin;
+use super::{Admin, audit};
 use crate::{
     api::{pass_on::Call, status::ApiError},
     raft::{self, ReadError, backup::Backup},
@@ -21,15 +22,19 @@ pub(super) async fn save(
     call: Call,
     request: v1::SaveBackupRequest,
 ) -> Result<Chunks, ApiError> {
-    admin.freshness(call, request.mode).await?;
+    admin.freshness(&call, request.mode).await?;
     let node = &admin.context.node;
     let backup = Backup::of(node).map_err(|_| match node.shared().divergence() {
         Some(divergence) => ReadError::Diverged(divergence),
         None => ReadError::NotInitialised,
     })?;
     tracing::info!(index = backup.index(), "sending a backup");
-    // Encoding follows the response headers, so the client does not try other servers meanwhile.
-    let encoded = stream::once(raft::spawn_blocking(move || Bytes::from(backup.encode())));
+    let context = admin.context.clone();
+    // This follows the response headers, so the client does not try other servers meanwhile.
+    let encoded = stream::once(async move {
+        audit::record(&context, &call, Verdict::DONE).await;
+        raft::spawn_blocking(move || Bytes::from(backup.encode())).await
+    });
     let chunks = encoded
         .map_err(|error| Status::internal(error.to_string()))
         .map_ok(|bytes| stream::iter(split(&bytes)).map(Ok));

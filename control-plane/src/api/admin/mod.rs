@@ -2,6 +2,8 @@
 //!
 //! [`service`] maps each RPC to its handler. This file has what the handlers share.
 
+mod access;
+pub(crate) mod audit;
 mod backup;
 mod change;
 mod cluster;
@@ -17,7 +19,7 @@ mod verify;
 
 use std::sync::Arc;
 
-use annulus_membership::{Change, Command, Outcome, Request as Proposal, RequestId, RingCommand};
+use annulus_membership::{Change, Command, Outcome, RequestId, RingCommand};
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, RingName};
 use rand::RngExt as _;
@@ -43,7 +45,7 @@ impl Admin {
     /// Has a command about `ring` decided.
     async fn change(
         &self,
-        call: Call,
+        call: &Call,
         request_id: &[u8],
         ring: &str,
         command: RingCommand,
@@ -55,7 +57,7 @@ impl Admin {
 
     async fn propose(
         &self,
-        call: Call,
+        call: &Call,
         request_id: RequestId,
         ring: RingName,
         command: RingCommand,
@@ -70,20 +72,12 @@ impl Admin {
             ring: ring.clone(),
             command,
         };
-        let proposal = Proposal {
-            request_id: Some(request_id),
-            command,
-        };
-        let outcome = self.context.node.propose(proposal, call.work()).await;
-        self.context.metrics.proposed(kind, &outcome);
-        match outcome {
-            Ok(outcome) => answer(outcome, &ring),
-            Err(error) => Err(explain(&self.context, error.into()).await),
-        }
+        let outcome = audit::submit(&self.context, call, kind, request_id, command).await?;
+        answer(outcome, &ring)
     }
 
     /// Brings this server's state up to the call, where it asks for that.
-    async fn freshness(&self, call: Call, mode: i32) -> Result<v1::Freshness, ApiError> {
+    async fn freshness(&self, call: &Call, mode: i32) -> Result<v1::Freshness, ApiError> {
         let linearizable = linearizable(mode)?;
         if linearizable {
             let read = self.context.node.linearize(call.patience()).await;
@@ -108,7 +102,7 @@ impl Admin {
     }
 
     /// For reads that show what only the leader knows: where they are to be answered.
-    async fn place(&self, call: Call, mode: &mut i32) -> Result<(Place, v1::Freshness), ApiError> {
+    async fn place(&self, call: &Call, mode: &mut i32) -> Result<(Place, v1::Freshness), ApiError> {
         let linearizable = linearizable(*mode)?;
         let place = if linearizable {
             // A 0.1.0 leader requires an explicit mode.

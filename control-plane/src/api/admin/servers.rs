@@ -1,9 +1,9 @@
 //! Changes to the set of servers. Followers forward them to the leader.
 
-use annulus_membership::Command;
+use annulus_membership::{Command, audit::Verdict};
 use annulus_proto::{convert, v1};
 
-use super::Admin;
+use super::{Admin, audit};
 use crate::{
     api::{
         pass_on::{Call, Place, forward},
@@ -28,7 +28,7 @@ macro_rules! on_leader {
     };
 }
 
-pub(super) async fn add(admin: &Admin, call: Call, request: v1::AddServerRequest) -> Reply {
+pub(super) async fn add(admin: &Admin, call: &Call, request: v1::AddServerRequest) -> Reply {
     let change = ServerChange::Add {
         id: server_id("id", request.id)?,
         endpoint: endpoint(&request.endpoint)?,
@@ -37,14 +37,18 @@ pub(super) async fn add(admin: &Admin, call: Call, request: v1::AddServerRequest
     on_leader!(admin, call, add_server(request), change)
 }
 
-pub(super) async fn remove(admin: &Admin, call: Call, request: v1::RemoveServerRequest) -> Reply {
+pub(super) async fn remove(admin: &Admin, call: &Call, request: v1::RemoveServerRequest) -> Reply {
     let change = ServerChange::Remove {
         id: server_id("id", request.id)?,
     };
     on_leader!(admin, call, remove_server(request), change)
 }
 
-pub(super) async fn replace(admin: &Admin, call: Call, request: v1::ReplaceServerRequest) -> Reply {
+pub(super) async fn replace(
+    admin: &Admin,
+    call: &Call,
+    request: v1::ReplaceServerRequest,
+) -> Reply {
     let change = ServerChange::Add {
         id: server_id("id", request.id)?,
         endpoint: endpoint(&request.endpoint)?,
@@ -61,7 +65,7 @@ pub(super) async fn replace(admin: &Admin, call: Call, request: v1::ReplaceServe
 
 pub(super) async fn set_address(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::SetServerAddressRequest,
 ) -> Reply {
     let change = ServerChange::SetAddress {
@@ -73,7 +77,7 @@ pub(super) async fn set_address(
 
 pub(super) async fn transfer_leadership(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::TransferLeadershipRequest,
 ) -> Reply {
     let change = ServerChange::TransferLeadership {
@@ -82,7 +86,7 @@ pub(super) async fn transfer_leadership(
     on_leader!(admin, call, transfer_leadership(request), change)
 }
 
-async fn advance(admin: &Admin, call: Call, change: ServerChange) -> Reply {
+async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
     let node = &admin.context.node;
     // A server may be added only at a level that can also remove it.
     if let ServerChange::Add { id, .. } | ServerChange::Remove { id } = change {
@@ -90,8 +94,12 @@ async fn advance(admin: &Admin, call: Call, change: ServerChange) -> Reply {
             .read(|state, _| state.check_level(&Command::RetireServer { id }))?;
     }
     tracing::info!(?change, "received server change");
+    audit::start(&admin.context, call).await?;
     let waiting_for = match tokio::time::timeout(call.work(), node.change_servers(change)).await {
-        Ok(Ok(())) => None,
+        Ok(Ok(())) => {
+            audit::record(&admin.context, call, Verdict::DONE).await;
+            None
+        }
         Ok(Err(Unfinished::Waiting(what))) => Some(what),
         Ok(Err(Unfinished::Refused(error))) => return Err(error.into()),
         Ok(Err(Unfinished::Interrupted(reason))) => return Err(ApiError::Unknown(reason)),

@@ -4,7 +4,8 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, backup, change, cluster, explain, node, plan, recovery, ring, servers, upgrade, verify,
+    Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, ring, servers,
+    upgrade, verify,
 };
 use crate::api::pass_on::Call;
 
@@ -12,8 +13,9 @@ type Reply<T> = Result<Response<T>, Status>;
 
 macro_rules! service {
     (
-        cluster_calls { $($rpc:ident($in:ident) -> $out:ident = $handler:path;)* }
-        ring_calls { $($ring_rpc:ident($ring_in:ident) -> $ring_out:ident = $ring_handler:path;)* }
+        cluster_reads { $($rpc:ident($in:ident) -> $out:ident = $handler:path;)* }
+        ring_reads { $($ring_rpc:ident($ring_in:ident) -> $ring_out:ident = $ring_handler:path;)* }
+        changes { $($change_rpc:ident($change_in:ident) -> $change_out:ident = $change:path;)* }
         ring_commands { $($command_rpc:ident($command_in:ident) = $decode:path;)* }
     ) => {
         #[tonic::async_trait]
@@ -24,17 +26,17 @@ macro_rules! service {
                 &self,
                 request: Request<v1::SaveBackupRequest>,
             ) -> Reply<backup::Chunks> {
-                let call = Call::by(&self.context, request.metadata());
+                let call = audit::call(&self.context, "save_backup", &request)?;
                 Ok(Response::new(backup::save(self, call, request.into_inner()).await?))
             }
 
             $(async fn $rpc(&self, request: Request<v1::$in>) -> Reply<v1::$out> {
-                let call = Call::by(&self.context, request.metadata());
+                let call = &Call::of(&self.context, &request);
                 Ok(Response::new($handler(self, call, request.into_inner()).await?))
             })*
 
             $(async fn $ring_rpc(&self, request: Request<v1::$ring_in>) -> Reply<v1::$ring_out> {
-                let call = Call::by(&self.context, request.metadata());
+                let call = &Call::of(&self.context, &request);
                 let request = request.into_inner();
                 let ring = request.ring.clone();
                 match $ring_handler(self, call, request).await {
@@ -43,16 +45,27 @@ macro_rules! service {
                 }
             })*
 
+            $(async fn $change_rpc(
+                &self,
+                request: Request<v1::$change_in>,
+            ) -> Reply<v1::$change_out> {
+                let call = &audit::call(&self.context, stringify!($change_rpc), &request)?;
+                match $change(self, call, request.into_inner()).await {
+                    Ok(response) => Ok(Response::new(response)),
+                    Err(error) => Err(audit::failed(&self.context, call, error).await),
+                }
+            })*
+
             $(async fn $command_rpc(
                 &self,
                 request: Request<v1::$command_in>,
             ) -> Reply<v1::MutationResponse> {
-                let call = Call::by(&self.context, request.metadata());
+                let call = &audit::call(&self.context, stringify!($command_rpc), &request)?;
                 let request = request.into_inner();
                 let command = $decode(&request)?;
                 match self.change(call, &request.request_id, &request.ring, command).await {
                     Ok(response) => Ok(Response::new(response)),
-                    Err(error) => Err(error.for_ring(&request.ring)),
+                    Err(error) => Err(audit::failed(&self.context, call, error).await),
                 }
             })*
         }
@@ -60,40 +73,47 @@ macro_rules! service {
 }
 
 service! {
-    // async fn(&Admin, Call, Request) -> Result<Response, ApiError>
-    cluster_calls {
-        init_cluster(InitClusterRequest) -> InitClusterResponse = cluster::init;
+    // async fn(&Admin, &Call, Request) -> Result<Response, ApiError>
+    cluster_reads {
         get_cluster_status(ClusterStatusRequest) -> ClusterStatus = cluster::status;
         get_upgrade_status(UpgradeStatusRequest) -> UpgradeStatus = upgrade::status;
-        finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse = upgrade::finalize;
         verify_state(VerifyStateRequest) -> VerifyStateResponse = verify::verify;
-        add_server(AddServerRequest) -> ServerChangeResponse = servers::add;
-        remove_server(RemoveServerRequest) -> ServerChangeResponse = servers::remove;
-        replace_server(ReplaceServerRequest) -> ServerChangeResponse = servers::replace;
-        set_server_address(SetServerAddressRequest) -> ServerChangeResponse = servers::set_address;
-        transfer_leadership(TransferLeadershipRequest) -> ServerChangeResponse = servers::transfer_leadership;
         list_rings(ListRingsRequest) -> ListRingsResponse = ring::list;
+        list_revoked(ListRevokedRequest) -> ListRevokedResponse = access::list;
+        list_audit(ListAuditRequest) -> ListAuditResponse = audit::list;
     }
     // The same signature, for requests that name a ring.
-    ring_calls {
-        found_ring(FoundRingRequest) -> MutationResponse = ring::bootstrap;
-        convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
+    ring_reads {
         get_ring(GetRingRequest) -> RingStatus = ring::get;
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
         get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
-        adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
         get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = node::slots_at_risk;
         list_changes(ListChangesRequest) -> ListChangesResponse = change::list;
         wait_change(WaitChangeRequest) -> ChangeStatus = change::wait;
-        abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
-        make_plan(MakePlanRequest) -> MutationResponse = plan::make;
         list_plans(ListPlansRequest) -> ListPlansResponse = plan::list;
         get_plan(GetPlanRequest) -> GetPlanResponse = plan::get;
         explain_range(ExplainRangeRequest) -> ExplainRangeResponse = explain::range;
         explain_change(ExplainChangeRequest) -> ExplainChangeResponse = explain::change;
         why_kept(WhyKeptRequest) -> WhyKeptResponse = explain::retained;
+    }
+    // The same signature. The service audits rejections, and the handler audits success.
+    changes {
+        init_cluster(InitClusterRequest) -> InitClusterResponse = cluster::init;
+        finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse = upgrade::finalize;
+        add_server(AddServerRequest) -> ServerChangeResponse = servers::add;
+        remove_server(RemoveServerRequest) -> ServerChangeResponse = servers::remove;
+        replace_server(ReplaceServerRequest) -> ServerChangeResponse = servers::replace;
+        set_server_address(SetServerAddressRequest) -> ServerChangeResponse = servers::set_address;
+        transfer_leadership(TransferLeadershipRequest) -> ServerChangeResponse = servers::transfer_leadership;
+        found_ring(FoundRingRequest) -> MutationResponse = ring::bootstrap;
+        convert_ring(ConvertRequest) -> MutationResponse = ring::convert;
+        adopt_ring(AdoptRingRequest) -> MutationResponse = recovery::adopt;
+        abort_change(AbortChangeRequest) -> MutationResponse = change::abort;
+        make_plan(MakePlanRequest) -> MutationResponse = plan::make;
+        revoke_identity(IdentityRequest) -> MutationResponse = access::revoke;
+        restore_identity(IdentityRequest) -> MutationResponse = access::restore;
     }
     // fn(&Request) -> Decoded. The service proposes the command under the request's ID.
     ring_commands {

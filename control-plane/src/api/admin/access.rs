@@ -1,0 +1,115 @@
+//! Revoking and restoring identities.
+
+use annulus_membership::{Command, Outcome};
+use annulus_proto::v1;
+use annulus_security::{Identity, Role};
+
+use super::{Admin, audit, cluster::tls_by_server, request_id_of};
+use crate::{
+    api::{
+        pass_on::{Call, Place, forward, probe_others},
+        status::ApiError,
+    },
+    server::{context::Context, security::apply_revocations},
+};
+
+type Reply = Result<v1::MutationResponse, ApiError>;
+
+pub(super) async fn revoke(admin: &Admin, call: &Call, request: v1::IdentityRequest) -> Reply {
+    let context = &admin.context;
+    let identity = identity(&request.identity)?;
+    if identity.role() == Role::Server {
+        // Only the leader is certain to reach a majority.
+        if let Place::Leader(leader) = call.place(context).await? {
+            return forward!(
+                context,
+                call,
+                leader.revoke_identity(request),
+                mutates = true
+            );
+        }
+        check_unused(admin, identity.to_string()).await?;
+    }
+    let action = call.action.clone().unwrap_or_default();
+    let command = Command::RevokeIdentity {
+        identity: identity.to_string(),
+        actor: action.actor,
+        reason: action.reason,
+    };
+    let mut response = submit(context, call, "revoke", &request, command).await?;
+    if call.caller.identity().is_none() {
+        let note = "this server accepts plaintext calls, which a revocation does not restrict";
+        response.notes.push(note.to_owned());
+    }
+    Ok(response)
+}
+
+pub(super) async fn restore(admin: &Admin, call: &Call, request: v1::IdentityRequest) -> Reply {
+    let identity = identity(&request.identity)?.to_string();
+    let command = Command::RestoreIdentity { identity };
+    submit(&admin.context, call, "restore", &request, command).await
+}
+
+pub(super) async fn list(
+    admin: &Admin,
+    call: &Call,
+    request: v1::ListRevokedRequest,
+) -> Result<v1::ListRevokedResponse, ApiError> {
+    let freshness = Some(admin.freshness(call, request.mode).await?);
+    let shared = admin.context.node.shared();
+    let revoked = shared
+        .read(|state, _| state.revocations.identities.clone())
+        .into_iter()
+        .map(|(identity, revocation)| v1::RevokedIdentity {
+            identity,
+            time_ms: revocation.wall_ms,
+            actor: revocation.actor,
+            reason: revocation.reason,
+        })
+        .collect();
+    Ok(v1::ListRevokedResponse { freshness, revoked })
+}
+
+fn identity(text: &str) -> Result<Identity, ApiError> {
+    let identity = text
+        .parse::<Identity>()
+        .map_err(|error| ApiError::field("identity", error.to_string()))?;
+    if !identity.rings().is_empty() {
+        let reason = format!("a revocation applies to all rings; use {identity}");
+        return Err(ApiError::field("identity", reason));
+    }
+    Ok(identity)
+}
+
+/// Revoking a running server could cost the quorum that is needed to restore it.
+async fn check_unused(admin: &Admin, identity: String) -> Result<(), ApiError> {
+    let servers = tls_by_server(admin, &probe_others(&admin.context).await);
+    match servers
+        .into_iter()
+        .find(|(_, tls)| tls.identity == identity)
+    {
+        Some((server, _)) => Err(ApiError::IdentityInUse { identity, server }),
+        None => Ok(()),
+    }
+}
+
+async fn submit(
+    context: &Context,
+    call: &Call,
+    kind: &'static str,
+    request: &v1::IdentityRequest,
+    command: Command,
+) -> Reply {
+    let request_id = request_id_of(&request.request_id)?;
+    let notes = match audit::submit(context, call, kind, request_id, command).await? {
+        Outcome::Applied(applied) => applied.notes,
+        Outcome::Rejected(rejection) => return Err(rejection.into()),
+    };
+    // Enforce the change here before responding. It is committed, so a failed read only delays that.
+    let _ = context.node.linearize(call.patience()).await;
+    apply_revocations(context);
+    Ok(v1::MutationResponse {
+        notes,
+        ..v1::MutationResponse::default()
+    })
+}

@@ -1,0 +1,244 @@
+//! A request's arguments as `name=value` text. Requests are not validated yet, so all text is bounded.
+
+use annulus_proto::v1;
+
+use crate::api::changes;
+
+/// Longest text in a record, in bytes.
+const MAX_TEXT: usize = 512;
+/// Items shown of a list.
+const MAX_ITEMS: usize = 16;
+
+/// A request that the audit trail records.
+pub(crate) trait Describe {
+    fn details(&self) -> String;
+
+    /// Empty for a request about the cluster.
+    fn ring(&self) -> &str {
+        ""
+    }
+
+    /// The reason to record if the call's metadata has none.
+    fn reason(&self) -> &str {
+        ""
+    }
+}
+
+/// `text` as one line of at most [`MAX_TEXT`] bytes.
+pub(super) fn printable(text: &str) -> String {
+    let mut line = String::new();
+    for character in text.chars() {
+        if line.len() + character.len_utf8() > MAX_TEXT - "...".len() {
+            return line + "...";
+        }
+        line.push(if character.is_control() {
+            ' '
+        } else {
+            character
+        });
+    }
+    line
+}
+
+/// A protobuf field.
+trait Value {
+    fn text(&self) -> String;
+
+    fn is_set(&self) -> bool {
+        true
+    }
+}
+
+macro_rules! scalars {
+    ($($type:ty),*) => {$(
+        impl Value for $type {
+            fn text(&self) -> String {
+                self.to_string()
+            }
+
+            fn is_set(&self) -> bool {
+                *self != Self::default()
+            }
+        }
+    )*};
+}
+scalars!(bool, u32, u64, String);
+
+impl<T: Value> Value for Option<T> {
+    fn text(&self) -> String {
+        self.as_ref().map(T::text).unwrap_or_default()
+    }
+
+    fn is_set(&self) -> bool {
+        self.is_some()
+    }
+}
+
+impl<T: Value> Value for Vec<T> {
+    fn text(&self) -> String {
+        let mut items: Vec<_> = self.iter().take(MAX_ITEMS).map(T::text).collect();
+        if self.len() > MAX_ITEMS {
+            items.push(format!("({} more)", self.len() - MAX_ITEMS));
+        }
+        items.join(",")
+    }
+
+    fn is_set(&self) -> bool {
+        !self.is_empty()
+    }
+}
+
+fn join(fields: &[(&str, &dyn Value)]) -> String {
+    let set = fields.iter().filter(|(_, value)| value.is_set());
+    let pairs: Vec<_> = set
+        .map(|(name, value)| format!("{name}={}", value.text()))
+        .collect();
+    pairs.join(" ")
+}
+
+/// The fields that are set. `field or "text"` shows the text for an unset field.
+macro_rules! fields {
+    ($message:ident: $($field:ident $(or $unset:literal)?),*) => {
+        join(&[$((stringify!($field), match &$message.$field {
+            $(value if !value.is_set() => &$unset,)?
+            value => value,
+        })),*])
+    };
+}
+
+impl Value for &str {
+    fn text(&self) -> String {
+        (*self).to_owned()
+    }
+}
+
+impl Value for v1::SlotSpan {
+    fn text(&self) -> String {
+        format!("{}-{}", self.first, self.last)
+    }
+}
+
+impl Value for v1::Burial {
+    fn text(&self) -> String {
+        let text = format!("dead {}", fields!(self: stopped, lost, empty));
+        format!("({})", text.trim_end())
+    }
+}
+
+impl Value for v1::WarmUp {
+    fn text(&self) -> String {
+        format!("({})", fields!(self: limit_ms, hit_ratio_permille))
+    }
+}
+
+impl Value for v1::init_cluster_request::Server {
+    fn text(&self) -> String {
+        format!("{}@{}", self.id, self.endpoint)
+    }
+}
+
+impl Value for v1::PlannedChange {
+    fn text(&self) -> String {
+        // The handler refuses a malformed change, and nothing is recorded.
+        let Ok(change) = changes::change(self.clone()) else {
+            return String::new();
+        };
+        let node = change
+            .node()
+            .map(|node| format!(" {node}"))
+            .unwrap_or_default();
+        let text = format!("{}{node} {}", change.kind(), change.about());
+        format!("({})", text.trim_end())
+    }
+}
+
+macro_rules! requests {
+    ($($request:ident $(in $ring:ident)? { $($fields:tt)* })*) => {$(
+        impl Describe for v1::$request {
+            fn details(&self) -> String {
+                fields!(self: $($fields)*)
+            }
+
+            $(fn ring(&self) -> &str {
+                &self.$ring
+            })?
+        }
+    )*};
+}
+
+requests! {
+    InitClusterRequest { servers, feature_level }
+    FinalizeUpgradeRequest {}
+    SaveBackupRequest {}
+    AddServerRequest { id, endpoint }
+    RemoveServerRequest { id }
+    ReplaceServerRequest { old_id, id, endpoint }
+    SetServerAddressRequest { id, endpoint }
+    TransferLeadershipRequest { id }
+    IdentityRequest { identity }
+
+    CreateRingRequest in ring {
+        kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
+        serve_when_isolated, safety_window_ms, accept
+    }
+    FoundRingRequest in ring { accept, nodes }
+    ConvertRequest in ring { hash, layout, tokens, double }
+    AdoptRingRequest in ring { absent }
+    DeleteRingRequest in ring { force }
+    SetReplicationRequest in ring { rf, w, r, accept }
+    SetLivenessRequest in ring { suspect_ms, down_ms }
+    SetRetentionRequest in ring { soak_ms, grace_ms }
+    AutoRemoveRequest in ring { after_ms or "never" }
+    DiscardRetainedRequest in ring { node }
+    PinRequest in ring { node, owner, slots }
+    UnpinRequest in ring { node, slots or "all" }
+    JoinNodeRequest in ring { node, zone, weight, accept }
+    DrainNodeRequest in ring { node, steps }
+    ReplaceNodeRequest in ring { node, by, burial }
+    RemoveNodeRequest in ring { node, burial }
+    ForgetNodeRequest in ring { node }
+    SetWeightRequest in ring { node, weight or "0", steps }
+    SetZoneRequest in ring { node, zone, accept }
+    DrainZoneRequest in ring { zone, accept }
+    MaintainRequest in ring { node, for_ms or "end", accept }
+    AbortChangeRequest in ring { change_id, accept }
+    SettleRequest in ring {}
+    MakePlanRequest in ring { changes }
+    PlanRequest in ring { plan_id }
+}
+
+impl Describe for v1::BrakeRequest {
+    fn details(&self) -> String {
+        format!("enabled={}", self.reason.is_some())
+    }
+
+    fn ring(&self) -> &str {
+        &self.ring
+    }
+
+    fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_zero_weight_is_shown_and_unset_fields_are_not() {
+        let request = v1::SetWeightRequest {
+            node: "n1".to_owned(),
+            ..Default::default()
+        };
+        assert_eq!(request.details(), "node=n1 weight=0");
+    }
+
+    #[test]
+    fn text_is_one_bounded_line() {
+        assert_eq!(printable("a\nb\x1b"), "a b ");
+        let long = printable(&"é".repeat(MAX_TEXT));
+        assert!(long.len() <= MAX_TEXT && long.ends_with("é..."), "{long}");
+        assert!(vec![1_u32; 20].text().ends_with("1,(4 more)"));
+    }
+}

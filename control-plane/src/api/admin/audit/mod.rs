@@ -1,0 +1,196 @@
+//! Writes the audit trail.
+//!
+//! A command carries its record in its own log entry ([`submit`]). Rejections and actions outside
+//! the state machine get a separate entry ([`record`]). Denied calls never reach this module.
+
+mod describe;
+mod list;
+
+use std::time::Duration;
+
+use annulus_membership::{
+    Command, MAX_REASON, Outcome, Rejection, Request as Proposal, RequestId, RingCommand,
+    audit::{Action, SYSTEM, Verdict},
+};
+use annulus_ring::RingName;
+use tonic::{Code, Request, Status};
+
+use super::upgrade::commit;
+use crate::{
+    api::{
+        pass_on::{Call, explain},
+        status::ApiError,
+    },
+    raft::ReadError,
+    server::context::Context,
+};
+use describe::{Describe, printable};
+pub(super) use list::list;
+
+/// The longest that a separate record delays a response.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The call of an audited RPC.
+pub(super) fn call(
+    context: &Context,
+    name: &str,
+    request: &Request<impl Describe>,
+) -> Result<Call, ApiError> {
+    with_action(Call::of(context, request), name, request.get_ref())
+}
+
+fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Call, ApiError> {
+    let reason = match &call.reason {
+        Some(value) => value
+            .to_bytes()
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes.to_vec()).ok())
+            .filter(|text| text.len() <= MAX_REASON && !text.contains(char::is_control))
+            .ok_or(Rejection::BadReason { limit: MAX_REASON })?,
+        None => printable(request.reason()),
+    };
+    call.action = Some(Action {
+        actor: call.caller.to_string(),
+        name: name.to_owned(),
+        ring: RingName::new(request.ring()).ok(),
+        details: printable(&request.details()),
+        reason,
+    });
+    Ok(call)
+}
+
+/// Proposes a command together with its audit record.
+pub(super) async fn submit(
+    context: &Context,
+    call: &Call,
+    kind: &'static str,
+    request_id: RequestId,
+    mut command: Command,
+) -> Result<Outcome, ApiError> {
+    // A follower that has not yet applied the upgrade would omit the record.
+    if !is_enabled(context) && !context.node.standing().is_leader() {
+        match context.node.linearize(call.patience()).await {
+            Ok(_) | Err(ReadError::Diverged(_)) => {}
+            Err(error) => return Err(explain(context, error.into()).await),
+        }
+    }
+    if let Some(action) = &call.action
+        && is_enabled(context)
+    {
+        command = command.audited(action.clone());
+    }
+    let proposal = Proposal {
+        request_id: Some(request_id),
+        command,
+    };
+    let outcome = context.node.propose(proposal, call.work()).await;
+    context.metrics.proposed(kind, &outcome);
+    if let (Some(action), Ok(Outcome::Applied(_))) = (&call.action, &outcome) {
+        log(action, &Verdict::DONE);
+    }
+    match outcome {
+        Ok(outcome) => Ok(outcome),
+        Err(error) => Err(explain(context, error.into()).await),
+    }
+}
+
+/// Records that an action of several steps begins, so that an interrupted one leaves a trace.
+/// Callers repeat such a request until it is done, and only the first is recorded.
+pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError> {
+    let Some(action) = call.action.clone().filter(|_| is_enabled(context)) else {
+        return Ok(());
+    };
+    let verdict = Verdict::Started;
+    let running = context.node.shared().read(|state, _| {
+        let records = state.audit.records();
+        let last = records.iter().rfind(|record| record.action == action);
+        last.is_some_and(|record| record.verdict == verdict)
+    });
+    if running {
+        return Ok(());
+    }
+    log(&action, &verdict);
+    commit(context, call, "audit", Command::Record { action, verdict }).await
+}
+
+/// Records a result that is already final. Without quorum it reaches only this server's log.
+pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
+    let Some(action) = call.action.clone() else {
+        return;
+    };
+    log(&action, &verdict);
+    if !is_enabled(context) {
+        return;
+    }
+    let proposal = Proposal {
+        request_id: None,
+        command: Command::Record { action, verdict },
+    };
+    let outcome = context
+        .node
+        .propose(proposal, call.work().min(RECORD_TIMEOUT))
+        .await;
+    context.metrics.proposed("audit", &outcome);
+    if let Err(error) = outcome {
+        tracing::warn!(%error, "cannot confirm that the audit record was replicated");
+    }
+}
+
+/// Records `error` if this server rejected a well-formed request, and returns its status.
+pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> Status {
+    let rejected = match &error {
+        // The leader has recorded it.
+        ApiError::Passed(_) => false,
+        ApiError::Rejected(_) | ApiError::Recovering { .. } => true,
+        other => other.code() == Code::FailedPrecondition,
+    };
+    let name = error.name();
+    let status = match call.action.as_ref().and_then(|action| action.ring.as_ref()) {
+        Some(ring) => error.for_ring(ring.as_str()),
+        None => error.into(),
+    };
+    if rejected {
+        let message = printable(status.message());
+        record(context, call, Verdict::Rejected { name, message }).await;
+    }
+    status
+}
+
+/// Adds a record to a command of the leader if it is a change, such as an automatic removal.
+pub(crate) fn automatic(context: &Context, command: Command) -> Command {
+    match &command {
+        Command::Ring {
+            ring,
+            command: RingCommand::Change { change, .. },
+        } if is_enabled(context) => {
+            let action = Action {
+                actor: SYSTEM.to_owned(),
+                name: format!("auto_{}", change.kind()),
+                ring: Some(ring.clone()),
+                details: change
+                    .node()
+                    .map(|node| format!("node={node}"))
+                    .unwrap_or_default(),
+                reason: String::new(),
+            };
+            command.audited(action)
+        }
+        _ => command,
+    }
+}
+
+fn is_enabled(context: &Context) -> bool {
+    !context.node.shared().level().is_first()
+}
+
+fn log(action: &Action, verdict: &Verdict) {
+    tracing::info!(
+        actor = action.actor,
+        action = action.name,
+        ring = action.ring.as_ref().map(RingName::as_str),
+        details = action.details,
+        reason = action.reason,
+        outcome = verdict.as_str(),
+        "audit"
+    );
+}
