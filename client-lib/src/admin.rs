@@ -38,6 +38,7 @@ use crate::{
     error::ConfigError,
 };
 
+mod access;
 mod backup;
 mod changes;
 mod discovery;
@@ -149,6 +150,7 @@ pub struct AdminClient {
     endpoints: Endpoints,
     channels: Arc<Mutex<BTreeMap<Endpoint, Channel>>>,
     chance: Arc<Chance>,
+    reason: Option<Arc<str>>,
 }
 
 impl AdminClient {
@@ -173,6 +175,7 @@ impl AdminClient {
             config,
             endpoints,
             channels: Arc::default(),
+            reason: None,
             chance,
         })
     }
@@ -717,5 +720,9 @@ mod wire {
         why_kept: WhyKeptRequest -> WhyKeptResponse,
         get_snapshot: GetSnapshotRequest -> GetSnapshotResponse,
         list_epochs: ListEpochsRequest -> ListEpochsResponse,
+        revoke_identity: IdentityRequest -> MutationResponse,
+        restore_identity: IdentityRequest -> MutationResponse,
+        list_revoked: ListRevokedRequest -> ListRevokedResponse,
+        list_audit: ListAuditRequest -> ListAuditResponse,
     }
 }

@@ -87,11 +87,17 @@ impl AdminError {
 /// The name of the refusal that counts only when every server says so.
 pub(super) const NOT_INITIALISED: &str = "NotInitialised";
 
+const QUOTAS: [&str; 3] = ["RateLimited", "TooManyConnections", "TooManyStreams"];
+
 /// What one server's failure means for the call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The answer is no, wherever it is asked.
     Final(AdminError),
+    /// Access control or a quota refused this attempt, which says nothing about earlier attempts.
+    Denied(AdminError),
+    /// The TLS handshake failed, so nothing was sent.
+    NoHandshake(String),
     /// This server did nothing; another may.
     NotDone(String),
     /// This server is running but did nothing, for example during an election.
@@ -104,6 +110,9 @@ pub(super) enum Verdict {
 
 /// The one table from a status to its meaning.
 pub(super) fn judge(status: &Status) -> Verdict {
+    if crate::security::handshake_failure(status).is_some() {
+        return Verdict::NoHandshake(explain::status(status));
+    }
     if explain::is_no_grpc(status) {
         let why = explain::status(status);
         return Verdict::NotDone(format!("not a gRPC server ({why})"));
@@ -132,6 +141,11 @@ pub(super) fn judge(status: &Status) -> Verdict {
             Verdict::NotDone(explain::status(status))
         }
         (Code::DeadlineExceeded, _) => Verdict::MayBeDone(explain::status(status)),
+        (_, Some(v1::Refused { name, message }))
+            if explain::is_denied(status) || QUOTAS.contains(&name.as_str()) =>
+        {
+            Verdict::Denied(AdminError::Refused { name, message })
+        }
         // Whatever else names its cause was decided before anything was proposed.
         (_, Some(v1::Refused { name, message })) => {
             Verdict::Final(AdminError::Refused { name, message })

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::grpc::STANDARD_ERRORS;
+use annulus_proto::grpc::{REASON_METADATA, STANDARD_ERRORS};
 use annulus_ring::Endpoint;
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
@@ -43,6 +43,12 @@ impl Manner {
     fn rounds(self, tried: &Tried) -> usize {
         match self {
             Self::Read if !tried.running => 3,
+            // Waiting does not fix a certificate.
+            Self::Mutation
+                if tried.no_handshake.len() == tried.last.len() && !tried.may_be_done =>
+            {
+                3
+            }
             Self::Read | Self::Mutation => usize::MAX,
             Self::Once => 1,
         }
@@ -61,11 +67,14 @@ struct Tried {
     running: bool,
     /// Those whose last word was that the cluster is not initialised.
     not_initialised: BTreeSet<Endpoint>,
+    /// Servers whose last attempt failed in the TLS handshake.
+    no_handshake: BTreeSet<Endpoint>,
 }
 
 impl Tried {
     fn note(&mut self, endpoint: Endpoint, verdict: Verdict) {
         self.not_initialised.remove(&endpoint);
+        self.no_handshake.remove(&endpoint);
         let why = match verdict {
             Verdict::NotDone(why) => why,
             Verdict::NotNow(why) => {
@@ -80,8 +89,11 @@ impl Tried {
                 self.not_initialised.insert(endpoint.clone());
                 why
             }
-            // Ends the call, so it is never noted.
-            Verdict::Final(error) => error.to_string(),
+            Verdict::NoHandshake(why) => {
+                self.no_handshake.insert(endpoint.clone());
+                why
+            }
+            Verdict::Final(error) | Verdict::Denied(error) => error.to_string(),
         };
         tracing::debug!(%endpoint, why, self.may_be_done, "an admin call failed");
         self.last.insert(endpoint, why);
@@ -148,6 +160,12 @@ impl AdminClient {
                     let verdict = match made {
                         Ok(answer) => return Ok((endpoint, answer)),
                         Err(Verdict::Final(error)) => return Err(error),
+                        // A refusal promises that nothing was changed.
+                        Err(Verdict::Denied(error))
+                            if manner == Manner::Read || (busy.is_empty() && !tried.may_be_done) =>
+                        {
+                            return Err(error);
+                        }
                         Err(verdict) => verdict,
                     };
                     // A read that the deadline cut short says less than the previous response.
@@ -175,7 +193,7 @@ impl AdminClient {
                 () = until(next_at) => {
                     // A repeated try that may not even connect in time would only blur what is
                     // known about the outcome.
-                    let connect = self.config.dial.settings().connect_timeout;
+                    let connect = self.config.dial.setup_timeout();
                     let reserve = match manner {
                         _ if !tried.running => 2 * connect,
                         Manner::Read => Duration::ZERO,
@@ -235,6 +253,10 @@ impl AdminClient {
         request
             .metadata_mut()
             .insert(STANDARD_ERRORS, MetadataValue::from_static("1"));
+        if let Some(reason) = &self.reason {
+            let value = MetadataValue::from_bytes(reason.as_bytes());
+            request.metadata_mut().insert_bin(REASON_METADATA, value);
+        }
         request.set_timeout(until.saturating_duration_since(Instant::now()) + AFTER_OURS);
         let made = match timeout_at(until, call(wire, request)).await {
             Ok(Ok(answer)) => {
@@ -244,9 +266,10 @@ impl AdminClient {
             Ok(Err(status)) => {
                 let verdict = judge(&status);
                 match verdict {
-                    Verdict::Final(_) => self.endpoints.note_good(&endpoint),
+                    Verdict::Final(_) | Verdict::Denied(_) => self.endpoints.note_good(&endpoint),
                     Verdict::NotDone(_)
                     | Verdict::NotNow(_)
+                    | Verdict::NoHandshake(_)
                     | Verdict::NotInitialised(_)
                     | Verdict::MayBeDone(_) => {
                         self.give_up_on(&endpoint);

@@ -265,6 +265,30 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::ServerChangeResponse> {
         Err(Status::unimplemented("not asked here"))
     }
+    async fn revoke_identity(
+        &self,
+        _request: Request<v1::IdentityRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn restore_identity(
+        &self,
+        _request: Request<v1::IdentityRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn list_revoked(
+        &self,
+        _request: Request<v1::ListRevokedRequest>,
+    ) -> Answer<v1::ListRevokedResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
+    async fn list_audit(
+        &self,
+        _request: Request<v1::ListAuditRequest>,
+    ) -> Answer<v1::ListAuditResponse> {
+        Err(Status::unimplemented("not asked here"))
+    }
     async fn delete_ring(
         &self,
         request: Request<v1::DeleteRingRequest>,
@@ -776,4 +800,20 @@ async fn changes_are_listed_and_awaited_on_a_server_without_those_calls() {
     );
     let change = client.wait_change(&ring, 1).await.unwrap();
     assert_eq!(change.state(), v1::ChangeState::Done);
+}
+
+#[tokio::test]
+async fn a_rate_limit_is_final_only_if_no_earlier_attempt_may_have_succeeded() {
+    let limited =
+        annulus_proto::grpc::error(Code::ResourceExhausted, "RateLimited", "wait", [].into());
+    let (_, address, _server) = Admin::start(move |call| match call {
+        0 | 2 => Err(limited.clone()),
+        1 => Err(Status::deadline_exceeded("not committed in time")),
+        _ => done(call),
+    })
+    .await;
+    let client = client(&[&address], 0).with_deadline(Duration::from_secs(60));
+    let error = client.join_node(join()).await.unwrap_err();
+    assert!(matches!(error, AdminError::Refused { .. }), "{error:?}");
+    assert_eq!(client.join_node(join()).await.unwrap().change_id, 4);
 }
