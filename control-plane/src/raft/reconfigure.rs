@@ -231,7 +231,9 @@ impl<'a> Group<'a> {
             return Err(not_ready(
                 id,
                 endpoint,
-                format!("does not support feature level {level}; upgrade it"),
+                format!(
+                    "does not support feature level {level}, or is not a control-plane server; upgrade it or correct the address"
+                ),
             ));
         }
         let name = node.log().name();
@@ -450,7 +452,7 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Retries briefly, because the server may be starting.
+    /// Retries briefly, because the server may be starting. The CLI retries on "is unavailable".
     async fn reach(&self, id: u64, endpoint: &str, remedy: &str) -> Step<v1::InspectResponse> {
         let began = Instant::now();
         loop {

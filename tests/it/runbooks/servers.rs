@@ -1,5 +1,7 @@
 //! `docs/operations/servers.md`.
 
+use annulus_tests::{cluster::SOON, wait::until_true};
+
 use super::{
     deployment::{Deployment, logs},
     procedure,
@@ -52,6 +54,12 @@ async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one(
         site.wipe(&[id]).await;
         traffic.checkpoint(&site.cluster).await;
     }
+    let node = site.cluster.node_endpoint("n1");
+    let wrong_port = site
+        .run(&format!("cluster add 6={node}"))
+        .await
+        .refused(&["not a control-plane server"]);
+    assert!(!wrong_port.stderr.contains("retrying"), "{wrong_port:?}");
     site.serve(2, 2, "").await;
     site.run("cluster add 2=cp2:7400")
         .await
@@ -74,4 +82,29 @@ async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one(
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
     site.cluster.nobody_panicked();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for a timeout"]
+async fn add_waits_for_a_starting_server_until_the_timeout() {
+    let mut site = Deployment::bootstrap(1).await;
+    site.serve(2, 2, "").await;
+    site.kill(&[2]).await;
+    site.run("cluster add 2=cp2:7400 --timeout 5s")
+        .await
+        .refused(&["is unavailable", "ServerNotReady"]);
+
+    let mut late = site.cluster.servers.remove(1);
+    let leader = &site.cluster.servers[0];
+    leader.forget_log();
+    let start_late = async {
+        until_true(SOON, "the command to retry", || {
+            leader.log().matches("received server change").count() > 1
+        })
+        .await;
+        late.start();
+    };
+    let (added, ()) = tokio::join!(site.run("cluster add 2=cp2:7400 --timeout 1m"), start_late);
+    assert!(added.done().stderr.contains("retrying: server 2"));
+    site.assert_voters(&[1, 2]).await;
 }

@@ -1,6 +1,9 @@
 //! `annulus cluster add`, `remove`, `replace`, `set-address` and `transfer-leader`.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Instant,
+};
 
 use annulus_client::{AdminClient, AdminError};
 use annulus_proto::v1;
@@ -76,6 +79,16 @@ impl ServerCommand {
         }
     }
 
+    /// Whether a refusal may only mean that the named server is still starting.
+    fn may_be_starting(&self, reason: &str, message: &str) -> bool {
+        // The other causes of `ServerNotReady` are permanent, and the leader does not pace them.
+        matches!(
+            self,
+            Self::Add { .. } | Self::Replace { .. } | Self::SetAddress { .. }
+        ) && reason == "ServerNotReady"
+            && message.contains(" is unavailable (")
+    }
+
     fn summary(&self) -> String {
         match self {
             Self::Add { server } => format!("server {} is a voter", server.0),
@@ -96,14 +109,21 @@ pub async fn run(global: &Global, command: &ServerCommand) -> Result {
     // `--endpoints` may name only the server that is leaving.
     admin.sync_servers().await?;
     let mut shown = String::new();
+    let began = Instant::now();
     let response = loop {
-        let response = command.send(&admin).await?;
-        if response.done {
-            break response;
-        }
-        if response.waiting_for != shown {
-            shown = response.waiting_for;
-            eprintln!("waiting for {shown}");
+        let progress = match command.send(&admin).await {
+            Ok(response) if response.done => break response,
+            Ok(response) => format!("waiting for {}", response.waiting_for),
+            Err(AdminError::Refused { name, message })
+                if command.may_be_starting(&name, &message) && began.elapsed() < global.timeout =>
+            {
+                format!("retrying: {message}")
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if progress != shown {
+            shown = progress;
+            eprintln!("{shown}");
         }
     };
     let changed = Changed {
