@@ -157,7 +157,9 @@ impl Survey {
             None if is_handshake(error) => CHECK_TLS,
             None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
             Some(_) if self.servers.is_empty() => {
-                "run `annulus cluster init` once, with all servers in --endpoints in ID order"
+                "run `annulus cluster init` once, with all servers in --endpoints in ID order; \
+                 with --initial-cluster, start every listed server instead. If the servers lost \
+                 their data, see `annulus backup restore --help`"
             }
             Some(_) if !self.strangers.is_empty() => {
                 "restart each server with its original data directory; do not run `annulus \

@@ -130,8 +130,13 @@ async fn save(global: &Global, file: &Path, local: bool, force: bool) -> Result 
         return Err(Failure::refused(format!("{shown} already exists"), next));
     }
     let unwritable = |error: io::Error| {
+        // The full error would name the temporary file.
+        let cause = match error.kind() {
+            io::ErrorKind::NotFound => "no such directory".to_owned(),
+            kind => kind.to_string(),
+        };
         Failure::failed(
-            format!("cannot write {shown}: {}", error.kind()),
+            format!("cannot write {shown}: {cause}"),
             "check that its directory exists, is writable and has free space",
         )
     };
@@ -205,6 +210,7 @@ fn restore(global: &Global, backup: &Backup, server: &NewServer) -> Result {
     for ring in backup.state().rings.keys() {
         eprintln!("  run `annulus ring recover {ring}`");
     }
+    eprintln!("  add servers, because this is the only one; see `annulus cluster add --help`");
     Ok(())
 }
 

@@ -521,6 +521,14 @@ impl RingView {
     /// The part of one ring on the status screen.
     fn screen(&self, out: &mut dyn Write) -> io::Result<()> {
         self.title(out)?;
+        // Until adoption the rest is outdated, and running nodes would appear offline.
+        if let Some(reason) = &self.recovery {
+            let ring = &self.ring;
+            return writeln!(
+                out,
+                "  RECOVERY    {reason}; run `annulus ring recover {ring}`"
+            );
+        }
         if !self.founded {
             let ring = &self.ring;
             writeln!(
@@ -624,13 +632,6 @@ impl RingView {
                 out,
                 "  retained    {} replicas await their grace period and deletion authorization",
                 self.retained_copies
-            )?;
-        }
-        if let Some(reason) = &self.recovery {
-            let ring = &self.ring;
-            writeln!(
-                out,
-                "  RECOVERY    {reason}; run `annulus ring recover {ring}`"
             )?;
         }
         self.warnings

@@ -53,7 +53,7 @@ async fn reports_renew_safety_windows_and_old_stamps_work_after_adoption() {
     })
     .await;
     site.follow("Restore a backup", &[]).await;
-    until(CHANGE, "writes to resume before adoption", || write()).await;
+    until(CHANGE, "writes to resume before adoption", &write).await;
 
     site.execute("ring recover orders --adopt").await;
     site.cluster.adopted(RING).await;

@@ -33,6 +33,7 @@ pub async fn recover_ring(site: &mut Deployment, traffic: &Traffic, before: &Val
         status.stdout.contains(hint) || status.stderr.contains(hint),
         "{status:?}"
     );
+    assert!(!status.stdout.contains("at epoch 0"), "{status:?}");
     for line in ["node weight orders n2 50", "lookup orders key"] {
         site.run(line).await.refused(&[hint]);
     }
@@ -195,6 +196,9 @@ async fn a_ring_newer_than_the_backup_is_recovered_from_restarted_nodes_with_one
 async fn a_truncated_or_damaged_backup_is_refused_before_anything_is_written() {
     let mut site = Deployment::bootstrap(1).await;
     site.follow("Save a backup", &[]).await;
+    site.run("backup save missing/annulus.backup")
+        .await
+        .ended_with(1, &["no such directory"]);
     let file = site.cluster.dir().join("annulus.backup");
     let intact = fs::read(&file).expect("the backup");
     let mut damaged = intact.clone();
