@@ -49,6 +49,7 @@ impl Scene {
         let setup = Setup {
             config: config.to_owned(),
             network: Some(Network::new(DISK_BYTES)),
+            ..Setup::default()
         };
         let mut cluster = Cluster::start_with(crate::BINARY, setup).await;
         cluster.founded_ring(ring, &NODES).await;

@@ -95,7 +95,7 @@ async fn probes(grpc: &str, http: &str, ready: bool) {
     }
 }
 
-fn get(address: &str, path: &str) -> std::io::Result<String> {
+pub fn get(address: &str, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(SOON))?;
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;

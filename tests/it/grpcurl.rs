@@ -1,6 +1,7 @@
 //! The API as a standard gRPC client sees it. `.ci/check system` installs grpcurl.
 
-use annulus_tests::cluster::{CHANGE, Cluster};
+use annulus_security::TlsFiles;
+use annulus_tests::cluster::{CHANGE, Cluster, Setup};
 use tokio::{process::Command, time::timeout};
 
 const GUIDE: &str = include_str!("../../docs/guides/grpc.md");
@@ -82,4 +83,30 @@ async fn the_guide_runs_through_grpcurl_alone() {
     let describe = "grpcurl -plaintext $SERVER describe";
     check(follower, describe, 0, &["rpc WaitChange"]).await;
     check(&cluster.node_endpoint("n2"), describe, 0, &["rpc Put"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs grpcurl"]
+async fn grpcurl_connects_with_a_certificate() {
+    let cluster = Cluster::start_with(crate::BINARY, Setup::secure()).await;
+    let follower = &cluster.endpoints[(cluster.leader().await + 1) % 3];
+    let flags = |identity| {
+        let TlsFiles { ca, cert, key } = cluster.pki().tls(identity).files().clone();
+        format!("-cacert {ca:?} -cert {cert:?} -key {key:?}")
+    };
+    for (flags, method, code, expected) in [
+        (flags("viewer/v"), "CreateRing", 71, "AccessDenied"),
+        (flags("operator/o"), "CreateRing", 0, "{"),
+        (flags("viewer/v"), "GetRing", 0, "users"),
+        (
+            "-plaintext".to_owned(),
+            "GetRing",
+            1,
+            "plaintext request to a TLS port",
+        ),
+    ] {
+        let call =
+            format!(r#"grpcurl {flags} -d '{{"ring":"users"}}' $SERVER annulus.v1.Admin/{method}"#);
+        check(follower, &call, code, &[expected]).await;
+    }
 }

@@ -38,7 +38,9 @@ mod relay;
 mod runbooks;
 mod safety_window;
 mod scripting;
+mod security;
 mod shipped;
+mod tls_cli;
 mod told;
 mod undo;
 

@@ -5,13 +5,14 @@
 //! that each step lasts long enough for many writes to fall into it.
 
 mod prober;
+mod rotation;
 mod switch;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use annulus_ring::{Slot, Step};
 use annulus_tests::{
-    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON},
+    cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup},
     history::{Shelf, servers_agree},
     load::{Load, Plan, newest},
     probe::{self, Probe},
@@ -19,6 +20,9 @@ use annulus_tests::{
     wait::until,
 };
 use prober::Prober;
+use rotation::Rotation;
+
+use crate::security::traffic::Lookups;
 
 const RING: &str = "main";
 /// Acknowledged writes on moving ranges that each step must see.
@@ -34,7 +38,18 @@ const PROBED_AT_END: usize = 1_500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_and_a_drain_under_load_lose_nothing_though_the_leader_is_killed_while_copying() {
-    let mut story = Story::begin().await;
+    join_and_drain(Setup::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "repeats the main job"]
+async fn the_main_job_loses_nothing_over_tls_while_all_certificates_and_the_ca_rotate() {
+    join_and_drain(Setup::secure()).await;
+}
+
+async fn join_and_drain(setup: Setup) {
+    let mut story = Story::begin(setup).await;
+    let lookups = Lookups::start(story.timeline.client().clone());
     let join = story.cluster.change("join", RING, "n7").await;
     story.walks("n7", Kill::Leader).await;
     story.ends(join).await;
@@ -42,7 +57,9 @@ async fn a_join_and_a_drain_under_load_lose_nothing_though_the_leader_is_killed_
     story.walks("n4", Kill::Nobody).await;
     story.ends(drain).await;
     story.is_gone("n1").await;
+    assert!(story.rotation.iter().all(Rotation::is_complete));
     story.judge().await;
+    lookups.check();
 }
 
 enum Kill {
@@ -55,12 +72,14 @@ struct Story {
     timeline: Timeline,
     load: Load,
     probers: Vec<Prober>,
+    rotation: Option<Rotation>,
 }
 
 impl Story {
     /// Six nodes in three zones, one more that waits, and a load that has written every key.
-    async fn begin() -> Self {
-        let mut cluster = Cluster::start_paced(super::BINARY, EPOCH_INTERVAL).await;
+    async fn begin(setup: Setup) -> Self {
+        let rotation = setup.tls.map(|_| Rotation::default());
+        let mut cluster = Cluster::start_with(super::BINARY, setup.paced(EPOCH_INTERVAL)).await;
         cluster
             .create_ring(RingPlan {
                 name: RING,
@@ -109,6 +128,7 @@ impl Story {
             timeline,
             load,
             probers: Vec::new(),
+            rotation,
         }
     }
 
@@ -122,6 +142,7 @@ impl Story {
         if matches!(kill, Kill::Leader) {
             self.kills_the_leader_in_the_middle_of_copying().await;
         }
+        self.rotate().await;
 
         let acks_before = self.load.ack_count();
         let switched = self.timeline.at_step(CHANGE, Step::Switched).await;
@@ -141,7 +162,14 @@ impl Story {
         );
         println!("{probed} acknowledged writes held by w of N right after the switch");
         assert!(self.load.ack_count() > acks_before, "writes went on");
+        self.rotate().await;
         self.writes("after the switch", &switched).await;
+    }
+
+    async fn rotate(&mut self) {
+        if let Some(rotation) = &mut self.rotation {
+            rotation.advance(&self.cluster).await;
+        }
     }
 
     async fn writes(&self, what: &str, snapshot: &annulus_ring::Snapshot) {
@@ -195,6 +223,12 @@ impl Story {
         self.writes("without the old leader", &self.timeline.snapshot())
             .await;
         self.cluster.servers[leader].start();
+        until(SOON, "the old leader to restart", || async {
+            Shelf::at(&self.cluster.endpoints[leader], RING)
+                .epochs()
+                .await
+        })
+        .await;
         let next = self.cluster.leader().await;
         println!("leader s{} went on", next + 1);
     }

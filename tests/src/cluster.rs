@@ -3,11 +3,13 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use annulus_client::{AdminClient, AdminConfig, Client};
+use annulus_client::{AdminClient, AdminConfig, Client, Dial};
 use annulus_ring::{Endpoint, RingName};
+use annulus_security::Mode;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -16,6 +18,7 @@ use crate::{
     command::{self, Ran},
     judge::Recorder,
     network::{Network, Place},
+    pki::{self, Pki},
     ports,
     process::Process,
     wait::until,
@@ -38,6 +41,8 @@ pub struct Cluster {
     pub nodes: BTreeMap<String, Node>,
     /// Where each has a machine of its own: servers as `s1`, `s2`, .., nodes by name.
     network: Option<Network>,
+    tls: Option<Mode>,
+    pki: OnceLock<Arc<Pki>>,
     // Dropped last, after the processes that write into it.
     dir: TempDir,
 }
@@ -49,6 +54,29 @@ pub struct Setup {
     pub config: String,
     /// Machines of their own for all processes; otherwise they share loopback.
     pub network: Option<Network>,
+    /// The TLS mode of all daemons, on loopback only. The default is plaintext.
+    pub tls: Option<Mode>,
+}
+
+impl Setup {
+    /// A cluster that requires TLS.
+    #[must_use]
+    pub fn secure() -> Self {
+        Self {
+            tls: Some(Mode::Require),
+            ..Self::default()
+        }
+    }
+
+    /// Configures the minimum time between two epochs of a ring.
+    #[must_use]
+    pub fn paced(self, epoch_interval: Duration) -> Self {
+        let interval = epoch_interval.as_millis();
+        Self {
+            config: format!("[limits]\nepoch_interval_ms = {interval}\n"),
+            ..self
+        }
+    }
 }
 
 /// A data node.
@@ -119,12 +147,7 @@ impl Cluster {
     /// [`Self::start`], with at least this long between two epochs of a ring: every step of a
     /// transition lasts so long.
     pub async fn start_paced(binary: &str, epoch_interval: Duration) -> Self {
-        let interval = epoch_interval.as_millis();
-        let setup = Setup {
-            config: format!("[limits]\nepoch_interval_ms = {interval}\n"),
-            ..Setup::default()
-        };
-        Self::start_with(binary, setup).await
+        Self::start_with(binary, Setup::default().paced(epoch_interval)).await
     }
 
     /// Starts servers that are set up, and makes them one control plane.
@@ -171,6 +194,8 @@ impl Cluster {
             servers: Vec::new(),
             nodes: BTreeMap::new(),
             network: setup.network,
+            tls: setup.tls,
+            pki: OnceLock::new(),
             dir,
         };
         for id in 1..=servers {
@@ -181,7 +206,8 @@ impl Cluster {
                 format!("--id={id}"),
                 format!("--config={}", file.display()),
             ];
-            let server = cluster.process(&name, &place, args.to_vec());
+            let mut server = cluster.process(&name, &place, args.to_vec());
+            cluster.secure(&mut server, &format!("server/{name}"), &place.endpoint);
             cluster.endpoints.push(place.endpoint);
             cluster.servers.push(server);
         }
@@ -212,6 +238,24 @@ impl Cluster {
         let mut process = Process::new(name, &self.binary, self.dir.path(), args);
         process.enter.clone_from(&place.enter);
         process
+    }
+
+    /// The cluster's CA, created on first use.
+    pub fn pki(&self) -> &Arc<Pki> {
+        self.pki
+            .get_or_init(|| Arc::new(Pki::create(self.dir().join("certs"))))
+    }
+
+    /// Gives a daemon its certificate, if the cluster uses TLS.
+    pub fn secure(&self, process: &mut Process, identity: &str, endpoint: &str) {
+        if let Some(mode) = self.tls {
+            self.pki().configure(process, identity, mode);
+            self.pki().register(endpoint, identity);
+        }
+    }
+
+    fn dial(&self, identity: &str) -> Dial {
+        self.tls.map(|_| self.pki().tls(identity)).into()
     }
 
     /// Starts all servers that do not run.
@@ -328,8 +372,14 @@ impl Cluster {
         if let Some(delay) = replicate_delay_ms {
             option("--replicate-delay-ms", delay.to_string());
         }
+        let mut process = self.process(&folder, &place, args);
+        self.secure(
+            &mut process,
+            &format!("node/{name}?ring={ring}"),
+            &place.endpoint,
+        );
         Node {
-            process: self.process(&folder, &place, args),
+            process,
             endpoint: place.endpoint,
             data_dir: place.seen_data_dir,
         }
@@ -495,6 +545,7 @@ impl Cluster {
         let client = Client::builder(ring)
             .endpoints(&self.endpoints)
             .name("a test")
+            .dial(self.dial(pki::CLIENT))
             .connect_lazy();
         let client = client.expect("the settings make sense");
         client.ready(SOON).await.expect("the ring is published");
@@ -509,8 +560,10 @@ impl Cluster {
     pub fn admin(&self, ring: &str, seen: &Recorder) -> Admin {
         let endpoints = self.endpoints.iter().map(Endpoint::new);
         let endpoints = endpoints.collect::<Result<_, _>>().expect("addresses");
+        let mut config = AdminConfig::new(endpoints);
+        config.dial = self.dial(pki::ADMIN);
         Admin {
-            client: AdminClient::start(AdminConfig::new(endpoints)).expect("settings make sense"),
+            client: AdminClient::start(config).expect("settings make sense"),
             ring: RingName::new(ring).expect("a ring's name"),
             seen: seen.clone(),
         }
@@ -538,7 +591,8 @@ impl Cluster {
         }
     }
 
-    fn processes(&self) -> impl Iterator<Item = &Process> {
+    /// The servers, then the nodes.
+    pub fn processes(&self) -> impl Iterator<Item = &Process> {
         self.servers
             .iter()
             .chain(self.nodes.values().map(|node| &node.process))

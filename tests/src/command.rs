@@ -105,7 +105,14 @@ pub async fn run_with_input(
 ) -> Ran {
     let line = format!("annulus {}", args.join(" "));
     let start = Instant::now();
-    let mut child = Command::new(binary)
+    let mut command = Command::new(binary);
+    if let Some(tls) = endpoints.iter().find_map(|at| crate::dial::credentials(at)) {
+        command
+            .env("ANNULUS_TLS_CA", &tls.files().ca)
+            .env("ANNULUS_TLS_CERT", &tls.files().cert)
+            .env("ANNULUS_TLS_KEY", &tls.files().key);
+    }
+    let mut child = command
         .args(args)
         .env("ANNULUS_ENDPOINTS", endpoints.join(","))
         .stdin(Stdio::piped())

@@ -8,7 +8,7 @@ use annulus_proto::{
     v1::{self, admin_client::AdminClient},
 };
 use annulus_ring::{Checksum, Epoch, Generation, RingName, Snapshot};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::judge::{Kept, Meanings, Observation, Recorder, Stamp, insist};
 
@@ -26,8 +26,7 @@ impl Shelf {
     /// If the names make no sense.
     #[must_use]
     pub fn at(endpoint: &str, ring: &str) -> Self {
-        let channel = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address");
-        let admin = AdminClient::new(channel.connect_lazy())
+        let admin = AdminClient::new(crate::dial::channel(endpoint))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         Self {

@@ -72,6 +72,7 @@ impl Claim {
             takes_deltas: false,
             build: Some(v1::Build::current()),
             lineage: None,
+            tls: None,
         }
     }
 }
@@ -81,7 +82,7 @@ impl Claim {
 async fn renew(to_leader: mpsc::Sender<v1::FromAgent>, said: Arc<AtomicU64>) {
     let renewal = || {
         let seq = said.load(Ordering::SeqCst);
-        from_agent(from_agent::Message::Renew(v1::Renew { seq }))
+        from_agent(from_agent::Message::Renew(v1::Renew { seq, tls: None }))
     };
     while to_leader.send(renewal()).await.is_ok() {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -191,7 +192,7 @@ impl Liar {
         // Not before the report is on its way: other renewals repeat this number.
         let seq = self.said.fetch_add(1, Ordering::SeqCst) + 1;
         if !self
-            .send(from_agent::Message::Renew(v1::Renew { seq }))
+            .send(from_agent::Message::Renew(v1::Renew { seq, tls: None }))
             .await
         {
             return false;

@@ -17,6 +17,7 @@
 pub mod admin;
 pub mod cluster;
 pub mod command;
+pub mod dial;
 pub mod entries;
 pub mod files;
 pub mod history;
@@ -27,6 +28,7 @@ pub mod liar;
 pub mod load;
 pub mod machine;
 pub mod network;
+pub mod pki;
 pub mod ports;
 pub mod probe;
 pub mod prober;

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use annulus_kv::pb::{self, kv_client::KvClient};
 use annulus_ring::{Epoch, Member, NodeId, Position, Snapshot};
 use futures::{StreamExt, stream};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::{ledger::Ack, wait::until};
+use crate::{dial, ledger::Ack, wait::until};
 
 /// How long a node may be behind, or busy.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -67,12 +67,8 @@ impl Probe {
     #[must_use]
     pub fn of(snapshot: &Snapshot) -> Self {
         let connect = |member: &Member| {
-            let address = format!("http://{}", member.endpoint);
-            let channel = Endpoint::from_shared(address).expect("an endpoint is an address");
-            (
-                member.node_id.clone(),
-                KvClient::new(channel.connect_lazy()),
-            )
+            let channel = dial::channel(member.endpoint.as_str());
+            (member.node_id.clone(), KvClient::new(channel))
         };
         Self {
             nodes: snapshot.members.iter().map(connect).collect(),

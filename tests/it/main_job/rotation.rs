@@ -1,0 +1,47 @@
+//! A CA change in stages, which the main job interleaves with its own steps.
+
+use annulus_security::CERT_VALIDITY;
+use annulus_tests::{
+    cluster::{Cluster, SOON},
+    pki::Pki,
+    process::Process,
+    wait::until_true,
+};
+
+const STAGES: [fn(&Pki); 3] = [
+    Pki::add_root,
+    |pki| _ = pki.renew_all(CERT_VALIDITY),
+    Pki::remove_old_root,
+];
+
+#[derive(Default)]
+pub struct Rotation {
+    next: usize,
+    /// Each process's count before the last stage.
+    reloads: Vec<usize>,
+}
+
+impl Rotation {
+    /// Waits until every daemon has loaded the previous stage, and writes the next one.
+    pub async fn advance(&mut self, cluster: &Cluster) {
+        until_true(SOON, "every daemon to reload", || {
+            let mut counts = cluster.processes().map(reloads).zip(&self.reloads);
+            counts.all(|(now, &before)| now > before)
+        })
+        .await;
+        self.reloads = cluster.processes().map(reloads).collect();
+        if let Some(stage) = STAGES.get(self.next) {
+            stage(cluster.pki());
+        }
+        self.next += 1;
+    }
+
+    /// Whether every daemon has loaded the last stage.
+    pub fn is_complete(&self) -> bool {
+        self.next > STAGES.len()
+    }
+}
+
+fn reloads(process: &Process) -> usize {
+    process.log().matches("reloaded the TLS files").count()
+}

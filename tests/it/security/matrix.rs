@@ -1,0 +1,212 @@
+//! Every RPC as every role and with no certificate, at the leader, both followers, a node and a relay.
+
+use annulus_security::{
+    Role::{self, Admin, Client, Node, Operator, Server, Viewer},
+    policy::{self, Scope},
+};
+use annulus_tests::{dial, pki};
+use tonic::Code;
+
+use super::{
+    RING,
+    deployment::{Daemon, Deployment, logs},
+    rpcs::{self, Rpc},
+    wire::{call, reason, without_certificate},
+};
+
+/// The name in every certificate of the matrix.
+const NAME: &str = "matrix";
+/// The ring in `Admin` requests. It does not exist, so permitted calls change nothing.
+const ABSENT: &str = "absent";
+
+/// The documented roles, derived from the schema so that they are independent of the policy table.
+fn roles(rpc: &Rpc) -> &'static [Role] {
+    match (rpc.service, rpc.method, rpc.ring_field()) {
+        ("Watch" | "Health" | "ServerReflection", ..) | ("Admin", "GetSnapshot", _) => &Role::ALL,
+        ("Raft", ..) => &[Server],
+        ("Link" | "Peer" | "Replica", ..) => &[Node],
+        ("Kv", ..) => &[Client, Node],
+        ("Admin", method, Some(_)) if rpc.returns_mutation || method == "ListAudit" => {
+            &[Operator, Admin]
+        }
+        ("Admin", "GetClusterStatus" | "GetUpgradeStatus" | "ListRings", _)
+        | ("Admin", _, Some(_)) => &[Viewer, Operator, Admin, Server],
+        ("Admin", ..) => &[Admin],
+        _ => panic!("add the service of {} to this test", rpc.path),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Rings {
+    All,
+    Requested,
+    Other,
+}
+
+fn permitted(rpc: &Rpc, role: Role, rings: Rings) -> bool {
+    let roles = roles(rpc);
+    let cluster_wide = roles == [Admin];
+    let about_a_ring =
+        rpc.ring_field().is_some() || matches!(rpc.service, "Link" | "Peer" | "Replica" | "Kv");
+    roles.contains(&role)
+        && match rings {
+            Rings::All => true,
+            Rings::Requested => !cluster_wide,
+            Rings::Other => !cluster_wide && !about_a_ring,
+        }
+}
+
+fn served_by(daemon: &Daemon) -> Vec<Rpc> {
+    let mut rpcs = rpcs::all();
+    let is = |role| daemon.identity.starts_with(role);
+    rpcs.retain(|rpc| match rpc.service {
+        "Health" | "ServerReflection" => true,
+        "Watch" => !is("node"),
+        "Peer" | "Replica" | "Kv" => is("node"),
+        _ => is("server"),
+    });
+    rpcs
+}
+
+fn request(rpc: &Rpc) -> Vec<u8> {
+    rpc.request(if rpc.service == "Admin" { ABSENT } else { RING }, NAME)
+}
+
+/// Makes either the permitted or the forbidden calls, and returns their number.
+async fn call_as_every_role(deployment: &Deployment, daemon: &Daemon, permit: bool) -> u64 {
+    let limits = [
+        (Rings::All, String::new()),
+        (Rings::Requested, format!("?ring={RING}&ring={ABSENT}")),
+        (Rings::Other, "?ring=other".to_owned()),
+    ];
+    let (rpcs, mut calls, mut wrong) = (served_by(daemon), 0, Vec::new());
+    for role in Role::ALL {
+        for (rings, limit) in limits
+            .iter()
+            .filter(|(rings, _)| role != Server || *rings == Rings::All)
+        {
+            let identity = format!("{role}/{NAME}{limit}");
+            let channel = deployment.channel(&identity, daemon);
+            for rpc in rpcs
+                .iter()
+                .filter(|rpc| permitted(rpc, role, *rings) == permit)
+            {
+                let outcome = call(&channel, &rpc.path, &request(rpc)).await.map(drop);
+                let outcome = outcome.map_err(|status| {
+                    (status.code(), reason(&status), status.message().to_owned())
+                });
+                let correct = match &outcome {
+                    Err((Code::PermissionDenied, reason, _)) if reason == "AccessDenied" => !permit,
+                    // Only a handler gives these.
+                    Ok(())
+                    | Err((
+                        Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition,
+                        ..,
+                    )) => permit,
+                    Err(_) => false,
+                };
+                if !correct {
+                    wrong.push(format!("{identity} {}: {outcome:?}", rpc.path));
+                }
+                calls += 1;
+            }
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "expected permitted = {permit} at {}:\n{}",
+        daemon.identity,
+        wrong.join("\n")
+    );
+    calls
+}
+
+async fn call_without_a_certificate(deployment: &Deployment, daemon: &Daemon) {
+    let (rpcs, trust) = (served_by(daemon), deployment.cluster.pki().tls(pki::CLIENT));
+    for rpc in &rpcs {
+        let plaintext = dial::channel_as(None, &daemon.endpoint);
+        let status = call(&plaintext, &rpc.path, &request(rpc))
+            .await
+            .expect_err(&rpc.path);
+        assert_eq!(
+            (status.code(), &*reason(&status)),
+            (Code::Unauthenticated, "TlsRequired"),
+            "{}",
+            rpc.path
+        );
+        let anonymous = without_certificate(trust.files(), &daemon.endpoint);
+        let status = call(&anonymous, &rpc.path, &request(rpc))
+            .await
+            .expect_err(&rpc.path);
+        assert_eq!(status.code(), Code::Unavailable, "{}", rpc.path);
+    }
+    let count = rpcs.len() as u64;
+    daemon
+        .reports(r#"denied_calls_total{reason="TlsRequired"}"#, count)
+        .await;
+    let failures = r#"tls_handshake_failures_total{reason="no_certificate"}"#;
+    daemon.reports(failures, count).await;
+}
+
+#[test]
+fn every_rpc_has_a_policy_that_fits_its_request() {
+    for rpc in rpcs::all() {
+        let path = &rpc.path;
+        let policy = policy::lookup(path).unwrap_or_else(|| panic!("{path} has no policy"));
+        for role in Role::ALL {
+            assert_eq!(
+                policy.allows(role),
+                roles(&rpc).contains(&role),
+                "{path} as {role}"
+            );
+        }
+        assert!(
+            policy.mutation || !rpc.returns_mutation,
+            "{path} has no rate limit"
+        );
+        let checked_field = match policy.scope {
+            Scope::RingInField1 | Scope::WatchedRings => Some(1),
+            Scope::RingInField2 => Some(2),
+            Scope::Any | Scope::Cluster => None,
+            Scope::Handler | Scope::NodeRing => continue,
+        };
+        assert_eq!(checked_field, rpc.ring_field(), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "thousands of calls to real processes"]
+async fn every_rpc_admits_exactly_its_roles() {
+    let deployment = Deployment::secure().await;
+    let cluster = &deployment.cluster;
+    let daemons = || {
+        deployment
+            .servers()
+            .iter()
+            .chain([deployment.node(), deployment.relay()])
+    };
+    let audit = async || cluster.annulus(&["audit", "-o", "json"]).await.json()["records"].take();
+
+    let (records, index) = (audit().await, deployment.status().await.last_log_index);
+    for daemon in daemons() {
+        let denied = call_as_every_role(&deployment, daemon, false).await;
+        daemon.reports("denied_calls_total", denied).await;
+        call_without_a_certificate(&deployment, daemon).await;
+        println!("{} denied {denied} calls", daemon.identity);
+    }
+    logs(
+        &cluster.servers[0],
+        &["denied", "viewer/matrix", "DrainNode"],
+    )
+    .await;
+    assert_eq!(audit().await, records);
+    // The leader may append a few entries of its own. Even one RPC's denials would add more.
+    let appended = deployment.status().await.last_log_index - index;
+    assert!(appended < 10, "{appended} new log entries");
+
+    for daemon in daemons() {
+        let permitted = call_as_every_role(&deployment, daemon, true).await;
+        println!("{} permitted {permitted} calls", daemon.identity);
+    }
+    deployment.check_logs();
+}

@@ -1,0 +1,90 @@
+//! Every RPC in the proto descriptors, with a request that changes nothing.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use prost::{Message as _, encoding};
+use prost_types::{
+    DescriptorProto, FileDescriptorProto, FileDescriptorSet, field_descriptor_proto::Type,
+};
+
+static FILES: LazyLock<Vec<FileDescriptorProto>> = LazyLock::new(|| {
+    [
+        include_bytes!(concat!(env!("OUT_DIR"), "/descriptors")),
+        tonic_health::pb::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    ]
+    .into_iter()
+    .flat_map(|bytes| FileDescriptorSet::decode(bytes).expect("descriptors").file)
+    .collect()
+});
+
+static MESSAGES: LazyLock<BTreeMap<String, &DescriptorProto>> = LazyLock::new(|| {
+    let mut messages = BTreeMap::new();
+    for file in &*FILES {
+        for message in &file.message_type {
+            messages.insert(format!(".{}.{}", file.package(), message.name()), message);
+        }
+    }
+    messages
+});
+
+pub struct Rpc {
+    pub path: String,
+    pub service: &'static str,
+    pub method: &'static str,
+    pub returns_mutation: bool,
+    input: &'static DescriptorProto,
+}
+
+pub fn all() -> Vec<Rpc> {
+    let mut rpcs = Vec::new();
+    for file in &*FILES {
+        for service in &file.service {
+            rpcs.extend(service.method.iter().map(|method| Rpc {
+                path: format!("/{}.{}/{}", file.package(), service.name(), method.name()),
+                service: service.name(),
+                method: method.name(),
+                returns_mutation: method.output_type() == ".annulus.v1.MutationResponse",
+                input: MESSAGES[method.input_type()],
+            }));
+        }
+    }
+    rpcs
+}
+
+impl Rpc {
+    /// The number of the request's `ring` field.
+    pub fn ring_field(&self) -> Option<i32> {
+        self.input
+            .field
+            .iter()
+            .find(|field| field.name() == "ring")?
+            .number
+    }
+
+    /// A request about `ring`, sent by `node` where the RPC names its sender.
+    pub fn request(&self, ring: &str, node: &str) -> Vec<u8> {
+        encode(self.input, ring, node)
+    }
+}
+
+fn encode(message: &DescriptorProto, ring: &str, node: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for field in &message.field {
+        let tag = field.number().cast_unsigned();
+        let value: Vec<u8> = match (field.name(), field.r#type()) {
+            ("ring", Type::String) => ring.into(),
+            ("node" | "node_id" | "sender", Type::String) => node.into(),
+            ("hello" | "stamp", Type::Message) => encode(MESSAGES[field.type_name()], ring, node),
+            // Out of range, so that no ring is created and no server is changed.
+            ("id" | "slot_bits", Type::Uint32 | Type::Uint64) => {
+                encoding::uint32::encode(tag, &99, &mut bytes);
+                continue;
+            }
+            _ => continue,
+        };
+        encoding::bytes::encode(tag, &value, &mut bytes);
+    }
+    bytes
+}
