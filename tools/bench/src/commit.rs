@@ -146,7 +146,7 @@ impl System {
                 Timing::DEFAULT.election_timeout_ms / 5
             ),
         ];
-        let (servers, endpoints) = etcd::start(dir, &timers);
+        let (servers, endpoints) = etcd::start(dir, &timers, None);
         let channels: Vec<_> = endpoints.iter().map(|at| channel(at)).collect();
         let leader = until(SOON, "an etcd leader", || async {
             let leads = join_all(channels.iter().map(etcd::is_leader)).await;

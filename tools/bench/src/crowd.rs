@@ -10,6 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use annulus_security::{Expect, Tls, TlsFiles};
 use futures::{StreamExt as _, stream};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},
@@ -27,6 +28,9 @@ const DIALLING: usize = 200;
 pub const PATIENCE: Duration = Duration::from_secs(120);
 /// Between the last reader that came and a push: what its coming set off is over by then.
 pub const REST: Duration = Duration::from_secs(2);
+
+/// The environment variables that give a crowd its CA, certificate and key.
+const TLS_FILES: [&str; 3] = ["CROWD_CA", "CROWD_CERT", "CROWD_KEY"];
 
 /// What a crowd reads.
 #[derive(Clone, Copy)]
@@ -74,11 +78,20 @@ pub struct Crowd {
 
 impl Crowd {
     /// All have their first message when this returns.
-    pub async fn gather(kind: Kind, endpoints: &[String], readers: usize) -> Self {
+    pub async fn gather(
+        kind: Kind,
+        endpoints: &[String],
+        readers: usize,
+        tls: Option<&Tls>,
+    ) -> Self {
+        let files = tls
+            .map(Tls::files)
+            .map(|files| [&files.ca, &files.cert, &files.key]);
         let name = Kind::ALL[kind as usize].1;
         let mut process = Command::new(std::env::current_exe().expect("this program"))
             .args([NAME, name, &readers.to_string()])
             .args(endpoints)
+            .envs(TLS_FILES.iter().zip(files.iter().flatten()))
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()
@@ -119,12 +132,18 @@ pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
     let known = Kind::ALL.iter().find(|(_, name)| *name == kind);
     let kind = known.expect("a kind").0;
     let endpoints: Vec<String> = arguments.collect();
+    let tls = match TLS_FILES.map(|name| std::env::var_os(name).map(Into::into)) {
+        [Some(ca), Some(cert), Some(key)] => {
+            Some(Tls::load(TlsFiles { ca, cert, key }).expect("valid files"))
+        }
+        _ => None,
+    };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async move {
         let doors = Arc::new(Semaphore::new(DIALLING));
         let tally = Arc::new(Mutex::new(Tally::of(readers)));
         for at in 0..readers {
-            let channel = channel(&endpoints[at % endpoints.len()]);
+            let channel = channel_with(&endpoints[at % endpoints.len()], tls.as_ref());
             let (doors, tally) = (Arc::clone(&doors), Arc::clone(&tally));
             tokio::spawn(async move {
                 let door = doors.acquire().await.expect("it stays open");
@@ -185,13 +204,21 @@ fn now() -> Duration {
 
 /// Connects at its first call, and with the settings of `annulus_client::Dial::snapshot_channel`.
 pub fn channel(endpoint: &str) -> Channel {
+    channel_with(endpoint, None)
+}
+
+/// [`channel`], over mutual TLS if credentials are given.
+pub fn channel_with(endpoint: &str, tls: Option<&Tls>) -> Channel {
     let address = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address");
-    address
+    let address = address
         .tcp_nodelay(true)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
-        .max_frame_size(1 << 18)
-        .connect_lazy()
+        .max_frame_size(1 << 18);
+    match tls {
+        Some(tls) => tls.channel(address, Expect::Server),
+        None => address.connect_lazy(),
+    }
 }
 
 /// ms until half, 99 % and all had it.

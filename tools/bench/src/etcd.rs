@@ -9,7 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use annulus_tests::ports;
+use annulus_security::TlsFiles;
+use annulus_tests::{
+    pki::{self, Pki},
+    ports,
+};
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use tokio::process::{Child, Command};
@@ -17,7 +21,7 @@ use tonic::{Request, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 use crate::{
-    crowd::{Clock, Crowd, Kind, Memory, PATIENCE, Push, REST, channel},
+    crowd::{Clock, Crowd, Kind, Memory, PATIENCE, Push, REST, channel_with},
     reader::Call,
 };
 
@@ -69,13 +73,15 @@ pub fn is_here() -> bool {
 
 /// The second of two values of so many bytes to everybody who watches their key. None where etcd is not
 /// installed.
-pub async fn push(readers: usize, bytes: [usize; 2]) -> Option<Push> {
+pub async fn push(readers: usize, bytes: [usize; 2], secure: bool) -> Option<Push> {
     if !is_here() {
         return None;
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let (servers, endpoints) = start(dir.path(), &[]);
-    let leader = channel(&endpoints[0]);
+    let pki = secure.then(|| Pki::create(dir.path().join("certs")));
+    let tls = pki.as_ref().map(|pki| pki.tls(pki::CLIENT));
+    let (servers, endpoints) = start(dir.path(), &[], pki.as_ref());
+    let leader = channel_with(&endpoints[0], tls.as_ref());
     let begun = Instant::now();
     let [first, second] = bytes.map(|bytes| Bytes::from(vec![7; bytes]));
     while let Err(error) = put(&leader, first.clone()).await {
@@ -84,7 +90,7 @@ pub async fn push(readers: usize, bytes: [usize; 2]) -> Option<Push> {
     }
     let pids = servers.iter().map(|server| server.id().expect("it runs"));
     let mut memory = Memory::of(pids.collect());
-    let mut crowd = Crowd::gather(Kind::Etcd, &endpoints, readers).await;
+    let mut crowd = Crowd::gather(Kind::Etcd, &endpoints, readers, tls.as_ref()).await;
     tokio::time::sleep(REST).await;
     memory.rests();
     let answer = put(&leader, second).await;
@@ -99,15 +105,16 @@ pub async fn push(readers: usize, bytes: [usize; 2]) -> Option<Push> {
 }
 
 /// They end when they are dropped, or when this process is killed: nothing else would end them then.
-pub fn start(dir: &Path, flags: &[String]) -> (Vec<Child>, Vec<String>) {
-    let url = |_| format!("http://{}", ports::free_endpoint());
+pub fn start(dir: &Path, flags: &[String], pki: Option<&Pki>) -> (Vec<Child>, Vec<String>) {
+    let scheme = if pki.is_some() { "https" } else { "http" };
+    let url = |_| format!("{scheme}://{}", ports::free_endpoint());
     let peers: Vec<String> = (0..SERVERS).map(url).collect();
     let named = peers.iter().enumerate();
     let named: Vec<String> = named.map(|(at, peer)| format!("e{at}={peer}")).collect();
     let cluster = named.join(",");
     let started = peers.iter().enumerate().map(|(at, peer)| {
         let (name, endpoint) = (format!("e{at}"), ports::free_endpoint());
-        let client = format!("http://{endpoint}");
+        let client = format!("{scheme}://{endpoint}");
         let server = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", "etcd"])
             .arg("--data-dir")
@@ -126,6 +133,7 @@ pub fn start(dir: &Path, flags: &[String]) -> (Vec<Child>, Vec<String>) {
                 &client,
             ])
             .args(flags)
+            .args(pki.into_iter().flat_map(tls_flags))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .kill_on_drop(true)
@@ -133,6 +141,20 @@ pub fn start(dir: &Path, flags: &[String]) -> (Vec<Child>, Vec<String>) {
         (server.expect("etcd starts"), endpoint)
     });
     started.unzip()
+}
+
+/// Requires certificates from clients and peers, as Annulus does.
+fn tls_flags(pki: &Pki) -> Vec<String> {
+    let TlsFiles { ca, cert, key } = pki.tls("server/etcd").files().clone();
+    let flags = |prefix| {
+        [
+            format!("{prefix}client-cert-auth"),
+            format!("{prefix}trusted-ca-file={}", ca.display()),
+            format!("{prefix}cert-file={}", cert.display()),
+            format!("{prefix}key-file={}", key.display()),
+        ]
+    };
+    ["--", "--peer-"].map(flags).concat()
 }
 
 async fn unary<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Result<A, tonic::Status>

@@ -60,7 +60,7 @@ pub async fn push(servers: usize, readers: usize, messages: [v1::WatchEvent; 2])
         );
         floors.push(server);
     }
-    let mut crowd = Crowd::gather(Kind::Whole, &endpoints, readers).await;
+    let mut crowd = Crowd::gather(Kind::Whole, &endpoints, readers, None).await;
     tokio::time::sleep(REST).await;
     let clock = Clock::start();
     for server in &mut floors {

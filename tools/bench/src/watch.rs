@@ -16,8 +16,10 @@ use annulus_proto::{
     MAX_MESSAGE_BYTES,
     v1::{self, watch_client::WatchClient, watch_event::Event},
 };
+use annulus_security::Mode;
 use annulus_tests::{
     cluster::{Cluster, Setup},
+    pki,
     process::Process,
 };
 use tonic::{Streaming, transport::Channel};
@@ -37,6 +39,8 @@ const SERVERS: usize = 3;
 const ROUNDS: usize = 3;
 /// Real clients, in a push after the readers' own.
 const CLIENTS: usize = 2;
+/// The allowed shares of etcd's time and memory when both use TLS.
+const TLS_GOALS: (f64, f64) = (0.7, 0.4);
 
 /// A ring whose snapshot has about so many bytes.
 #[derive(Clone, Copy, PartialEq)]
@@ -58,6 +62,15 @@ const LARGE: Size = Size {
 };
 
 pub fn measure(report: &mut Report, quick: bool) {
+    measure_all(report, quick, false);
+}
+
+/// The same pushes with mutual TLS for watchers and Raft, in Annulus and in etcd.
+pub fn measure_tls(report: &mut Report, quick: bool) {
+    measure_all(report, quick, true);
+}
+
+fn measure_all(report: &mut Report, quick: bool, secure: bool) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         for &readers in &[1_000, 10_000][..if quick { 1 } else { 2 }] {
@@ -65,16 +78,17 @@ pub fn measure(report: &mut Report, quick: bool) {
                 if !report.wants(&format!("{} to {readers}", size.name)) {
                     continue;
                 }
-                let whole = pushes(report, readers, size, true).await;
+                let whole = pushes(report, readers, size, true, secure).await;
                 let mut theirs = Vec::new();
                 for _ in 0..ROUNDS {
-                    theirs.extend(etcd::push(readers, whole.1.spread.bytes).await);
+                    theirs.extend(etcd::push(readers, whole.1.spread.bytes, secure).await);
                 }
                 let etcd = middle(theirs, |push| push.spread.all);
-                compare(report, whole, etcd, share);
+                let goals = |time| if secure { TLS_GOALS } else { (time, 0.2) };
+                compare(report, whole, etcd, goals(share));
                 if size == LARGE {
-                    let join = pushes(report, readers, size, false).await;
-                    compare(report, join, etcd, 0.06);
+                    let join = pushes(report, readers, size, false, secure).await;
+                    compare(report, join, etcd, goals(0.06));
                 }
             }
         }
@@ -85,19 +99,24 @@ pub fn measure(report: &mut Report, quick: bool) {
 }
 
 /// What our servers did, beside etcd's with whole values of that size.
-fn compare(report: &mut Report, (label, ours): (String, Push), etcd: Option<Push>, share: f64) {
+fn compare(
+    report: &mut Report,
+    (label, ours): (String, Push),
+    etcd: Option<Push>,
+    (time_goal, memory_goal): (f64, f64),
+) {
     let Some(etcd) = etcd else { return };
     let time = ours.spread.all / etcd.spread.all;
     let note = format!("etcd: {:.1} ms to all", etcd.spread.all);
     let name = format!("{label}, of etcd's time");
-    report.row(name, time, "x", Goal::AtMost(share), note);
+    report.row(name, time, "x", Goal::AtMost(time_goal), note);
     let memory = ours.kib_a_reader / etcd.kib_a_reader;
     let note = format!(
         "etcd: {:.0} KiB a watcher, {:.2} x in the push",
         etcd.kib_a_reader, etcd.peak
     );
     let name = format!("{label}, of etcd's memory");
-    report.row(name, memory, "x", Goal::AtMost(0.2), note);
+    report.row(name, memory, "x", Goal::AtMost(memory_goal), note);
 }
 
 fn request(whole: bool) -> v1::WatchRequest {
@@ -153,41 +172,59 @@ struct Pushed {
 }
 
 /// Pushes, each beside the floor's of the same messages, in a row of the report for each figure.
-async fn pushes(report: &mut Report, readers: usize, size: Size, whole: bool) -> (String, Push) {
+async fn pushes(
+    report: &mut Report,
+    readers: usize,
+    size: Size,
+    whole: bool,
+    secure: bool,
+) -> (String, Push) {
     let (mut ours, mut floors) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        let pushed = push(readers, size, whole).await;
-        floors.push(floor::push(SERVERS, readers, pushed.messages.clone()).await);
+        let pushed = push(readers, size, whole, secure).await;
+        // The floor has no TLS.
+        if !secure {
+            floors.push(floor::push(SERVERS, readers, pushed.messages.clone()).await);
+        }
         ours.push(pushed);
     }
     let ours = middle(ours, |one| one.push.spread.all).expect("some rounds");
-    let floor = middle(floors, |one| one.all).expect("as many");
     let (push, seen) = (ours.push, ours.push.spread);
     let what = if whole { "whole" } else { "a join as a delta" };
-    let label = format!("watch: {} to {readers}, {what}", size.name);
+    let group = if secure { "watch-tls" } else { "watch" };
+    let label = format!("{group}: {} to {readers}, {what}", size.name);
     let note = format!(
         "50 % {:.1}, 99 % {:.1}; {} bytes each",
         seen.half, seen.most, seen.bytes[1]
     );
     report.row(label.clone(), seen.all, "ms", Goal::None, note);
-    let note = format!("floor: 50 % {:.1}, all {:.1} ms", floor.half, floor.all);
-    let name = format!("{label}, of the floor's time");
-    report.row(name, seen.all / floor.all, "x", Goal::AtMost(1.2), note);
+    if let Some(floor) = middle(floors, |one| one.all) {
+        let note = format!("floor: 50 % {:.1}, all {:.1} ms", floor.half, floor.all);
+        let name = format!("{label}, of the floor's time");
+        report.row(name, seen.all / floor.all, "x", Goal::AtMost(1.2), note);
+    }
     let swap = ours.swap.as_secs_f64() * 1e3;
     let note = format!("the last of {CLIENTS} real clients, in the next push");
     report.row(format!("{label}, swapped"), swap, "ms", Goal::None, note);
     let name = format!("{label}, CPU of servers");
     report.row(name, ours.spent, "s", Goal::None, "");
+    let plaintext_goal = |most| {
+        if secure {
+            Goal::None
+        } else {
+            Goal::AtMost(most)
+        }
+    };
     let name = format!("{label}, memory a watcher");
-    report.row(name, push.kib_a_reader, "KiB", Goal::AtMost(28.0), "");
+    report.row(name, push.kib_a_reader, "KiB", plaintext_goal(28.0), "");
     let name = format!("{label}, memory in the push / at rest");
     let note = format!("{} MiB at rest", ours.resting_mib);
-    report.row(name, push.peak, "x", Goal::AtMost(1.1), note);
+    report.row(name, push.peak, "x", plaintext_goal(1.1), note);
     (label, push)
 }
 
 /// A node joins a ring: one epoch, as whole snapshots or as deltas.
-async fn push(readers: usize, size: Size, whole: bool) -> Pushed {
+async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     let names = tempfile::tempdir().expect("a directory");
     let binary = names.path().join(ANNULUS);
     let this = crate::moving::measured_binary();
@@ -195,6 +232,8 @@ async fn push(readers: usize, size: Size, whole: bool) -> Pushed {
     let setup = Setup {
         // The next step of the join is another measurement's.
         config: "[limits]\nepoch_interval_ms = 5000\n".to_owned(),
+        // Stand-in nodes and the operator use plaintext. TLS callers are checked as in `Require`.
+        tls: secure.then_some(Mode::Prefer),
         ..Setup::default()
     };
     let cluster = Cluster::start_with(binary.to_str().expect("a path of text"), setup).await;
@@ -224,13 +263,14 @@ async fn push(readers: usize, size: Size, whole: bool) -> Pushed {
         agent.sees(founded).await;
     }
 
+    let tls = secure.then(|| cluster.pki().tls(pki::CLIENT));
     let kind = if whole { Kind::Whole } else { Kind::Deltas };
     // Each server has made by then what all its streams share.
-    let _first = Crowd::gather(kind, &cluster.endpoints, SERVERS).await;
+    let _first = Crowd::gather(kind, &cluster.endpoints, SERVERS, tls.as_ref()).await;
     let mut witness = events(channel(&cluster.endpoints[0]), whole).await;
     let before = next(&mut witness).await;
     let mut memory = Memory::of(cluster.servers.iter().map(Process::pid).collect());
-    let mut crowd = Crowd::gather(kind, &cluster.endpoints, readers).await;
+    let mut crowd = Crowd::gather(kind, &cluster.endpoints, readers, tls.as_ref()).await;
     let plan = admin.make_plan(stand_ins::plan_of_join(joiner)).await;
     let plan = plan.expect("a plan").into_inner().plan_id;
     tokio::time::sleep(REST).await;
