@@ -16,7 +16,7 @@ use crate::{
     },
     leader::recovery,
     raft,
-    server::context::Context,
+    server::{context::Context, security},
 };
 
 /// Brings every ring's newest epoch to its streams, until the server stops.
@@ -27,6 +27,7 @@ pub(crate) async fn run(context: Arc<Context>) {
         let standing = standings.borrow_and_update().clone();
         announce(&context, &standing);
         let epochs = Arc::clone(&applied.borrow_and_update().epochs);
+        security::apply_revocations(&context);
         withdraw(&context);
         for ring in epochs.keys() {
             refresh(&context, ring);

@@ -27,6 +27,7 @@ use annulus_publish::Published;
 use annulus_ring::{
     Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Slot,
 };
+use annulus_security::Caller;
 use bytes::Bytes;
 use tokio::{
     sync::{mpsc, watch::Receiver},
@@ -52,7 +53,7 @@ use crate::{
         recovery,
     },
     publish,
-    server::context::Context,
+    server::{context::Context, security},
 };
 
 /// The service; servers that do not lead answer where the leader is.
@@ -76,6 +77,8 @@ enum End {
     Leader,
     /// Not like this.
     Refused(v1::LinkRefused),
+    /// The agent's certificate is for another node or ring.
+    Denied(Status),
 }
 
 impl End {
@@ -119,10 +122,21 @@ impl End {
     }
 }
 
-async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Out, probes: bool) {
+async fn serve(
+    context: Arc<Context>,
+    caller: Caller,
+    inbound: Streaming<v1::FromAgent>,
+    out: Out,
+    probes: bool,
+) {
     let mut ring = None;
-    let message = match talk(&context, inbound, &out, probes, &mut ring).await {
+    let message = match talk(&context, &caller, inbound, &out, probes, &mut ring).await {
         End::Gone => return,
+        End::Denied(status) => {
+            // Nothing was sent before, so the channel has room.
+            let _ = out.try_send(Err(status));
+            return;
+        }
         End::Leader => {
             let leader = context.node.standing().leader;
             let endpoint = leader.map(|leader| leader.endpoint).unwrap_or_default();
@@ -150,6 +164,7 @@ async fn serve(context: Arc<Context>, inbound: Streaming<v1::FromAgent>, out: Ou
 /// Runs one stream. Sets `ring` once the agent has named it.
 async fn talk(
     context: &Arc<Context>,
+    caller: &Caller,
     mut inbound: Streaming<v1::FromAgent>,
     out: &Out,
     probes: bool,
@@ -173,6 +188,9 @@ async fn talk(
         }
         Ok(Ok(None) | Err(_)) | Err(_) => return End::Gone,
     };
+    if let Err(status) = caller.require_node(&hello.ring, &hello.node_id) {
+        return End::Denied(status);
+    }
     // The session ends when the level changes, and the agent is checked again when it reconnects.
     let level = context.node.shared().level();
     let build = hello.build.clone().unwrap_or_else(v1::Build::unreported);
@@ -180,6 +198,7 @@ async fn talk(
         return End::refused(error, true);
     }
     let claimed = hello.lineage.take();
+    let tls = hello.tls.take();
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
         Err(error) => return End::refused(ApiError::from(error), true),
@@ -196,8 +215,18 @@ async fn talk(
                 return End::Leader;
             }
             entered.set_build(build);
+            if let Some(tls) = tls {
+                entered.set_tls(security::sanitized(tls));
+            }
             let origin = lineage::origin(context, Some(&hello.ring));
-            let welcome = welcome(origin.clone(), level, incarnation, discard);
+            security::apply_revocations(context);
+            let revocations_version = context.publisher.hub.revocations_version();
+            let welcome = welcome(
+                with_revocations(context, &origin),
+                level,
+                incarnation,
+                discard,
+            );
             if out.send(Ok(welcome)).await.is_err() {
                 return End::Gone;
             }
@@ -214,6 +243,7 @@ async fn talk(
                 hello,
                 generation,
                 origin,
+                revocations_version,
                 manifest,
                 view_due: true,
                 viewed: Epoch(0),
@@ -368,6 +398,13 @@ fn retained(ring: &RingState, node: &NodeId) -> Vec<v1::SlotSet> {
     ring.retained_by(node).into_iter().map(message).collect()
 }
 
+fn with_revocations(context: &Context, origin: &v1::Origin) -> v1::Origin {
+    v1::Origin {
+        revocations: context.publisher.hub.revocations(),
+        ..origin.clone()
+    }
+}
+
 fn welcome(
     origin: v1::Origin,
     level: FeatureLevel,
@@ -394,8 +431,9 @@ struct Session {
     heard: Instant,
     /// Of the ring at the handshake.
     generation: Generation,
-    /// The last origin sent.
+    /// The last origin sent, without its revocations.
     origin: v1::Origin,
+    revocations_version: (u64, u64),
     /// The last manifest sent. `None` for an agent that does not save them.
     manifest: Option<Bytes>,
     view_due: bool,
@@ -490,7 +528,10 @@ impl Session {
 
     fn changed_origin(&mut self) -> Option<v1::Origin> {
         let origin = lineage::origin(&self.context, Some(&self.hello.ring));
-        (std::mem::replace(&mut self.origin, origin) != self.origin).then(|| self.origin.clone())
+        let version = self.context.publisher.hub.revocations_version();
+        let changed = origin != self.origin || version != self.revocations_version;
+        (self.origin, self.revocations_version) = (origin, version);
+        changed.then(|| with_revocations(&self.context, &self.origin))
     }
 
     /// The ring, unless a deletion, a recovery or `node forget` has voided the handshake.
@@ -644,6 +685,9 @@ impl Session {
             Some(from_agent::Message::Renew(renew)) => {
                 self.ack_due = Some(renew.seq);
                 self.await_round(renew.seq);
+                if let Some(tls) = renew.tls {
+                    self.entered.set_tls(security::sanitized(tls));
+                }
                 self.entered.renew(now_ms)
             }
             Some(from_agent::Message::Report(report)) => match self.decode(report) {
@@ -737,6 +781,7 @@ impl v1::link_server::Link for Link {
         let probes = request.metadata().contains_key("annulus-probes");
         tokio::spawn(serve(
             Arc::clone(&self.context),
+            Caller::of(&request),
             request.into_inner(),
             out,
             probes,
@@ -749,7 +794,9 @@ impl v1::link_server::Link for Link {
         request: Request<v1::ConfirmPermitRequest>,
     ) -> Result<Response<v1::ConfirmPermitResponse>, Status> {
         let call = Call::of(&self.context, &request);
-        let answer = self.confirm(call, request.into_inner()).await?;
+        let request = request.into_inner();
+        call.caller.require_node(&request.ring, &request.node_id)?;
+        let answer = self.confirm(call, request).await?;
         Ok(Response::new(answer))
     }
 }

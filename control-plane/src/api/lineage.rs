@@ -32,6 +32,7 @@ pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
             .and_then(|ring| state.rings.get(ring))
             .map_or(0, |ring| ring.generation.0),
         servers: servers.map(|server| server.endpoint.clone()).collect(),
+        revocations: None,
     })
 }
 

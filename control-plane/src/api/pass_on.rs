@@ -5,28 +5,39 @@
 
 use std::{collections::BTreeMap, future::Future, time::Duration};
 
+use annulus_membership::audit::Action;
 use annulus_proto::{
     MAX_MESSAGE_BYTES, convert, grpc,
     v1::{self, admin_client::AdminClient},
 };
+use annulus_security::Caller;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
-use tonic::{Code, Request, Status, metadata::MetadataMap, transport::Channel};
+use tonic::{
+    Code, Request, Status,
+    metadata::{BinaryMetadataValue, MetadataMap},
+    transport::Channel,
+};
 
 use super::status::ApiError;
 use crate::{
     config::ms,
-    raft::{Leader, dial::was_refused},
+    raft::{Leader, dial::was_not_delivered},
     server::context::Context,
 };
 
 /// Set on a call that was passed on: it goes no further.
 const PASSED_ON: &str = "annulus-passed-on";
 
-/// One call's deadline and whether it came from another server.
-#[derive(Clone, Copy, Debug)]
+/// One call's originator and deadline, and whether it came from another server.
+#[derive(Debug)]
 pub(crate) struct Call {
+    pub(crate) caller: Caller,
+    /// The caller's reason for the audit trail, not yet validated.
+    pub(crate) reason: Option<BinaryMetadataValue>,
+    /// What the audit trail records, if the call is audited.
+    pub(crate) action: Option<Action>,
     deadline: Instant,
     passed_on: bool,
     /// How long another server may take to respond to a probe.
@@ -47,19 +58,25 @@ pub(crate) enum Place {
 impl Call {
     /// Reads what came with a request.
     pub(crate) fn of<T>(context: &Context, request: &Request<T>) -> Self {
-        Self::by(context, request.metadata())
+        Self {
+            caller: Caller::of(request),
+            ..Self::by(context, request.metadata())
+        }
     }
 
-    /// The same of the metadata alone.
+    /// A call without a caller, to be used only for its deadlines.
     pub(crate) fn by(context: &Context, metadata: &MetadataMap) -> Self {
         let own = ms(context.config.limits.call_ms);
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| convert::grpc_timeout(asked.to_str().ok()?));
         let time = asked.map_or(own, |asked| grpc::working_time(asked).min(own));
         Self {
+            caller: Caller::default(),
+            action: None,
+            reason: metadata.get_bin(grpc::REASON_METADATA).cloned(),
             deadline: Instant::now() + time,
             passed_on: metadata.contains_key(PASSED_ON),
-            probe: context.node.timing().vote_timeout(),
+            probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
         }
     }
@@ -123,9 +140,12 @@ impl Call {
     pub(crate) fn pass_on<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.left());
-        request
-            .metadata_mut()
-            .insert(PASSED_ON, tonic::metadata::MetadataValue::from_static("1"));
+        let metadata = request.metadata_mut();
+        self.caller.forward(metadata);
+        if let Some(reason) = &self.reason {
+            metadata.insert_bin(grpc::REASON_METADATA, reason.clone());
+        }
+        metadata.insert(PASSED_ON, tonic::metadata::MetadataValue::from_static("1"));
         request
     }
 }
@@ -160,7 +180,7 @@ pub(super) use forward;
 /// Waits for the leader's answer to a passed-on call, and says what it means here. `mutates`: the
 /// call may have done something, so that a broken connection leaves its outcome unknown.
 pub(crate) async fn passed<T>(
-    call: Call,
+    call: &Call,
     leader: &Leader,
     mutates: bool,
     answer: impl Future<Output = Result<tonic::Response<T>, Status>>,
@@ -175,7 +195,8 @@ pub(crate) async fn passed<T>(
 }
 
 fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError {
-    if grpc::cause(&status).is_some() {
+    // UNAUTHENTICATED concerns the hop between the servers, not the caller's own connection.
+    if grpc::cause(&status).is_some() && status.code() != Code::Unauthenticated {
         return ApiError::Passed(Box::new(status));
     }
     let leader = leader.endpoint.clone();
@@ -184,7 +205,7 @@ fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError 
         Code::Unimplemented => return ApiError::LeaderTooOld(leader),
         _ => status.message().to_owned(),
     };
-    if mutates && !was_refused(&status) {
+    if mutates && !was_not_delivered(&status) {
         return ApiError::Unknown(format!("the leader at {leader}: {reason}"));
     }
     ApiError::LeaderSilent { leader, reason }
@@ -235,38 +256,42 @@ pub(crate) struct Trouble {
     pub(crate) diverged: bool,
 }
 
-/// What is wrong with the other servers, by id: each is asked for a sign of life.
-pub(crate) async fn troubles(context: &Context) -> BTreeMap<u64, Trouble> {
+/// The other servers' local status, or why they did not respond, by ID.
+pub(crate) type Probes = BTreeMap<u64, Result<v1::ClusterStatus, String>>;
+
+pub(crate) async fn probe_others(context: &Context) -> Probes {
     let standing = context.node.standing();
-    let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
-    let cluster_id = cluster_id.map(|id| convert::id128_bytes(id.0));
     let others = standing
         .servers
         .iter()
         .filter(|(id, _)| **id != standing.server_id);
-    let asked = others.map(|(id, server)| {
-        let cluster_id = cluster_id.as_ref();
-        async move {
-            let answer = probe(context, &server.endpoint).await;
-            let mut servers = answer.iter().flat_map(|status| &status.servers);
-            let divergence = servers
-                .find(|server| server.diverged)
-                .and_then(|server| server.trouble.clone());
-            let level = context.node.shared().level();
-            let too_old = !level.is_first()
-                && answer
-                    .as_ref()
-                    .is_ok_and(|status| status.feature_level == 0);
-            let diverged = divergence.is_some();
-            let text = trouble(*id, cluster_id, answer)
-                .or(divergence)
-                .or_else(|| {
-                    too_old.then(|| format!("does not support feature level {level}; upgrade it"))
-                })?;
-            Some((*id, Trouble { text, diverged }))
-        }
+    let probes = others.map(|(id, server)| async { (*id, probe(context, &server.endpoint).await) });
+    join_all(probes).await.into_iter().collect()
+}
+
+/// What is wrong with the probed servers, by ID.
+pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Trouble> {
+    let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
+    let cluster_id = cluster_id.map(|id| convert::id128_bytes(id.0));
+    let troubles = probes.into_iter().filter_map(|(id, answer)| {
+        let mut servers = answer.iter().flat_map(|status| &status.servers);
+        let divergence = servers
+            .find(|server| server.diverged)
+            .and_then(|server| server.trouble.clone());
+        let level = context.node.shared().level();
+        let too_old = !level.is_first()
+            && answer
+                .as_ref()
+                .is_ok_and(|status| status.feature_level == 0);
+        let diverged = divergence.is_some();
+        let text = trouble(id, cluster_id.as_ref(), answer)
+            .or(divergence)
+            .or_else(|| {
+                too_old.then(|| format!("does not support feature level {level}; upgrade it"))
+            })?;
+        Some((id, Trouble { text, diverged }))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    troubles.collect()
 }
 
 /// What is wrong with server `id` of the cluster `ours`, by its own answer; none if nothing is.
@@ -277,6 +302,9 @@ fn trouble(
 ) -> Option<String> {
     let status = match answer {
         Ok(status) => status,
+        Err(why) if why.contains("TLS") || why.contains("revoked") => {
+            return Some(format!("is unreachable ({why})"));
+        }
         Err(why) => return Some(format!("is unreachable ({why}); start it")),
     };
     let found = status.freshness.map_or(0, |freshness| freshness.server_id);
@@ -299,13 +327,19 @@ fn trouble(
     })
 }
 
+/// A probe opens a connection, which takes two more round trips with TLS.
+fn probe_timeout(context: &Context) -> Duration {
+    let plaintext = context.node.timing().vote_timeout();
+    context.gate.tls().map_or(plaintext, |_| plaintext * 3 / 2)
+}
+
 /// What a server says of itself, if it lives.
 pub(crate) async fn probe(context: &Context, endpoint: &str) -> Result<v1::ClusterStatus, String> {
     let mut client = admin_of(context, endpoint).map_err(|error| error.to_string())?;
     let mut request = Request::new(v1::ClusterStatusRequest {
         mode: v1::ReadMode::Local.into(),
     });
-    let limit = context.node.timing().vote_timeout();
+    let limit = probe_timeout(context);
     request.set_timeout(limit);
     match tokio::time::timeout(limit, client.get_cluster_status(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),

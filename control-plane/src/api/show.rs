@@ -25,7 +25,7 @@ pub(super) fn ring(
 ) -> v1::RingStatus {
     let now_ms = context.clock.now_ms();
     let recovery = recovery::reason(context, state, name);
-    context.links.while_leading(name, |reports| {
+    let mut status = context.links.while_leading(name, |reports| {
         // Before it is founded nothing is missing: no list was ever made.
         let shortfall = if ring.founded {
             ring.shortfall()
@@ -122,7 +122,13 @@ pub(super) fn ring(
             tokens: layout::tokens(ring.config.strategy),
             transitions_left: layout::transitions_left(ring),
         }
-    })
+    });
+    for node in &mut status.nodes {
+        node.tls = NodeId::new(&node.node_id)
+            .ok()
+            .and_then(|id| context.links.tls(name, &id));
+    }
+    status
 }
 
 /// Watchers shown that lag the most.
@@ -429,6 +435,7 @@ pub(super) fn cluster(
                     .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
                 diverged: troubles.get(id).is_some_and(|trouble| trouble.diverged),
                 trouble: troubles.remove(id).map(|trouble| trouble.text),
+                tls: None,
             })
             .collect(),
         rings,

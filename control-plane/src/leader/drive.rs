@@ -350,11 +350,12 @@ impl Driver {
         }
         let kind = api::kind(&command);
         let node = self.context.node.clone();
+        let command = Command::Ring {
+            ring: name.clone(),
+            command,
+        };
+        let command = api::admin::audit::automatic(&self.context, command);
         self.tasks.spawn(async move {
-            let command = Command::Ring {
-                ring: name.clone(),
-                command,
-            };
             // The state says what is due, so a repeated proposal is refused by its step.
             let request = Request {
                 request_id: None,

@@ -9,7 +9,7 @@ use std::{
 };
 
 use annulus_membership::{Boot, Report, Reports};
-use annulus_proto::v1::Build;
+use annulus_proto::v1::{Build, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -47,6 +47,7 @@ struct Entry {
     endpoint: Endpoint,
     heard_ms: u64,
     build: Option<Build>,
+    tls: Option<TlsStatus>,
     cut: CancellationToken,
 }
 
@@ -166,6 +167,7 @@ impl Links {
             endpoint: endpoint.clone(),
             heard_ms: now_ms,
             build: None,
+            tls: None,
             cut: cut.clone(),
         };
         links.insert(node.clone(), entry);
@@ -212,6 +214,11 @@ impl Links {
     /// The build of a connected agent.
     pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<Build> {
         self.lock().rings.get(ring)?.links.get(node)?.build.clone()
+    }
+
+    /// The TLS status that a connected agent last reported.
+    pub(crate) fn tls(&self, ring: &RingName, node: &NodeId) -> Option<TlsStatus> {
+        self.lock().rings.get(ring)?.links.get(node)?.tls.clone()
     }
 
     /// Links open, over all rings.
@@ -267,13 +274,22 @@ impl Link {
 
     /// Records the agent's build.
     pub(crate) fn set_build(&self, build: Build) {
+        self.update(|entry| entry.build = Some(build));
+    }
+
+    /// Records the agent's TLS status.
+    pub(crate) fn set_tls(&self, tls: TlsStatus) {
+        self.update(|entry| entry.tls = Some(tls));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Entry)) {
         let mut inner = self.links.lock();
         let entry = inner
             .rings
             .get_mut(&self.ring)
             .and_then(|ring| ring.links.get_mut(&self.node));
         if let Some(entry) = entry.filter(|entry| entry.serial == self.serial) {
-            entry.build = Some(build);
+            change(entry);
         }
     }
 

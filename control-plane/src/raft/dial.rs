@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_security::{Expect, Tls, handshake_failure};
 use tonic::transport::{Channel, Endpoint};
 
 type Connect = dyn Fn(&str) -> Result<Channel, DialError> + Send + Sync;
@@ -35,6 +36,12 @@ impl Dial {
     #[must_use]
     pub fn tcp() -> Self {
         Self::new(|address| Ok(endpoint(address)?.connect_lazy()))
+    }
+
+    /// As [`Self::tcp`], with mutual TLS. The peer must have role `server`.
+    #[must_use]
+    pub fn tls(tls: Tls) -> Self {
+        Self::new(move |address| Ok(tls.channel(endpoint(address)?, Expect::Server)))
     }
 
     /// A channel to `address` (`host:port`), connected when first used.
@@ -69,6 +76,16 @@ pub(crate) fn was_refused(status: &tonic::Status) -> bool {
     std::iter::successors(std::error::Error::source(status), |error| error.source())
         .find_map(|error| error.downcast_ref::<std::io::Error>())
         .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+}
+
+/// Whether a call failed before it reached the peer's handler, and so had no effect.
+pub(crate) fn was_not_delivered(status: &tonic::Status) -> bool {
+    was_refused(status)
+        || handshake_failure(status).is_some()
+        || matches!(
+            status.code(),
+            tonic::Code::Unauthenticated | tonic::Code::PermissionDenied
+        )
 }
 
 impl Default for Dial {

@@ -155,7 +155,7 @@ pub(super) fn apply(
 
 /// The ring that an applied entry names, if it no longer exists.
 fn deleted_ring<'a>(state: &State, entry: &'a annulus_membership::Entry) -> Option<&'a RingName> {
-    match &entry.command {
+    match entry.command.inner() {
         Command::Ring { ring, .. } if !state.rings.contains_key(ring) => Some(ring),
         _ => None,
     }
@@ -240,7 +240,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     no_outcome()
                 }
             };
-            let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if logged.entry().command == Command::Checkpoint);
+            let requested = matches!(&entry.payload, EntryPayload::Normal(logged) if *logged.entry().command.inner() == Command::Checkpoint);
             if requested
                 || self
                     .shared

@@ -37,6 +37,7 @@ mod reconfigure;
 mod runtime;
 mod service;
 mod shared;
+mod snapshot_stream;
 mod standing;
 mod state_hash;
 mod stored;

@@ -199,6 +199,9 @@ fn failed(status: &Status) -> RpcError {
         // Backs off; anything else is tried again at once.
         tonic::Code::Unavailable
         | tonic::Code::FailedPrecondition
+        | tonic::Code::Unauthenticated
+        | tonic::Code::PermissionDenied
+        | tonic::Code::ResourceExhausted
         | tonic::Code::InvalidArgument => RPCError::Unreachable(Unreachable::from_string(status)),
         _ => RPCError::Network(NetworkError::from_string(status)),
     }
@@ -362,7 +365,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let mut client = self.client(Lane::Snapshot)?;
         let bytes = snapshot.snapshot;
         let total = bytes.len() as u64;
-        let deadline = SNAPSHOT_GRACE + Duration::from_secs(total / MIN_BYTES_PER_SECOND);
+        let deadline = snapshot_time(total);
         let meta = serde_json::to_vec(&stored::SnapshotMeta::from(&snapshot.meta))
             .map_err(|error| NetworkError::<TypeConfig>::new(&error))?;
         let head = v1::SnapshotMeta {
@@ -399,6 +402,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         self.call(RPCTypes::TransferLeader, deadline, call).await?;
         Ok(Ok(()))
     }
+}
+
+/// The time allowed for transferring `bytes` of a log snapshot.
+pub(super) fn snapshot_time(bytes: u64) -> Duration {
+    SNAPSHOT_GRACE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
 }
 
 /// The first message carries the head; the last one says so. At least one.

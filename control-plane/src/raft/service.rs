@@ -1,27 +1,29 @@
 //! What one server answers the others: the gRPC service `Raft`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::raft_server::Raft as Service;
 use annulus_ring::{ClusterId, FeatureLevel};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::codec::CodecError;
-use super::log_snapshot;
 use super::network::{CLUSTER, HISTORY, LEVEL, MAX_LEVEL, TO, TO_SERVER};
 use super::node::Node;
 use super::propose::{self, Attempt};
 use super::runtime::{LARGE, apart};
+use super::snapshot_stream::gather;
 use super::types::Snapshot;
 use super::wire::WireError;
 use super::{Divergence, ProposeError, codec, stored, wire};
 
-/// How long a peer may be silent within a log snapshot.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(15);
+/// Log snapshots held in memory at once: the leader's, and one from a deposed leader.
+const MAX_SNAPSHOT_STREAMS: usize = 2;
 /// The longest a passed-on request waits here; its own deadline is usually shorter.
 const PROPOSE_PATIENCE: Duration = Duration::from_secs(10);
 /// Metadata of a refusal that changed nothing: the asker may try again.
@@ -31,6 +33,7 @@ pub(super) const NOT_APPENDED: &str = "annulus-not-appended";
 #[derive(Clone, Debug)]
 pub struct RaftService {
     node: Node,
+    snapshot_streams: Arc<Semaphore>,
 }
 
 pub(super) fn sha256(bytes: &[u8]) -> Bytes {
@@ -39,7 +42,10 @@ pub(super) fn sha256(bytes: &[u8]) -> Bytes {
 
 impl RaftService {
     pub(super) fn new(node: Node) -> Self {
-        Self { node }
+        Self {
+            node,
+            snapshot_streams: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
+        }
     }
 
     /// Refuses what was meant for another server, or comes from another cluster. A server that lost
@@ -177,13 +183,16 @@ impl Service for RaftService {
         Ok(Response::new(wire::voted_out(response)))
     }
 
-    /// Gathers the chunks within the size that the first one claims, and no claim is believed
-    /// beyond the limit; a peer that sends more, out of order or nothing is cut off.
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
         let mut stream = self.take(request)?;
+        let _permit = self.snapshot_streams.try_acquire().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "this server is already receiving {MAX_SNAPSHOT_STREAMS} log snapshots"
+            ))
+        })?;
         let (head, bytes) = gather(&mut stream).await?;
         let vote = wire::vote_in(head.vote)?;
         let meta: stored::SnapshotMeta = codec::from_json(&head.meta)
@@ -299,69 +308,4 @@ fn not_appended(mut status: Status) -> Status {
         tonic::metadata::MetadataValue::from_static("1"),
     );
     status
-}
-
-async fn gather(
-    stream: &mut Streaming<v1::SnapshotChunk>,
-) -> Result<(v1::SnapshotMeta, Bytes), Status> {
-    let mut head: Option<v1::SnapshotMeta> = None;
-    let mut bytes = BytesMut::new();
-    loop {
-        let next = tokio::time::timeout(CHUNK_PATIENCE, stream.message()).await;
-        let next = next.map_err(|_| {
-            Status::deadline_exceeded(format!(
-                "no chunk for {} s after {} bytes",
-                CHUNK_PATIENCE.as_secs(),
-                bytes.len()
-            ))
-        })?;
-        let Some(chunk) = next? else {
-            return Err(Status::data_loss(format!(
-                "the stream ended after {} bytes",
-                bytes.len()
-            )));
-        };
-        if head.is_none() {
-            let first = chunk
-                .meta
-                .ok_or_else(|| Status::invalid_argument("meta is missing"))?;
-            if first.total_bytes > log_snapshot::MAX_BYTES {
-                return Err(Status::resource_exhausted(format!(
-                    "a log snapshot of {} bytes exceeds the limit of {}",
-                    first.total_bytes,
-                    log_snapshot::MAX_BYTES
-                )));
-            }
-            head = Some(first);
-        }
-        let claimed = head.as_ref().map_or(0, |head| head.total_bytes);
-        if chunk.offset != bytes.len() as u64 {
-            return Err(Status::invalid_argument(format!(
-                "received a chunk at offset {}, expected {}",
-                chunk.offset,
-                bytes.len()
-            )));
-        }
-        if chunk.offset.saturating_add(chunk.data.len() as u64) > claimed {
-            return Err(Status::resource_exhausted(format!(
-                "received more than the announced {claimed} bytes"
-            )));
-        }
-        if chunk.data.is_empty() && !chunk.last {
-            return Err(Status::invalid_argument("received an empty chunk"));
-        }
-        bytes.extend_from_slice(&chunk.data);
-        if chunk.last {
-            break;
-        }
-    }
-    let head = head.ok_or_else(|| Status::invalid_argument("meta is missing"))?;
-    if bytes.len() as u64 != head.total_bytes || sha256(&bytes) != head.sha256 {
-        return Err(Status::data_loss(format!(
-            "log snapshot checksum mismatch: received {} bytes, announced {}",
-            bytes.len(),
-            head.total_bytes
-        )));
-    }
-    Ok((head, bytes.freeze()))
 }

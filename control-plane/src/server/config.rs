@@ -8,6 +8,7 @@ use std::{
 };
 
 use annulus_ring::{Endpoint, NameError};
+use annulus_security::{Limits, Mode, TlsFiles};
 use serde::{Deserialize, Serialize};
 
 pub use super::initial_cluster::InitialCluster;
@@ -47,6 +48,18 @@ pub struct Config {
     /// reaches the port may then change every ring. Default false.
     #[serde(default)]
     pub insecure: bool,
+    /// The trusted CA certificates, in PEM. Set all three TLS files or none.
+    #[serde(default)]
+    pub tls_ca: Option<PathBuf>,
+    /// This server's certificate. It must have role `server` and cover the advertised host.
+    #[serde(default)]
+    pub tls_cert: Option<PathBuf>,
+    /// The certificate's private key.
+    #[serde(default)]
+    pub tls_key: Option<PathBuf>,
+    /// The stage of a migration from plaintext; default `require`.
+    #[serde(default, with = "super::security::mode_name")]
+    pub tls_mode: Option<Mode>,
     /// Where to serve `/metrics` over plain HTTP; absent: nowhere.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
@@ -141,6 +154,37 @@ pub struct LimitConfig {
     /// default 250, which is four a second. Lower: changes end sooner; the price is every
     /// watcher taking in more snapshots.
     pub epoch_interval_ms: NonZeroU32,
+    /// With TLS: time from accepting a connection to its first call, in ms; default 10,000.
+    pub handshake_timeout_ms: NonZeroU32,
+    /// With TLS: connections that have not yet made an authenticated call; default 4,096.
+    pub pending_connections: NonZeroU32,
+    /// With TLS: established connections; default 50,000. Servers, nodes and admins may exceed it.
+    pub connections: NonZeroU32,
+    /// With TLS: established connections of one identity; default 20,000.
+    pub connections_per_identity: NonZeroU32,
+    /// With TLS: open calls of one identity; default 50,000.
+    pub streams_per_identity: NonZeroU32,
+    /// With TLS: size of an admin or watch request, in bytes; default 8 MiB.
+    pub request_bytes: NonZeroU32,
+    /// With TLS: sustained rate of one identity's changes; default 100.
+    pub mutations_per_second: NonZeroU32,
+    /// With TLS: changes that one identity may make before that rate applies; default 1,000.
+    pub mutation_burst: NonZeroU32,
+}
+
+impl LimitConfig {
+    pub(super) fn gate(&self) -> Limits {
+        Limits {
+            handshake_timeout: ms(self.handshake_timeout_ms),
+            pending_connections: self.pending_connections.get(),
+            connections: self.connections.get(),
+            connections_per_identity: self.connections_per_identity.get(),
+            streams_per_identity: self.streams_per_identity.get(),
+            request_bytes: self.request_bytes.get(),
+            mutations_per_second: self.mutations_per_second.get(),
+            mutation_burst: self.mutation_burst.get(),
+        }
+    }
 }
 
 const fn nz32(value: u32) -> NonZeroU32 {
@@ -185,12 +229,21 @@ impl Default for LinkConfig {
 }
 impl Default for LimitConfig {
     fn default() -> Self {
+        let gate = Limits::default();
         Self {
             watch_streams: nz32(20_000),
             watch_streams_per_address: 0,
             streams_per_connection: nz32(1_000),
             call_ms: nz32(10_000),
             epoch_interval_ms: nz32(250),
+            handshake_timeout_ms: nz32(gate.handshake_timeout.as_millis() as u32),
+            pending_connections: nz32(gate.pending_connections),
+            connections: nz32(gate.connections),
+            connections_per_identity: nz32(gate.connections_per_identity),
+            streams_per_identity: nz32(gate.streams_per_identity),
+            request_bytes: nz32(gate.request_bytes),
+            mutations_per_second: nz32(gate.mutations_per_second),
+            mutation_burst: nz32(gate.mutation_burst),
         }
     }
 }
@@ -212,6 +265,10 @@ pub const KEYS: &[&str] = &[
     "data_dir",
     "initial_cluster",
     "insecure",
+    "tls_ca",
+    "tls_cert",
+    "tls_key",
+    "tls_mode",
     "metrics_listen",
     "log",
     "log.snapshot_every",
@@ -229,6 +286,14 @@ pub const KEYS: &[&str] = &[
     "limits.streams_per_connection",
     "limits.call_ms",
     "limits.epoch_interval_ms",
+    "limits.handshake_timeout_ms",
+    "limits.pending_connections",
+    "limits.connections",
+    "limits.connections_per_identity",
+    "limits.streams_per_identity",
+    "limits.request_bytes",
+    "limits.mutations_per_second",
+    "limits.mutation_burst",
     "raft",
     "raft.heartbeat_ms",
     "raft.election_timeout_ms",
@@ -276,6 +341,9 @@ pub enum ConfigError {
     /// The address to advertise is no endpoint.
     #[error("advertise: {0}")]
     Advertise(#[from] NameError),
+    /// A TLS setting is given, but this file is not.
+    #[error("{0} is not set: TLS needs tls_ca, tls_cert and tls_key")]
+    MissingTlsFile(&'static str),
 }
 
 impl Config {
@@ -289,6 +357,10 @@ impl Config {
             data_dir: data_dir.into(),
             initial_cluster: None,
             insecure: false,
+            tls_ca: None,
+            tls_cert: None,
+            tls_key: None,
+            tls_mode: None,
             metrics_listen: None,
             log: LogConfig::default(),
             watch: WatchConfig::default(),
@@ -308,6 +380,28 @@ impl Config {
         Ok(toml::from_str(text)?)
     }
 
+    /// Turns TLS on with these files.
+    pub fn set_tls(&mut self, files: TlsFiles) {
+        self.tls_ca = Some(files.ca);
+        self.tls_cert = Some(files.cert);
+        self.tls_key = Some(files.key);
+    }
+
+    /// The TLS files, unless TLS is off.
+    pub(super) fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
+        match (
+            self.tls_ca.clone(),
+            self.tls_cert.clone(),
+            self.tls_key.clone(),
+        ) {
+            (Some(ca), Some(cert), Some(key)) => Ok(Some(TlsFiles { ca, cert, key })),
+            (None, None, None) if self.tls_mode.is_none() => Ok(None),
+            (None, _, _) => Err(ConfigError::MissingTlsFile("tls_ca")),
+            (_, None, _) => Err(ConfigError::MissingTlsFile("tls_cert")),
+            (_, _, None) => Err(ConfigError::MissingTlsFile("tls_key")),
+        }
+    }
+
     /// The bounds of watch streams.
     pub(crate) fn publishing(&self) -> annulus_publish::Settings {
         annulus_publish::Settings {
@@ -322,7 +416,7 @@ impl Config {
     /// Refuses impossible sets, naming both fields.
     ///
     /// # Errors
-    /// [`ConfigError::Conflict`], [`ConfigError::OutOfBounds`] or [`ConfigError::Advertise`].
+    /// [`ConfigError::Conflict`], [`ConfigError::OutOfBounds`] or [`ConfigError::MissingTlsFile`].
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.validate_addresses()?;
         at_least(
@@ -401,13 +495,20 @@ impl Config {
                 .filter(|address| !address.ip().is_loopback())
                 .map(|found| (field, found))
         });
-        if let (Some((first, address)), false) = (open, self.insecure) {
+        let mode = self.tls_files()?.map(|_| self.tls_mode.unwrap_or_default());
+        if let Some((first, address)) = open
+            && !self.insecure
+            && mode != Some(Mode::Require)
+        {
             return Err(ConfigError::Conflict {
                 first,
                 first_value: address.to_string(),
                 second: "insecure",
                 second_value: "false".to_owned(),
-                rule: if first == "listen" {
+                rule: if mode.is_some() {
+                    "only loopback addresses are allowed while `tls_mode` admits plaintext; keep \
+                     `insecure = true` until the mode is `require`"
+                } else if first == "listen" {
                     "only loopback addresses are allowed without TLS; `insecure = true` allows \
                      others, and lets anyone who can reach the port change every ring"
                 } else {
@@ -542,6 +643,8 @@ mod tests {
     #[test]
     fn every_known_key_is_read_and_written() {
         let mut whole = config("").unwrap();
+        whole.set_tls(TlsFiles::in_dir("certs", "s1"));
+        whole.tls_mode = Some(Mode::Prefer);
         whole.advertise = Some(Endpoint::new("a:1").unwrap());
         whole.initial_cluster = Some("1=a:1".parse().unwrap());
         whole.metrics_listen = Some("127.0.0.1:9000".parse().unwrap());
@@ -623,6 +726,31 @@ mod tests {
                 .is_err()
         );
         assert!(config("[link]\nfresh_ms = 0").is_err());
+    }
+
+    #[test]
+    fn only_required_tls_replaces_insecure() {
+        for (mode, allowed) in [("accept", false), ("prefer", false), ("require", true)] {
+            let mut open = config(&format!("tls_mode = '{mode}'")).unwrap();
+            open.listen = "192.0.2.1:7101".parse().unwrap();
+            open.set_tls(TlsFiles::in_dir("certs", "s1"));
+            assert_eq!(open.validate().is_ok(), allowed, "{mode}");
+        }
+    }
+
+    #[test]
+    fn incomplete_tls_settings_never_mean_plaintext() {
+        for (lines, expected) in [
+            ("tls_mode = 'require'", "tls_ca is not set"),
+            ("tls_ca = 'a'\ntls_key = 'k'", "tls_cert is not set"),
+            ("tls_ca = 'a'\ntls_cert = 'c'", "tls_key is not set"),
+            ("tls_mode = 'on'", "accept, prefer or require"),
+        ] {
+            let error = config(lines)
+                .and_then(|config| config.validate())
+                .unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_publish::Publisher;
 use annulus_ring::{Endpoint, Epoch, RingName};
+use annulus_security::Gate;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -24,6 +25,7 @@ pub(crate) struct Context {
     pub(crate) endpoint: Endpoint,
     pub(crate) node: Node,
     pub(crate) dial: Dial,
+    pub(crate) gate: Gate,
     pub(crate) clock: Clock,
     pub(crate) publisher: Publisher,
     pub(crate) links: Arc<Links>,

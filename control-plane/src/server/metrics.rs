@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError, atomic::AtomicU64};
 
 use annulus_membership::Outcome;
 use annulus_ring::{Endpoint, FeatureLevel, RingName};
+use annulus_security::Gate;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -75,7 +76,7 @@ struct Read {
 
 impl Metrics {
     /// Those of watch streams are theirs.
-    pub(crate) fn new(watch: &annulus_publish::Metrics) -> Self {
+    pub(crate) fn new(watch: &annulus_publish::Metrics, gate: &Gate) -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("annulus")),
             reports: Counter::default(),
@@ -83,13 +84,14 @@ impl Metrics {
             proposals: Family::default(),
             read: Read::default(),
         };
-        metrics.register(watch);
+        metrics.register(watch, gate);
         metrics
     }
 
-    fn register(&self, watch: &annulus_publish::Metrics) {
+    fn register(&self, watch: &annulus_publish::Metrics, gate: &Gate) {
         let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         watch.register(&mut registry);
+        gate.register(&mut registry);
         let read = &self.read;
         macro_rules! register {
             ($($name:literal, $help:literal, $metric:expr;)*) => {

@@ -7,6 +7,7 @@ mod health;
 mod initial_cluster;
 mod membership;
 pub(crate) mod metrics;
+pub(crate) mod security;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -16,6 +17,7 @@ use annulus_proto::{
     v1::{self, admin_server::AdminServer, link_server::LinkServer},
 };
 use annulus_publish::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher};
+use annulus_security::Gate;
 use futures::{FutureExt, Stream, future::BoxFuture};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -55,7 +57,11 @@ const ROOT_CAUSE: Duration = Duration::from_secs(1);
 
 /// Serves the given services on some source of connections, until the token is cancelled.
 type Transport = Box<
-    dyn FnOnce(Router, CancellationToken) -> BoxFuture<'static, Result<(), tonic::transport::Error>>
+    dyn FnOnce(
+            Router,
+            Gate,
+            CancellationToken,
+        ) -> BoxFuture<'static, Result<(), tonic::transport::Error>>
         + Send,
 >;
 
@@ -98,6 +104,12 @@ pub enum StartError {
     /// The log cannot be opened.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
+    /// The TLS files are unreadable or do not suit this server.
+    #[error(transparent)]
+    Tls(#[from] annulus_security::Error),
+    /// [`Server::start_with`] was given TLS settings.
+    #[error("TLS is not supported on a custom transport; use `Server::start`")]
+    TlsNeedsTcp,
 }
 
 /// How a server ended.
@@ -137,12 +149,19 @@ impl Server {
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let incoming = annulus_publish::incoming(listener).map_err(listen)?;
-        let transport = Box::new(|router, stop| annulus_publish::serve(router, incoming, stop));
-        Self::start_on(config, Wiring::default(), transport, local_addr).await
+        let gate = security::gate(&config, &config.endpoint(local_addr)?)?;
+        let wiring = Wiring {
+            dial: gate.tls().cloned().map_or_else(Dial::tcp, Dial::tls),
+            ..Wiring::default()
+        };
+        let transport: Transport = Box::new(|router, gate, stop| {
+            annulus_publish::serve_gated(router, incoming, &gate, stop)
+        });
+        Self::start_on(config, wiring, gate, transport, local_addr).await
     }
 
     /// Starts a server on connections that come from elsewhere, such as a simulated network.
-    /// `local_addr` is the address that they were made to.
+    /// `local_addr` is the address that they were made to. TLS is not supported.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -156,12 +175,15 @@ impl Server {
         I: Stream<Item = io::Result<IO>> + Send + 'static,
         IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let transport: Transport = Box::new(|router, stop| {
+        if config.tls_files()?.is_some() {
+            return Err(StartError::TlsNeedsTcp);
+        }
+        let transport: Transport = Box::new(|router, _, stop| {
             router
                 .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
                 .boxed()
         });
-        Self::start_on(config, wiring, transport, local_addr).await
+        Self::start_on(config, wiring, Gate::default(), transport, local_addr).await
     }
 
     /// Boxed, so that callers of the generic [`Self::start_with`] do not compile the server again.
@@ -169,15 +191,17 @@ impl Server {
     fn start_on(
         config: Config,
         wiring: Wiring,
+        gate: Gate,
         transport: Transport,
         local_addr: SocketAddr,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::assemble(config, wiring, transport, local_addr).boxed()
+        Self::assemble(config, wiring, gate, transport, local_addr).boxed()
     }
 
     async fn assemble(
         config: Config,
         wiring: Wiring,
+        gate: Gate,
         transport: Transport,
         local_addr: SocketAddr,
     ) -> Result<Self, StartError> {
@@ -212,11 +236,13 @@ impl Server {
             manifests: Manifests::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
-            metrics: Metrics::new(&publisher.metrics),
+            metrics: Metrics::new(&publisher.metrics, &gate),
+            gate,
             publisher,
             stop,
             config,
         });
+        security::apply_revocations(&context);
         let (ending, ended) = watch::channel(None);
         let ending = Arc::new(ending);
         let health = Health::new(context.stop.clone());
@@ -403,12 +429,13 @@ async fn serve(
         v1::watch_server::SERVICE_NAME,
         v1::link_server::SERVICE_NAME,
     ];
+    let routes = annulus_proto::grpc::standard(routes, &services, &[]);
     let router = tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(context.config.limits.streams_per_connection.get())
-        .add_routes(annulus_proto::grpc::standard(routes, &services, &[]));
-    if let Err(error) = transport(router, context.stop.clone()).await {
+        .add_routes(context.gate.routes(routes));
+    if let Err(error) = transport(router, context.gate.clone(), context.stop.clone()).await {
         fail(&context, &ending, format!("the listener failed: {error}"));
     }
 }

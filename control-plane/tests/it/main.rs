@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod api;
+mod audit;
 mod c24_old_voters;
 mod c39_largest;
 mod changes;
@@ -22,5 +23,6 @@ mod renewals;
 #[path = "../servers/mod.rs"]
 mod servers;
 mod support;
+mod tls;
 mod upgrade;
 mod watching;

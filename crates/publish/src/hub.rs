@@ -15,6 +15,7 @@ use annulus_proto::{
     v1::{self, watch_event::Event},
 };
 use annulus_ring::{Checksum, ClusterId, Epoch, Generation, RingName, Snapshot};
+use bytes::Bytes;
 use tokio::{sync::watch, time::Instant};
 
 use super::{deltas::Deltas, frames::Frame};
@@ -32,6 +33,8 @@ pub struct Published {
     pub(crate) since: Instant,
     /// The whole of it for streams; made for the first that needs it.
     full: OnceLock<Frame>,
+    /// The server list, by version and log index. Streams share it because revocations can make it large.
+    servers: Mutex<Option<((u64, u64), Frame)>>,
     /// The same as a value, if whoever published it had it, or a delta was made.
     pub(super) decoded: OnceLock<Option<Arc<Snapshot>>>,
     /// The one before, which most readers have.
@@ -62,6 +65,13 @@ impl Published {
         self.full
             .get_or_init(|| Frame::new(ring, Event::Full(self.bytes.clone())))
     }
+}
+
+fn revocations_version(servers: &v1::ServerList) -> (u64, u64) {
+    servers
+        .revocations
+        .as_ref()
+        .map_or((0, 0), |list| (list.history, list.version))
 }
 
 type Newest = watch::Sender<Arc<Published>>;
@@ -116,6 +126,54 @@ impl Hub {
         }
         (servers.cluster_id, servers.endpoints) = (cluster_id, endpoints);
         drop(servers);
+        self.servers_changed();
+    }
+
+    /// Sends `list` to all streams, unless it is no newer than the current one.
+    pub fn announce_revocations(&self, list: v1::Revocations) {
+        let mut servers = self.servers();
+        if (list.history, list.version) > revocations_version(&servers) {
+            servers.revocations = Some(list);
+            drop(servers);
+            self.servers_changed();
+        }
+    }
+
+    /// The announced revocations.
+    #[must_use]
+    pub fn revocations(&self) -> Option<v1::Revocations> {
+        self.servers().revocations.clone()
+    }
+
+    /// The history and version of [`Self::revocations`], or zeros.
+    #[must_use]
+    pub fn revocations_version(&self) -> (u64, u64) {
+        revocations_version(&self.servers())
+    }
+
+    /// The server list as an event, once the cluster is known.
+    pub(crate) fn servers_frame(&self, ring: &RingName, newest: &Published) -> Option<Bytes> {
+        let servers = self.servers();
+        if servers.cluster_id.is_empty() {
+            return None;
+        }
+        let key = (self.servers_version(), servers.log_index);
+        let mut cached = newest
+            .servers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(made_for, _)| *made_for != key);
+        let (_, frame) = cached.get_or_insert_with(|| {
+            let list = v1::ServerList {
+                generation: newest.generation.0,
+                ..servers.clone()
+            };
+            (key, Frame::new(ring, Event::Servers(list)))
+        });
+        Some(frame.plain())
+    }
+
+    fn servers_changed(&self) {
         self.servers_version.fetch_add(1, Ordering::Release);
         for newest in self.rings().values() {
             newest.send_modify(|_| {});
@@ -148,6 +206,7 @@ impl Hub {
                 bytes,
                 since: Instant::now(),
                 full: OnceLock::new(),
+                servers: Mutex::default(),
                 decoded: decoded.map_or_else(OnceLock::new, |it| OnceLock::from(Some(it))),
                 before,
                 deltas: Deltas::default(),

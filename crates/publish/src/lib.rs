@@ -33,7 +33,7 @@ mod stream;
 mod watchers;
 
 pub use hub::{Hub, Published};
-pub use listener::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, incoming, serve};
+pub use listener::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, incoming, serve, serve_gated};
 pub use metrics::Metrics;
 pub use shared_body::Shared;
 pub use stream::Watch;

@@ -2,6 +2,7 @@
 
 use std::{io, time::Duration};
 
+use annulus_security::Gate;
 use futures::future::BoxFuture;
 use socket2::SockRef;
 use tokio::net::TcpListener;
@@ -28,9 +29,21 @@ pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
-/// Serves `router` until `stop`. Not generic, so that servers and relays share one fully
-/// optimized copy of the HTTP/2 stack.
+/// Serves `router`, whose routes must come from [`Gate::routes`], until `stop`. Not generic, so that
+/// servers and relays share one fully optimized copy of the HTTP/2 stack.
 #[inline(never)]
+pub fn serve_gated(
+    router: Router,
+    incoming: TcpIncoming,
+    gate: &Gate,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+    let incoming = gate.incoming(annulus_daemon::with_backoff(incoming));
+    Box::pin(router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()))
+}
+
+/// Serves `router` in plaintext until `stop`.
+#[inline] // Only programs that call it compile this second HTTP/2 stack.
 pub fn serve(
     router: Router,
     incoming: TcpIncoming,

@@ -303,8 +303,8 @@ impl<S: Source> Reader<S> {
     async fn next(&mut self) -> Bytes {
         loop {
             let newest = Arc::clone(&self.newest.borrow_and_update());
-            if let Some(servers) = self.changed_servers(newest.generation) {
-                return self.own(Event::Servers(servers));
+            if let Some(servers) = self.changed_servers(&newest) {
+                return servers;
             }
             // WATCH-MONOTONE: strictly newer than what the reader has, or nothing.
             if newest.place() > self.have {
@@ -334,14 +334,11 @@ impl<S: Source> Reader<S> {
         }
     }
 
-    fn changed_servers(&mut self, generation: Generation) -> Option<v1::ServerList> {
+    fn changed_servers(&mut self, newest: &Published) -> Option<Bytes> {
         let hub = &self.source.publisher().hub;
         let version = hub.servers_version();
         let changed = std::mem::replace(&mut self.servers_version, version) != version;
-        (changed && self.takes.servers).then(|| v1::ServerList {
-            generation: generation.0,
-            ..hub.servers().clone()
-        })
+        (changed && self.takes.servers).then(|| hub.servers_frame(&self.ring, newest))?
     }
 
     /// What time brings by itself; else when to look again.

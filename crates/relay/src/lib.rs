@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_client::{Client, ConfigError, EpochRef};
+use annulus_client::{Client, ConfigError, Dial, EpochRef};
 use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
 use annulus_proto::{
     convert::{self, grpc_timeout},
@@ -33,6 +33,7 @@ use annulus_publish::{
     KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher, Refusal, Settings, Source,
 };
 use annulus_ring::{Checksum, Endpoint, Epoch, Generation, RingName};
+use annulus_security::{Gate, Limits, Role, Tls};
 use prometheus_client::{encoding::text, registry::Registry};
 use prost::Message as _;
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
@@ -110,6 +111,9 @@ pub enum StartError {
         /// What the system said.
         source: io::Error,
     },
+    /// The certificate does not suit a relay.
+    #[error(transparent)]
+    Tls(#[from] annulus_security::Error),
 }
 
 /// One running relay.
@@ -123,6 +127,9 @@ pub struct Relay {
 #[derive(Debug)]
 struct Inner {
     config: Config,
+    gate: Gate,
+    /// Shared by all rings, so that a lagging upstream cannot undo a revocation.
+    dial: Dial,
     health: Health,
     publisher: Publisher,
     rings: Mutex<BTreeMap<RingName, Ring>>,
@@ -144,18 +151,33 @@ impl Relay {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_boxed(config).await
+        Self::start_boxed(config, Gate::default()).await
+    }
+
+    /// As [`Self::start`], with mutual TLS in both directions. The certificate must have role
+    /// `relay` or `server`. Revocations arrive with the watched rings.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start_secure(
+        config: Config,
+        tls: Tls,
+        limits: Limits,
+    ) -> Result<Self, StartError> {
+        tls.check_listener(&[Role::Relay, Role::Server], None)?;
+        Self::start_boxed(config, Gate::new(Some(tls), limits)).await
     }
 
     /// Boxed, so that the server is compiled and optimized here rather than in each caller.
     #[inline(never)]
     fn start_boxed(
         config: Config,
+        gate: Gate,
     ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
-        Box::pin(Self::listen(config))
+        Box::pin(Self::listen(config, gate))
     }
 
-    async fn listen(config: Config) -> Result<Self, StartError> {
+    async fn listen(config: Config, gate: Gate) -> Result<Self, StartError> {
         let address = config.listen;
         let listen = |source| StartError::Listen { address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
@@ -164,8 +186,11 @@ impl Relay {
         let publisher = Publisher::new(config.streams, CancellationToken::new());
         let mut registry = Registry::with_prefix("annulus");
         publisher.metrics.register(&mut registry);
+        gate.register(&mut registry);
         let inner = Arc::new(Inner {
             config,
+            dial: Dial::from(gate.tls().cloned()),
+            gate,
             health: Health::new(publisher.stop.clone()),
             publisher,
             rings: Mutex::default(),
@@ -184,16 +209,25 @@ impl Relay {
         inner
             .health
             .poll_ready(move || std::future::ready(read.readiness()));
+        inner
+            .health
+            .spawn("revocations", Arc::clone(&inner).forward_revocations());
         let copies = Arc::new(Copies(Arc::clone(&inner)));
         let routes =
             Routes::new(inner.health.service()).add_service(annulus_publish::service(copies));
         let services = [HEALTH_SERVICE, v1::watch_server::SERVICE_NAME];
+        let routes = annulus_proto::grpc::standard(routes, &services, &[]);
         let router = tonic::transport::Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_PER_CONNECTION)
-            .add_routes(annulus_proto::grpc::standard(routes, &services, &[]));
-        let served = annulus_publish::serve(router, incoming, inner.publisher.stop.clone());
+            .add_routes(inner.gate.routes(routes));
+        let served = annulus_publish::serve_gated(
+            router,
+            incoming,
+            &inner.gate,
+            inner.publisher.stop.clone(),
+        );
         let serving = inner.health.spawn("gRPC listener", async move {
             if let Err(error) = served.await {
                 tracing::error!(%error, "relay listener failed");
@@ -261,6 +295,16 @@ impl Inner {
 
     /// The client that watches `ring` upstream, made if nobody has asked for it yet.
     fn take_up(self: &Arc<Self>, ring: &RingName) -> Result<Client, ConfigError> {
+        if self
+            .gate
+            .tls()
+            .is_some_and(|tls| !tls.identity().covers(ring.as_str()))
+        {
+            return Err(ConfigError::Setting {
+                setting: "rings",
+                why: "this relay's certificate does not cover the ring",
+            });
+        }
         let mut rings = self.rings();
         // The configured upstream may have been replaced, even by another cluster. A ring without
         // a snapshot therefore takes its servers and cluster ID from the most up-to-date ring.
@@ -288,6 +332,7 @@ impl Inner {
         }
         let mut builder = Client::builder(ring)
             .endpoints(&self.config.upstream)
+            .dial(self.dial.clone())
             .name(format!("relay at {}", self.config.listen));
         if let Some(dir) = &self.config.cache_dir {
             builder = builder.cache_dir(dir);
@@ -341,6 +386,23 @@ impl Inner {
                         moved
                     });
                 }
+            }
+        }
+    }
+
+    /// Passes revocations on to watchers and further relays.
+    async fn forward_revocations(self: Arc<Self>) {
+        let mut lists = self.dial.revocations();
+        lists.mark_changed();
+        while let Some(Ok(())) = self
+            .publisher
+            .stop
+            .run_until_cancelled(lists.changed())
+            .await
+        {
+            let newest = lists.borrow_and_update().clone();
+            if let Some(list) = newest {
+                self.publisher.hub.announce_revocations(list);
             }
         }
     }

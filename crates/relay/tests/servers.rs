@@ -5,11 +5,13 @@
 use std::time::Duration;
 
 use annulus_client::Client;
+use annulus_proto::v1;
 use annulus_relay::{Config, Relay};
 use annulus_ring::{
     Checksum, ClusterId, Epoch, Generation, HashName, Layout, Replication, RingName, SlotTable,
     Snapshot, snapshot::FORMAT,
 };
+use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Mode, Tls};
 use shop::Shop;
 
 mod shop;
@@ -73,14 +75,70 @@ async fn a_relay_survives_the_replacement_of_its_upstream() {
         "server belongs to cluster {CLUSTER}, expected {}",
         ClusterId(2)
     );
+    wait_for_error(&foreign, &both).await;
+}
+
+async fn wait_for_error(client: &Client, text: &str) {
     let refused = async {
-        while !foreign
+        while !client
             .status()
             .last_error
-            .is_some_and(|error| error.contains(&both))
+            .is_some_and(|error| error.contains(text))
         {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, refused).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_revocation_and_its_reversal_reach_the_end_of_a_chain() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::create(dir.path(), CA_VALIDITY).unwrap();
+    let tls = |identity: &str, mode| {
+        let identity = identity.parse().unwrap();
+        let issued = authority.issue(&identity, &[], CERT_VALIDITY).unwrap();
+        Tls::load_with_mode(issued.write(dir.path(), identity.name()).unwrap(), mode).unwrap()
+    };
+    let relay = |upstream: String, tls| {
+        let config = Config::new(
+            vec![upstream.parse().unwrap()],
+            "127.0.0.1:0".parse().unwrap(),
+        );
+        Relay::start_secure(config, tls, Limits::default())
+    };
+    let source = Shop::open(&ring("a", 1)).await;
+    let hub = &source.publisher().hub;
+    hub.announce(CLUSTER, Vec::new(), 1);
+    let first = relay(source.endpoint.clone(), tls("relay/first", Mode::Accept))
+        .await
+        .unwrap();
+    let last = relay(
+        first.local_addr().to_string(),
+        tls("relay/last", Mode::Require),
+    )
+    .await
+    .unwrap();
+    let client = Client::builder("a")
+        .endpoints([last.local_addr()])
+        .tls(tls("client/app", Mode::Require))
+        .connect_lazy()
+        .unwrap();
+    client.ready(TIMEOUT).await.unwrap();
+
+    let announce = |version, identities| {
+        hub.announce_revocations(v1::Revocations {
+            identities,
+            history: 0,
+            version,
+        })
+    };
+    announce(2, vec!["client/app".to_owned()]);
+    // An older list must not replace it.
+    announce(1, Vec::new());
+    wait_for_error(&client, "client/app is revoked").await;
+
+    announce(3, Vec::new());
+    source.offer(&ring("a", 5));
+    client.wait_newer_than(Epoch(1), TIMEOUT).await.unwrap();
 }

@@ -19,7 +19,7 @@ const RECHECK: Duration = Duration::from_secs(5);
 
 pub(super) async fn list(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::ListChangesRequest,
 ) -> Result<v1::ListChangesResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -36,7 +36,7 @@ pub(super) async fn list(
 
 pub(super) async fn wait(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::WaitChangeRequest,
 ) -> Result<v1::ChangeStatus, ApiError> {
     let context = &admin.context;
@@ -74,7 +74,7 @@ pub(super) async fn wait(
             }
             Ok(()) = applied.changed() => {}
             () = sleep(left.min(RECHECK)) => if left > RECHECK {
-                let call = Call::by(context, &Default::default());
+                let call = &Call::by(context, &Default::default());
                 admin.freshness(call, linearizable).await?;
             }
         }
@@ -83,7 +83,7 @@ pub(super) async fn wait(
 
 pub(super) async fn abort(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::AbortChangeRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let context = &admin.context;

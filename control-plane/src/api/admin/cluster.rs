@@ -2,22 +2,24 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use annulus_membership::audit::Verdict;
 use annulus_proto::{convert, v1};
 use annulus_ring::FeatureLevel;
 
-use super::{Admin, ring::show_rings};
+use super::{Admin, audit, ring::show_rings};
 use crate::{
     api::{
-        pass_on::{Call, Place, forward, probe, troubles},
+        pass_on::{Call, Place, Probes, forward, probe, probe_others, troubles},
         show,
         status::ApiError,
     },
     raft::{InitError, Standing},
+    server::security,
 };
 
 pub(super) async fn init(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::InitClusterRequest,
 ) -> Result<v1::InitClusterResponse, ApiError> {
     let mut servers = BTreeMap::new();
@@ -52,7 +54,7 @@ pub(super) async fn init(
     if !admin.context.node.standing().initialised() {
         let member = look_at_peers(admin, &servers).await?;
         if let Some(member) = member {
-            wait_to_be_told(admin, &call, member).await?;
+            wait_to_be_told(admin, call, member).await?;
         }
     }
     let level = (request.feature_level > 0).then_some(FeatureLevel(request.feature_level));
@@ -68,6 +70,7 @@ pub(super) async fn init(
         .await
         .map_err(ApiError::Init)?;
     tracing::info!(%cluster_id, "cluster initialized");
+    audit::record(&admin.context, call, Verdict::DONE).await;
     let all_know = every_server_knows(admin, &others);
     // A server that is gone meanwhile does not hold up the answer.
     let _ = tokio::time::timeout(call.patience(), all_know).await;
@@ -157,27 +160,53 @@ async fn wait_to_be_told(admin: &Admin, call: &Call, member: u64) -> Result<(), 
 
 pub(super) async fn status(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::ClusterStatusRequest,
 ) -> Result<v1::ClusterStatus, ApiError> {
-    match admin.place(call, &mut request.mode).await? {
-        (Place::Here, freshness) => {
-            // Whoever asks so asks with a local read: that one asks nobody else.
-            let troubles = if freshness.linearizable {
-                troubles(&admin.context).await
-            } else {
-                BTreeMap::new()
-            };
-            let rings = show_rings(admin, freshness);
-            Ok(show::cluster(&admin.context, rings, freshness, troubles))
-        }
-        (Place::Leader(leader), _) => {
-            forward!(
-                &admin.context,
-                call,
-                leader.get_cluster_status(request),
-                mutates = false
-            )
-        }
+    let mut status = match admin.place(call, &mut request.mode).await? {
+        (Place::Here, freshness) => status_here(admin, freshness).await,
+        (Place::Leader(leader), _) => forward!(
+            &admin.context,
+            call,
+            leader.get_cluster_status(request),
+            mutates = false
+        )?,
+    };
+    // Followers filter too, because a plaintext hop to the leader loses the caller's identity.
+    status
+        .rings
+        .retain(|status| call.caller.covers(&status.ring));
+    status.unknown_rings.retain(|ring| call.caller.covers(ring));
+    Ok(status)
+}
+
+/// The TLS status of this server and of those that responded.
+pub(super) fn tls_by_server(admin: &Admin, probes: &Probes) -> BTreeMap<u64, v1::TlsStatus> {
+    let context = &admin.context;
+    let mut tls: BTreeMap<_, _> = probes
+        .iter()
+        .filter_map(|(id, status)| {
+            let mut servers = status.as_ref().ok()?.servers.iter();
+            Some((*id, servers.find(|server| server.id == *id)?.tls.clone()?))
+        })
+        .collect();
+    tls.extend(security::status(&context.gate).map(|own| (context.node.server_id(), own)));
+    tls
+}
+
+async fn status_here(admin: &Admin, freshness: v1::Freshness) -> v1::ClusterStatus {
+    let context = &admin.context;
+    // A probe is itself a local read, which must not probe in turn.
+    let probes = if freshness.linearizable {
+        probe_others(context).await
+    } else {
+        Probes::new()
+    };
+    let mut tls = tls_by_server(admin, &probes);
+    let rings = show_rings(admin, freshness);
+    let mut status = show::cluster(context, rings, freshness, troubles(context, probes));
+    for server in &mut status.servers {
+        server.tls = tls.remove(&server.id);
     }
+    status
 }

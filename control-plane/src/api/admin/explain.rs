@@ -24,7 +24,7 @@ use crate::api::{
 
 pub(super) async fn range(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::ExplainRangeRequest,
 ) -> Result<v1::ExplainRangeResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -76,7 +76,7 @@ pub(super) async fn range(
 
 pub(super) async fn change(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::ExplainChangeRequest,
 ) -> Result<v1::ExplainChangeResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -136,7 +136,7 @@ pub(super) async fn change(
 
 pub(super) async fn retained(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::WhyKeptRequest,
 ) -> Result<v1::WhyKeptResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;

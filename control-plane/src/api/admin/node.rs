@@ -104,7 +104,7 @@ pub(super) fn settle(_: &v1::SettleRequest) -> Decoded {
 
 pub(super) async fn slots_at_risk(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::SlotsAtRiskRequest,
 ) -> Result<v1::SlotsAtRisk, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -126,7 +126,7 @@ pub(super) async fn slots_at_risk(
 
 pub(super) async fn ok_to_restart(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::OkToRestartRequest,
 ) -> Result<v1::OkToRestartResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;

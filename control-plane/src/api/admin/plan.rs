@@ -26,7 +26,7 @@ const SETTLED: u32 = 8;
 
 pub(super) async fn make(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::MakePlanRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
@@ -77,7 +77,7 @@ pub(super) fn discard(request: &v1::PlanRequest) -> Decoded {
 
 pub(super) async fn list(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::ListPlansRequest,
 ) -> Result<v1::ListPlansResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -95,7 +95,7 @@ pub(super) async fn list(
 
 pub(super) async fn get(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::GetPlanRequest,
 ) -> Result<v1::GetPlanResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;

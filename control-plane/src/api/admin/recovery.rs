@@ -72,7 +72,7 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
 
 pub(super) async fn status(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::GetRecoveryRequest,
 ) -> Result<v1::RecoveryStatus, ApiError> {
     let context = &admin.context;
@@ -113,7 +113,7 @@ pub(super) async fn status(
 
 pub(super) async fn adopt(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::AdoptRingRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let context = &admin.context;

@@ -55,7 +55,7 @@ pub(super) fn set_replication(request: &v1::SetReplicationRequest) -> Decoded {
 
 pub(super) async fn convert(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::ConvertRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
@@ -124,7 +124,7 @@ pub(super) fn discard_retained(request: &v1::DiscardRetainedRequest) -> Decoded 
 
 pub(super) async fn bootstrap(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::FoundRingRequest,
 ) -> Result<v1::MutationResponse, ApiError> {
     let request_id = request_id_of(&request.request_id)?;
@@ -195,28 +195,28 @@ pub(super) async fn bootstrap(
 
 pub(super) async fn list(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::ListRingsRequest,
 ) -> Result<v1::ListRingsResponse, ApiError> {
-    match admin.place(call, &mut request.mode).await? {
-        (Place::Here, freshness) => Ok(v1::ListRingsResponse {
+    let mut list = match admin.place(call, &mut request.mode).await? {
+        (Place::Here, freshness) => v1::ListRingsResponse {
             rings: show_rings(admin, freshness),
             freshness: Some(freshness),
-        }),
-        (Place::Leader(leader), _) => {
-            forward!(
-                &admin.context,
-                call,
-                leader.list_rings(request),
-                mutates = false
-            )
-        }
-    }
+        },
+        (Place::Leader(leader), _) => forward!(
+            &admin.context,
+            call,
+            leader.list_rings(request),
+            mutates = false
+        )?,
+    };
+    list.rings.retain(|status| call.caller.covers(&status.ring));
+    Ok(list)
 }
 
 pub(super) async fn get(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     mut request: v1::GetRingRequest,
 ) -> Result<v1::RingStatus, ApiError> {
     let ring = convert::ring_name("ring", &request.ring)?;
@@ -235,7 +235,7 @@ pub(super) async fn get(
 
 pub(super) async fn snapshot(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::GetSnapshotRequest,
 ) -> Result<v1::GetSnapshotResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
@@ -268,7 +268,7 @@ pub(super) async fn snapshot(
 
 pub(super) async fn epochs(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::ListEpochsRequest,
 ) -> Result<v1::ListEpochsResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;

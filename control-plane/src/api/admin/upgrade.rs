@@ -1,13 +1,14 @@
 //! Rolling upgrades: which versions run, and raising the feature level.
 
-use annulus_membership::{Command, Outcome, Request};
+use annulus_membership::{Command, Outcome, Request, audit::Verdict};
 use annulus_proto::v1::{
     self,
     upgrade_status::{Agent, Server},
 };
 use annulus_ring::FeatureLevel;
+use annulus_security::Caller;
 
-use super::Admin;
+use super::{Admin, audit};
 use crate::{
     api::{
         pass_on::{Call, Place, explain, forward},
@@ -41,7 +42,7 @@ pub(crate) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), 
 /// Asks the leader, because agents connect to it. Answers here if the leader is too old for that.
 pub(super) async fn status(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     request: v1::UpgradeStatusRequest,
 ) -> Result<v1::UpgradeStatus, ApiError> {
     let context = &admin.context;
@@ -53,15 +54,39 @@ pub(super) async fn status(
             mutates = false
         ) {
             Err(ApiError::LeaderTooOld(_)) => {}
-            reply => return reply,
+            reply => return Ok(visible_to(&call.caller, reply?)),
         }
     }
-    Ok(survey(context).await)
+    Ok(visible_to(&call.caller, survey(context).await))
+}
+
+/// Hides the nodes of other rings, but not the fact that they block the upgrade.
+fn visible_to(caller: &Caller, mut status: v1::UpgradeStatus) -> v1::UpgradeStatus {
+    let blockers = status.blockers.len();
+    for agent in status
+        .agents
+        .extract_if(.., |agent| !caller.covers(&agent.ring))
+    {
+        let prefix = agent_blocker(&agent, "");
+        status
+            .blockers
+            .retain(|blocker| !blocker.starts_with(&prefix));
+    }
+    if status.blockers.len() < blockers {
+        status
+            .blockers
+            .push("nodes of other rings are not ready".to_owned());
+    }
+    status
+}
+
+fn agent_blocker(agent: &Agent, problem: &str) -> String {
+    format!("node {} of ring {} {problem}", agent.node, agent.ring)
 }
 
 pub(super) async fn finalize(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     _: v1::FinalizeUpgradeRequest,
 ) -> Result<v1::FinalizeUpgradeResponse, ApiError> {
     let context = &admin.context;
@@ -79,6 +104,9 @@ pub(super) async fn finalize(
         let level = FeatureLevel(status.target_level);
         commit(context, call, "raise_level", Command::RaiseLevel { level }).await?;
         tracing::info!(%level, "raised the feature level");
+        // A follower must apply the new level before it can record anything.
+        let _ = context.node.linearize(call.patience()).await;
+        audit::record(context, call, Verdict::DONE).await;
     }
     Ok(v1::FinalizeUpgradeResponse {
         feature_level: status.target_level,
@@ -89,7 +117,7 @@ pub(super) async fn finalize(
 /// Commits a command that is safe to repeat, and so needs no request ID.
 pub(super) async fn commit(
     context: &Context,
-    call: Call,
+    call: &Call,
     kind: &'static str,
     command: Command,
 ) -> Result<(), ApiError> {
@@ -142,10 +170,10 @@ async fn survey(context: &Context) -> v1::UpgradeStatus {
         blockers.push("the servers' state hashes differ".to_owned());
     }
     if standing.is_leader() {
-        blockers.extend(agents.iter().filter_map(|Agent { ring, node, build }| {
-            Some(format!(
-                "node {node} of ring {ring} {}",
-                problem(build.as_ref(), target)?
+        blockers.extend(agents.iter().filter_map(|agent| {
+            Some(agent_blocker(
+                agent,
+                &problem(agent.build.as_ref(), target)?,
             ))
         }));
     } else {
@@ -207,4 +235,38 @@ fn hashes_differ(reports: &Reports) -> bool {
             .filter_map(|report| hash_at(report, hash.index))
             .any(|other| *other != hash.sha256)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_security::Identity;
+
+    use super::*;
+
+    #[test]
+    fn blockers_of_other_rings_are_reported_without_names() {
+        let agents = ["r", "r2"].map(|ring| Agent {
+            ring: ring.to_owned(),
+            node: "a".to_owned(),
+            build: None,
+        });
+        let status = v1::UpgradeStatus {
+            blockers: agents
+                .iter()
+                .map(|agent| agent_blocker(agent, "is old"))
+                .collect(),
+            agents: agents.to_vec(),
+            ..Default::default()
+        };
+        let viewer: Identity = "viewer/v?ring=r2".parse().unwrap();
+        let visible = visible_to(&viewer.into(), status);
+        assert_eq!(visible.agents, agents[1..]);
+        assert_eq!(
+            visible.blockers,
+            [
+                "node a of ring r2 is old",
+                "nodes of other rings are not ready"
+            ]
+        );
+    }
 }

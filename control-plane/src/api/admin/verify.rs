@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
 pub(super) async fn verify(
     admin: &Admin,
-    call: Call,
+    call: &Call,
     _: v1::VerifyStateRequest,
 ) -> Result<v1::VerifyStateResponse, ApiError> {
     let context = &admin.context;

@@ -322,6 +322,7 @@ pub fn hello(node: &str) -> v1::Hello {
         takes_deltas: false,
         build: Some(v1::Build::current()),
         lineage: None,
+        tls: None,
     }
 }
 
@@ -443,7 +444,7 @@ async fn one_link(
             _ = renew.tick() => {
                 seq += 1;
                 tell.send_modify(|heard| heard.renewed = seq);
-                say.send(message(from_agent::Message::Renew(v1::Renew { seq }))).await.ok()?;
+                say.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None }))).await.ok()?;
                 continue;
             }
         };
