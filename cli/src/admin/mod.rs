@@ -40,10 +40,13 @@ impl Global {
             .iter()
             .map(|text| values::endpoint(text.trim(), "--endpoints"))
             .collect::<Result<_>>()?;
+        let defaults = AdminConfig::new(endpoints);
         let config = AdminConfig {
             deadline: self.timeout,
+            // A longer --timeout must also help a single slow call.
+            try_timeout: defaults.try_timeout.max(self.timeout / 2),
             dial: self.dial()?,
-            ..AdminConfig::new(endpoints)
+            ..defaults
         };
         let client = AdminClient::start(config)
             .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?;
