@@ -9,10 +9,11 @@ use std::{
 
 use annulus_tests::{
     cluster::{CHANGE, SOON},
+    entries,
     wait::until,
 };
 
-use crate::scene::{Scene, owned};
+use crate::scene::{RING, Scene, owned};
 
 const FILLER: &str = "filler";
 
@@ -41,9 +42,9 @@ const REASON: &str = "No space left on device";
 async fn server_is_full(scene: &mut Scene, at: usize) {
     let disk = scene.cluster.network().disk(&Scene::server(at));
     fill(&disk);
-    // Each change is a write there; the first that finds no room ends it.
+    // The log store reuses its free segments first, so it takes many entries to need more room.
     until(CHANGE, "the full disk to be met", || async {
-        scene.changes_for(Duration::from_secs(1)).await;
+        entries::write(&scene.cluster.endpoints[(at + 1) % 3], RING, 200).await;
         let server = &scene.cluster.servers[at];
         if server.log().contains(REASON) {
             Ok(())

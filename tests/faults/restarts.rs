@@ -9,7 +9,7 @@ use crate::scene::{GUEST, NODES, RING, Scene};
 
 /// Long enough for a kill inside each step.
 const PACED: &str = "[limits]\nepoch_interval_ms = 1000\n";
-/// Bytes a second that a joiner copies from each source, so that copying outlasts the restarts.
+/// Bytes a second that a joiner copies from each source, so that restarts interrupt the copy.
 const SLOWLY: u64 = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,7 +59,12 @@ async fn smoke_the_leader_is_killed_at_each_step_of_a_transition() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn smoke_everybody_is_restarted_in_turn_during_a_join() {
-    let mut scene = Scene::start().await;
+    // The soak keeps the join open even if the copy ends before the last restart.
+    let plan = RingPlan {
+        soak: "1h",
+        ..RingPlan::small(RING)
+    };
+    let mut scene = Scene::set_up("", plan).await;
     scene.guest_that_copies(Some(SLOWLY)).await;
     let change = scene.cluster.change("join", RING, GUEST).await;
     scene.timeline.at_step(CHANGE, Step::Copying).await;
@@ -76,6 +81,12 @@ async fn smoke_everybody_is_restarted_in_turn_during_a_join() {
     }
     let running = scene.timeline.snapshot().transition.is_some();
     assert!(running, "the join was over before everybody was restarted");
+    scene.timeline.at_step(CHANGE, Step::Switched).await;
+    let _ = scene
+        .cluster
+        .annulus(&["node", "settle", RING])
+        .await
+        .done();
     scene.cluster.change_is(RING, change, "done").await;
     scene.is_well().await;
     scene.judge().await;
