@@ -42,6 +42,12 @@ export function secureContext(files) {
   return createSecureContext({ ca: ca.pem, cert: cert.pem, key: key.pem, minVersion: 'TLSv1.3' });
 }
 
+/** @param {string} host @param {import('node:tls').PeerCertificate} certificate */
+function checkHost(host, certificate) {
+  // Node.js would fall back to the common name, which holds the identity's name and not a host.
+  return checkServerIdentity(host, { ...certificate, subject: { ...certificate.subject, CN: '' } });
+}
+
 /** @param {import('node:tls').PeerCertificate} certificate */
 function checkRole({ subjectaltname = '' }) {
   // Node.js escapes commas within a name, so splitting is safe.
@@ -63,7 +69,7 @@ export function openChannel(endpoint, options, files) {
   const host = endpoint.replace(/^\[|\]?:\d+$/g, '');
   const credentials = grpc.credentials.createFromSecureContext(secureContext(files), {
     rejectUnauthorized: true,
-    checkServerIdentity: (_, certificate) => checkServerIdentity(host, certificate) ?? checkRole(certificate),
+    checkServerIdentity: (_, certificate) => checkHost(host, certificate) ?? checkRole(certificate),
   });
   // grpc-js always sends a server name, which must not be an IP address. The check above uses `host`.
   const name = isIP(host) ? { 'grpc.ssl_target_name_override': 'annulus.invalid' } : {};

@@ -26,11 +26,12 @@ async function cluster(t) {
   const [server, node] = await freeEndpoints(2);
   run('cert init --dir ours');
   run('cert init --dir theirs');
-  issue('server', 's1', '--host 127.0.0.1');
+  // The name must not count as a host.
+  issue('server', 'localhost', '--host 127.0.0.1');
   issue('node', 'n1');
   issue('admin', 'root');
   const endpoints = `--endpoints ${server}`;
-  start(`serve --id 1 --listen ${server} --data-dir s1 ${flagsOf('s1')}`);
+  start(`serve --id 1 --listen ${server} --data-dir s1 ${flagsOf('localhost')}`);
   run(`cluster init 1=${server} ${endpoints} --timeout 60s ${flagsOf('root')}`);
   run(`ring create users --slot-bits 4 ${endpoints} ${flagsOf('root')}`);
   start(`kv serve --ring users --node n1 --zone z --listen ${node} --data-dir n1 ${endpoints} ${flagsOf('n1')}`);
