@@ -103,7 +103,7 @@ fn misplaced_secrets_are_not_printed() {
 
 #[test]
 #[ignore = "runs the whole demo"]
-fn the_demo_runs_over_tls_without_a_denied_call() {
+fn nightly_the_demo_runs_over_tls_without_a_denied_call() {
     let home = Home::new();
     let mut command = home.annulus("dev --tls --short --key-count 2000 --data-dir demo");
     // The demo must not pass its caller's settings on.

@@ -101,6 +101,15 @@ pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
                     "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
                 ),
             },
+            Err(AdminError::Unavailable { tried })
+                if !tried.is_empty()
+                    && tried.iter().all(|(_, why)| {
+                        failure::is_handshake(why) && !why.contains("wrong role")
+                    }) =>
+            {
+                // A relay has the wrong role for admin calls, but can still be watched.
+                AdminError::Unavailable { tried }
+            }
             // It is there, or nobody knows: what the client waits for tells.
             Ok(_) | Err(_) => std::future::pending().await,
         }
