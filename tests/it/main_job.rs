@@ -27,6 +27,8 @@ use crate::security::traffic::Lookups;
 const RING: &str = "main";
 /// Acknowledged writes on moving ranges that each step must see.
 const WRITES_PER_STEP: usize = 200;
+/// The same over TLS, where a CA change reconnects every process in the middle of a step.
+const WRITES_PER_ROTATING_STEP: usize = 50;
 /// Least time between two epochs.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Bytes a second that a gainer copies: so slowly that copying takes seconds.
@@ -297,6 +299,10 @@ impl Story {
         let mut transitions: Vec<_> = stages.keys().map(|stage| stage.transition).collect();
         transitions.dedup();
         assert_eq!(transitions.len(), 2, "a join and a drain");
+        let minimum = match self.rotation {
+            Some(_) => WRITES_PER_ROTATING_STEP,
+            None => WRITES_PER_STEP,
+        };
         for transition in transitions {
             for step in 2..=8 {
                 let count = stages
@@ -307,7 +313,7 @@ impl Story {
                     "transition {transition} step {step}: {count} acknowledged writes on moving ranges"
                 );
                 assert!(
-                    count >= WRITES_PER_STEP,
+                    count >= minimum,
                     "transition {transition} step {step}: {count}"
                 );
             }

@@ -92,13 +92,11 @@ impl Pki {
         write_certificate(&self.state().authority, identity, tls.files(), valid_for)
     }
 
-    /// Renews every certificate, and returns the latest expiry.
-    pub fn renew_all(&self, valid_for: Duration) -> SystemTime {
-        let identities = self.identities();
-        let expiries = identities
-            .iter()
-            .map(|identity| self.renew(identity, valid_for));
-        expiries.max().expect("a certificate")
+    /// Renews every certificate.
+    pub fn renew_all(&self) {
+        for identity in self.identities() {
+            self.renew(&identity, CERT_VALIDITY);
+        }
     }
 
     /// Trusts a second root, which signs all later certificates.

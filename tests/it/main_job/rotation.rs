@@ -1,6 +1,5 @@
 //! A CA change in stages, which the main job interleaves with its own steps.
 
-use annulus_security::CERT_VALIDITY;
 use annulus_tests::{
     cluster::{Cluster, SOON},
     pki::Pki,
@@ -8,11 +7,7 @@ use annulus_tests::{
     wait::until_true,
 };
 
-const STAGES: [fn(&Pki); 3] = [
-    Pki::add_root,
-    |pki| _ = pki.renew_all(CERT_VALIDITY),
-    Pki::remove_old_root,
-];
+const STAGES: [fn(&Pki); 3] = [Pki::add_root, Pki::renew_all, Pki::remove_old_root];
 
 #[derive(Default)]
 pub struct Rotation {

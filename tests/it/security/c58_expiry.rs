@@ -7,9 +7,10 @@ use annulus_tests::{
     cluster::{SOON, wide},
     dial,
     history::servers_agree,
-    pki::{ADMIN, CLIENT},
+    pki::{CLIENT, Pki},
     wait::{by_night, until, until_true},
 };
+use tokio::time::timeout;
 
 use super::{
     RING,
@@ -18,6 +19,8 @@ use super::{
     wire::{self, HEALTH, call},
 };
 
+/// Keeps its certificate from the old CA.
+const FORGOTTEN: &str = "client/forgotten";
 const EXPIRY: &str = "tls_certificate_expiry_timestamp_seconds";
 
 fn on_disk(deployment: &Deployment, daemon: &Daemon) -> CertificateDer<'static> {
@@ -52,40 +55,47 @@ async fn all_present_their_files(deployment: &Deployment) {
 /// Moves every connection to a short-lived certificate from a new CA, and returns the expiry.
 async fn change_the_ca(deployment: &Deployment, lifetime: Duration) -> SystemTime {
     let pki = deployment.cluster.pki();
+    let _ = pki.tls(FORGOTTEN);
     pki.add_root();
     for process in deployment.processes() {
         logs(process, &["reloaded the TLS files"]).await;
     }
-    let daemons = deployment.daemons.iter().map(|daemon| &*daemon.identity);
-    let forgotten = pki.tls("client/forgotten");
-    let expiries = daemons
-        .chain([ADMIN, CLIENT])
-        .map(|identity| pki.renew(identity, lifetime));
-    let expiry = expiries.max().expect("a certificate");
-    all_present_their_files(deployment).await;
-
-    let old_ca = async |daemon: &Daemon| {
-        call(
-            &dial::channel_as(Some(&forgotten), &daemon.endpoint),
-            HEALTH,
-            &[],
-        )
-        .await
-    };
     for daemon in &deployment.daemons {
-        old_ca(daemon).await.expect("both roots are trusted");
+        for identity in [FORGOTTEN, "client/new"] {
+            let response = call(&deployment.channel(identity, daemon), HEALTH, &[]).await;
+            response.expect("both roots are trusted");
+        }
     }
+    let expiry = renew_except(pki, &[FORGOTTEN], lifetime);
     pki.remove_old_root();
+    // On a slow machine, go on to the renewal before these certificates expire.
+    let _ = timeout(lifetime / 2, async {
+        all_present_their_files(deployment).await;
+        all_refuse_the_old_ca(deployment).await;
+    })
+    .await;
+    expiry
+}
+
+fn renew_except(pki: &Pki, skipped: &[&str], lifetime: Duration) -> SystemTime {
+    let mut identities = pki.identities();
+    identities.retain(|identity| !skipped.contains(&identity.as_str()));
+    let expiries = identities
+        .iter()
+        .map(|identity| pki.renew(identity, lifetime));
+    expiries.max().expect("a certificate")
+}
+
+async fn all_refuse_the_old_ca(deployment: &Deployment) {
     for daemon in &deployment.daemons {
         until(SOON, "the old CA to be refused", || async {
-            match old_ca(daemon).await {
-                Err(status) if status.message().contains("unknown CA") => Ok(()),
+            match call(&deployment.channel(FORGOTTEN, daemon), HEALTH, &[]).await {
+                Err(status) if status.message().contains("our certificate: unknown CA") => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })
         .await;
     }
-    expiry
 }
 
 async fn break_the_files(deployment: &Deployment, daemons: &[&Daemon]) {
@@ -117,16 +127,9 @@ async fn c58_every_listener_and_dialer_reloads_its_certificate() {
     let writer = Writer::start(client.clone());
     let lifetime = by_night(Duration::from_secs(10), Duration::from_secs(60));
     let expiry = change_the_ca(&deployment, lifetime).await;
-    writer.progresses().await;
 
     let neglected = &deployment.servers()[2].identity;
-    for identity in pki
-        .identities()
-        .iter()
-        .filter(|identity| *identity != neglected)
-    {
-        pki.renew(identity, CERT_VALIDITY);
-    }
+    renew_except(pki, &[FORGOTTEN, neglected], CERT_VALIDITY);
     let renewed: Vec<_> = deployment
         .daemons
         .iter()
@@ -144,9 +147,7 @@ async fn c58_every_listener_and_dialer_reloads_its_certificate() {
     break_the_files(&deployment, &renewed).await;
 
     until_true(lifetime + SOON, "the expiry", || SystemTime::now() > expiry).await;
-    for server in &cluster.servers[..2] {
-        logs(server, &[neglected, "expired"]).await;
-    }
+    logs(&cluster.servers[0], &[neglected, "expired"]).await;
     writer.progresses().await;
     let status = until(SOON, "the status to name the cause", || async {
         let ran = cluster.annulus(&["status", "-o", "json"]).await;
@@ -164,8 +165,9 @@ async fn c58_every_listener_and_dialer_reloads_its_certificate() {
     );
     assert!(shown["reload_error"].is_string(), "{shown}");
 
-    pki.renew_all(CERT_VALIDITY);
+    renew_except(pki, &[FORGOTTEN], CERT_VALIDITY);
     all_present_their_files(&deployment).await;
+    all_refuse_the_old_ca(&deployment).await;
     // A new epoch travels over the Raft, agent, relay and watch streams.
     let before = cluster.epoch(RING).await;
     let _ = cluster

@@ -41,7 +41,10 @@ struct Scenario {
 impl Scenario {
     async fn start(limit: u32) -> Self {
         let config = format!(
-            "[limits]
+            "[raft]
+            # Other tests share the CPU.
+            election_timeout_ms = 1000
+            [limits]
             handshake_timeout_ms = 2000
             pending_connections = {limit}
             connections_per_identity = {limit}

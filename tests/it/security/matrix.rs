@@ -194,11 +194,6 @@ async fn every_rpc_admits_exactly_its_roles() {
         call_without_a_certificate(&deployment, daemon).await;
         println!("{} denied {denied} calls", daemon.identity);
     }
-    logs(
-        &cluster.servers[0],
-        &["denied", "viewer/matrix", "DrainNode"],
-    )
-    .await;
     assert_eq!(audit().await, records);
     // The leader may append a few entries of its own. Even one RPC's denials would add more.
     let appended = deployment.status().await.last_log_index - index;
@@ -209,4 +204,9 @@ async fn every_rpc_admits_exactly_its_roles() {
         println!("{} permitted {permitted} calls", daemon.identity);
     }
     deployment.check_logs();
+    logs(
+        &cluster.servers[0],
+        &["denied", "viewer/matrix", "DrainNode"],
+    )
+    .await;
 }

@@ -6,7 +6,7 @@ use annulus_security::{
     TlsFiles,
     rustls::{
         ClientConfig, RootCertStore,
-        crypto::ring::default_provider,
+        crypto::ring,
         pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     },
     tokio_rustls::{TlsConnector, client::TlsStream},
@@ -36,7 +36,8 @@ async fn handshake(
             .expect("a CA")
             .flatten(),
     );
-    let builder = ClientConfig::builder_with_provider(default_provider().into())
+    #[allow(deprecated, reason = "the provider that Annulus uses")]
+    let builder = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_safe_default_protocol_versions()
         .expect("TLS 1.3")
         .with_root_certificates(roots);
