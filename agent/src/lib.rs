@@ -65,7 +65,7 @@ pub use peer::{PeerService, detour::PeerServer, shadow::Shadow};
 #[cfg(feature = "conformance")]
 pub use store::conformance;
 pub use store::{
-    Copy, Cut, DigestAt, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray, Versions,
-    Watermark, digest,
+    Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray,
+    Versions, WarmUp, Watermark, digest,
 };
 pub use types::{config, metrics, simulated, status::AgentStatus};

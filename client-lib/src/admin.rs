@@ -348,6 +348,9 @@ impl AdminClient {
         self.draw(&mut request.request_id);
         self.check_layout_support(&request.layout, request.tokens)
             .await?;
+        if request.hash_tags {
+            self.check_support("hash tags").await?;
+        }
         self.mutate(request, wire::create_ring).await
     }
 

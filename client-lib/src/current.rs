@@ -10,7 +10,7 @@ use std::{
 
 use annulus_proto::{
     delta::{self, DeltaError, Held},
-    snapshot::{DecodeError, Expect, placement, verify_and_decode},
+    snapshot::{DecodeError, Expect, placement, services, verify_and_decode},
     v1,
 };
 use annulus_ring::{
@@ -283,7 +283,7 @@ impl Current {
             before.is_none_or(|held| held.reference.order() < reference.order()),
             "WATCH-MONOTONE: {reference} was let through while {before:?} is held",
         );
-        let lookup = Arc::new(lookup);
+        let lookup = Arc::new(lookup.with_services(services(&bytes)?));
         self.withheld.store(false, Ordering::Relaxed);
         self.swap.store(Some(Arc::clone(&lookup)));
         door.cluster_id = Some(cluster_id);

@@ -79,6 +79,12 @@ impl Route {
             .expect("a route's list is never empty")
     }
 
+    /// The owner's service address. See [`Lookup::service`].
+    #[must_use]
+    pub fn service(&self) -> Option<&annulus_ring::Endpoint> {
+        self.lookup().service(&self.owner().node_id)
+    }
+
     /// Members of the read set, owner first.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let lookup = self.lookup();

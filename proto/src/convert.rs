@@ -362,6 +362,7 @@ impl From<&Member> for v1::MemberSection {
             availability: v1::Availability::from(member.availability).into(),
             tokens: Vec::new(),
             bucket: None,
+            service: String::new(),
         }
     }
 }
@@ -408,8 +409,7 @@ impl From<Hello> for v1::Hello {
             adopted_epoch: hello.adopted_epoch.0,
             takes_deltas: hello.takes_deltas,
             build: Some(v1::Build::current()),
-            lineage: None,
-            tls: None,
+            ..Default::default()
         }
     }
 }

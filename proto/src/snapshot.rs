@@ -14,12 +14,17 @@ use crate::{MAX_MESSAGE_BYTES, convert::ConvertError, v1};
 pub(crate) mod decode;
 pub(crate) mod encode;
 mod placement;
+mod services;
 
 pub use encode::{encode, encode_with};
 pub use placement::placement;
+pub use services::services;
 
 /// Slots per slot section and per target section.
 pub const SLOTS_PER_SECTION: usize = 1_024;
+
+/// Follows the hash name in a ring with hash tags. Clients that predate them refuse the unknown name.
+const HASH_TAGS: &str = "+tags";
 
 /// Sets this hash apart from every other use of SHA-256.
 const DOMAIN: &[u8] = b"annulus snapshot\0";

@@ -71,8 +71,7 @@ impl Claim {
             adopted_epoch: 0,
             takes_deltas: false,
             build: Some(v1::Build::current()),
-            lineage: None,
-            tls: None,
+            ..Default::default()
         }
     }
 }

@@ -68,6 +68,8 @@ pub(crate) struct Shared {
     /// The store is older than what this node acknowledged: the link falls silent for a while.
     pub step_back: Notify,
     pub status: watch::Sender<AgentStatus>,
+    /// The error that epoch adoption is retrying, if any.
+    pub adoption_error: watch::Sender<Option<String>>,
     pub stop: CancellationToken,
     pub coordinates: Coordinates,
     /// Hidden copies that would have answered a client wrongly.
@@ -110,6 +112,7 @@ impl Shared {
             rejected: Notify::new(),
             step_back: Notify::new(),
             status: watch::Sender::new(status),
+            adoption_error: watch::Sender::default(),
             stop: CancellationToken::new(),
             coordinates: Coordinates::default(),
             doubts: Doubts::default(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod adopt;
 pub(crate) mod monitor;
+mod problem;
 mod servers;
 pub(crate) mod stream;
 pub(crate) mod tasks;

@@ -29,6 +29,7 @@ use crate::{
     context::{Leader, Shared},
     control::{
         adopt::{Order, StepError},
+        problem,
         servers::Servers,
         tls,
         views::Views,
@@ -86,6 +87,8 @@ pub(crate) struct Link {
     servers: Servers,
     /// The leader asked for this node's view in the next handshake.
     send_view: bool,
+    /// The problem in the last report.
+    problem: Option<v1::Problem>,
 }
 
 /// When the last renewals of a link were sent that are not confirmed yet.
@@ -199,6 +202,7 @@ impl Link {
             boot: simulated::unique(),
             held: Views::default(),
             send_view: false,
+            problem: None,
         }
     }
 
@@ -389,6 +393,14 @@ impl Link {
         };
         Ok(v1::Hello {
             lineage: Some(lineage),
+            service: self
+                .shared
+                .store
+                .inner()
+                .service()
+                .map(String::from)
+                .unwrap_or_default(),
+            problem: problem::current(&self.shared),
             tls: tls::status(&config.dial, &self.gate),
             ..hello.into()
         })
@@ -611,6 +623,9 @@ impl Link {
                     let tls = tls::status(&shared.config.dial, &self.gate)
                         .filter(|now| sent_tls.replace(now.clone()).as_ref() != Some(now));
                     send(out, from_agent::Message::Renew(v1::Renew { seq, tls })).await?;
+                    if problem::current(&shared) != self.problem {
+                        self.report(out, false).await?;
+                    }
                 }
                 Some(result) = probes.next() => {
                     if let Some(result) = result {
@@ -643,12 +658,18 @@ impl Link {
 
     /// Says what is new, or everything.
     async fn report(
-        &self,
+        &mut self,
         out: &mpsc::Sender<v1::FromAgent>,
         everything: bool,
     ) -> Result<(), LinkError> {
         let news = self.shared.board.take(everything);
-        send(out, from_agent::Message::Report(news.into())).await
+        // Read second, so that progress never arrives ahead of a problem that preceded it.
+        self.problem = problem::current(&self.shared);
+        let report = v1::Report {
+            problem: self.problem.clone(),
+            ..news.into()
+        };
+        send(out, from_agent::Message::Report(report)).await
     }
 
     fn hear(&mut self, message: v1::ToAgent) -> Result<Option<End>, LinkError> {

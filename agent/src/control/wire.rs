@@ -200,7 +200,7 @@ pub(crate) fn view(
     let retained = retained.collect::<Result<Retained, ConvertError>>()?;
     let view = View {
         checksum,
-        lookup: Arc::new(lookup),
+        lookup: Arc::new(lookup.with_services(snapshot::services(&bytes)?)),
         reigns,
         last_changes,
         terms: Terms::read(message.terms.as_ref())?,
@@ -363,6 +363,7 @@ impl From<News> for v1::Report {
             });
         Self {
             adopted_epoch: news.adopted.0,
+            problem: None,
             slots: own.chain(source).collect(),
             sealed: sealed.next(),
             more_sealed: sealed.collect(),

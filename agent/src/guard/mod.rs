@@ -196,6 +196,19 @@ impl EpochGuard {
         **self.inner.terms.load()
     }
 
+    /// Whether the ring is a cache ring. False until the first view arrives.
+    #[must_use]
+    pub fn is_cache(&self) -> bool {
+        self.terms().is_cache()
+    }
+
+    /// Whether incoming replicas are filled before the switch. False only in a cache ring without a
+    /// warm-up.
+    #[must_use]
+    pub fn copies_slots(&self) -> bool {
+        self.terms().copies
+    }
+
     pub(crate) fn set_terms(&self, terms: Terms) {
         self.inner.terms.store(Arc::new(terms));
     }

@@ -11,16 +11,19 @@
 //!                        '--drop_staging--> gone
 //! ```
 
-use std::{fmt, sync::Arc};
+use std::{fmt, pin::Pin, sync::Arc};
 
 pub use annulus_ring::copies::{Copy, Holding};
-use annulus_ring::{Epoch, Position, SessionId, Slot};
+use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot, admission::NodeView};
 use bytes::Bytes;
 
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod digest;
+mod health;
 pub(crate) mod tree;
+
+pub use health::Health;
 
 /// One key at one version. A record without a value is a tombstone: kept, copied and digested
 /// like any other, or a deleted key could come back.
@@ -194,6 +197,9 @@ pub struct Finish {
 
 /// Receives the result of [`RangeStore::finish`], on any thread. Does not block.
 pub type Finished = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+
+/// Resolves when a slot is warm. See [`RangeStore::warm_up`].
+pub type WarmUp = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A durable store of slots, as the agent drives it.
 ///
@@ -443,5 +449,49 @@ pub trait RangeStore: Send + Sync + 'static {
     /// Free bytes on the store's disk, for reports; 0 = unknown.
     fn free_bytes(&self) -> u64 {
         0
+    }
+
+    /// The address at which applications reach this node's service. The agent reads it at each
+    /// handshake, and snapshots carry it from feature level 2 on. Must not block.
+    fn service(&self) -> Option<Endpoint> {
+        None
+    }
+
+    /// The store's condition. The agent reads it for every heartbeat and report, so a problem found
+    /// during a store call reaches the leader no later than that call's result. Must not block.
+    ///
+    /// [`RangeStore::holdings`] must work in every condition, because the handshake needs it.
+    fn health(&self) -> Health {
+        Health::Healthy
+    }
+
+    /// Called before the guard adopts `view`, and before the store calls that `view` causes. Epochs
+    /// may be skipped or repeated, and the current one is repeated after a restart.
+    ///
+    /// # Errors
+    /// The agent keeps its previous view, reports the error and retries every second.
+    fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        let _ = view;
+        Ok(())
+    }
+
+    /// Called after the replicas of `view` were promoted and retained, just before the agent
+    /// acknowledges its epoch. A store whose clients bypass the guard writes its fence here. Epochs
+    /// are skipped and repeated as for [`RangeStore::begin_epoch`].
+    ///
+    /// # Errors
+    /// The agent withholds the acknowledgment, reports the error and retries every second.
+    fn commit_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        let _ = view;
+        Ok(())
+    }
+
+    /// Lets a cache fill an incoming slot by itself. Instead of copying records, the agent awaits
+    /// the future and calls [`RangeStore::mark_complete`], so the switch waits for it up to the
+    /// ring's warm-up limit. The agent asks for all incoming slots at once, and may drop a future
+    /// and ask again. Must not block.
+    fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {
+        let _ = (session, slot);
+        None
     }
 }

@@ -236,6 +236,19 @@ impl Gain {
     /// everything from the owner. May be left at any await.
     async fn copy_whole(&mut self) -> Result<Position, FetchError> {
         let compares = !self.shared.guard.terms().is_cache();
+        let (slot, session, attempt) = (self.slot, self.session, self.attempt);
+        if !compares && let Some(warm) = self.shared.store.inner().warm_up(session, slot) {
+            warm.await;
+            let cut = Position {
+                reign: self.shared.guard.view().reign(slot),
+                seq: 0,
+            };
+            self.shared
+                .store
+                .call(move |store| store.mark_complete(slot, session, cut))
+                .await?;
+            return Ok(cut);
+        }
         if let Some(kept) = self.kept.filter(|_| compares) {
             let seeded = Box::pin(self.seed(kept)).await;
             self.kept = None;
@@ -249,7 +262,6 @@ impl Gain {
             }
             self.begin_anew().await?;
         }
-        let (slot, session, attempt) = (self.slot, self.session, self.attempt);
         let pull = self.shared.pull(slot, session, attempt, &mut self.begun);
         pull.await
     }

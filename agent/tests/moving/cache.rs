@@ -13,7 +13,7 @@ use crate::{
     until,
 };
 
-fn terms(copies: bool, serves_when_isolated: bool) -> v1::RingTerms {
+pub fn terms(copies: bool, serves_when_isolated: bool) -> v1::RingTerms {
     v1::RingTerms {
         kind: "cache".to_owned(),
         copies,

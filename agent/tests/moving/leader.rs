@@ -30,6 +30,7 @@ pub struct Reported {
     pub fenced: Option<u64>,
     pub succeeded: Option<v1::Succeeded>,
     pub behind: u32,
+    pub problem: Option<v1::Problem>,
     pub unreached: Vec<v1::Unreached>,
     pub retained: BTreeMap<u64, Vec<u32>>,
     pub hellos: Vec<v1::Hello>,
@@ -395,6 +396,7 @@ impl Leader {
             known.fenced = report.fenced_wave;
             known.succeeded = report.succeeded;
             known.behind = report.behind_ranges;
+            known.problem = report.problem;
             known.unreached = report.unreached;
             known.retained = report
                 .retained

@@ -17,6 +17,7 @@ mod cache;
 mod detour;
 mod failover;
 mod hand_over;
+mod hooks;
 mod layers;
 mod leader;
 mod memory;

@@ -9,11 +9,12 @@ use std::{
 };
 
 use annulus_agent::{
-    Copy, Cut, DigestAt, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray, Versions,
-    Watermark, digest,
+    Copy, Cut, DigestAt, Health, Holding, NodeView, RangeStore, Record, Records, SlotOf,
+    StoreError, Stray, Versions, WarmUp, Watermark, digest,
 };
 use annulus_ring::{Epoch, Position, SessionId, Slot};
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
 #[derive(Clone, Default)]
 struct Area {
@@ -55,7 +56,30 @@ impl Area {
 }
 
 #[derive(Default)]
+pub struct Hooks {
+    pub health: Health,
+    /// Canceled when the store's own warm-up ends.
+    pub warm: Option<CancellationToken>,
+    pub failing: Option<&'static str>,
+    pub last: Option<(&'static str, u64)>,
+}
+
+impl Hooks {
+    fn call(&mut self, hook: &'static str, view: &NodeView) -> Result<(), StoreError> {
+        if self.failing == Some(hook) {
+            return Err(StoreError::Backend {
+                doing: hook,
+                source: "refused".into(),
+            });
+        }
+        self.last = Some((hook, view.epoch().0));
+        Ok(())
+    }
+}
+
+#[derive(Default)]
 pub struct MemoryStore {
+    pub hooks: Mutex<Hooks>,
     areas: Mutex<BTreeMap<(Slot, Copy), Area>>,
     broken: Mutex<Option<Slot>>,
     /// Into how many slots the circle was cut by the last split.
@@ -201,6 +225,23 @@ fn cut_of(area: &Area, from: Option<Position>) -> Cut {
 }
 
 impl RangeStore for MemoryStore {
+    fn health(&self) -> Health {
+        self.hooks.lock().unwrap().health.clone()
+    }
+
+    fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        self.hooks.lock().unwrap().call("begin", view)
+    }
+
+    fn commit_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        self.hooks.lock().unwrap().call("commit", view)
+    }
+
+    fn warm_up(&self, _: SessionId, _: Slot) -> Option<WarmUp> {
+        let warm = self.hooks.lock().unwrap().warm.clone()?;
+        Some(Box::pin(warm.cancelled_owned()))
+    }
+
     fn holdings(&self) -> Result<Vec<Holding>, StoreError> {
         let holding = |((slot, copy), area): (&(Slot, Copy), &Area)| Holding {
             slot: *slot,

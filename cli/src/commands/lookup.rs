@@ -79,6 +79,7 @@ struct Replica {
     node: String,
     zone: String,
     endpoint: String,
+    service: Option<String>,
     state: &'static str,
     owner: bool,
 }
@@ -92,6 +93,10 @@ impl Found {
             node: member.node_id.to_string(),
             zone: member.zone.to_string(),
             endpoint: member.endpoint.to_string(),
+            service: placement
+                .services
+                .get(&member.node_id)
+                .map(ToString::to_string),
             state: member.state.as_str(),
             owner: at == 0,
         });
@@ -130,7 +135,15 @@ impl Render for Found {
         }
         writeln!(out, "epoch  {}", self.epoch)?;
         writeln!(out)?;
-        let mut table = render::columns(&["NODE", "ZONE", "ENDPOINT", "STATE", "ROLE"]);
+        let mut header = vec!["NODE", "ZONE", "ENDPOINT", "STATE", "ROLE"];
+        if self
+            .replicas
+            .iter()
+            .any(|replica| replica.service.is_some())
+        {
+            header.push("SERVICE");
+        }
+        let mut table = render::columns(&header);
         for replica in &self.replicas {
             let role = if replica.owner { "owner" } else { "replica" };
             let Replica {
@@ -140,7 +153,9 @@ impl Render for Found {
                 state,
                 ..
             } = replica;
-            table.add_row([node.as_str(), zone, endpoint, state, role]);
+            let mut row = vec![node.as_str(), zone, endpoint, state, role];
+            row.extend(replica.service.as_deref());
+            table.add_row(row);
         }
         render::write_table(out, &table)
     }

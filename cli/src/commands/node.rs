@@ -485,6 +485,9 @@ impl Render for NodeList {
 
 impl Render for NodeView {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        write_nodes(out, std::slice::from_ref(self))
+        write_nodes(out, std::slice::from_ref(self))?;
+        self.problem
+            .iter()
+            .try_for_each(|problem| writeln!(out, "\nproblem: {problem}"))
     }
 }

@@ -243,6 +243,9 @@ pub struct CreateArgs {
     /// Hash function for keys
     #[arg(long, default_value = "xxh3-64")]
     pub hash: String,
+    /// Hash only the {tag} of keys that have one, so that keys with the same tag share a slot
+    #[arg(long)]
+    pub hash_tags: bool,
     /// Hash seed
     #[arg(long, default_value_t = 0)]
     pub seed: u64,
@@ -553,6 +556,7 @@ pub fn create_request(args: &CreateArgs) -> v1::CreateRingRequest {
         r: r.into(),
         hash: args.hash.clone(),
         seed: args.seed,
+        hash_tags: args.hash_tags,
         soak_ms: args.soak.map(millis),
         grace_ms: args.grace.map(millis),
         accept: args.accept,

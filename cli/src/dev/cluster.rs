@@ -151,6 +151,7 @@ impl Cluster {
             grace: Some(plan::GRACE),
             kind: crate::commands::ring::Kind::Durable,
             warm_up: None,
+            hash_tags: false,
             hit_ratio: None,
             stop_when_isolated: false,
             safety_window: None,

@@ -112,6 +112,8 @@ pub struct RingView {
     pub transitions_left: Option<u32>,
     /// Hash of keys.
     pub hash: String,
+    /// Only the `{tag}` of a key is hashed, if it has one.
+    pub hash_tags: bool,
     /// Seed of the hash.
     pub seed: Wide,
     /// Replicas of a range.
@@ -207,6 +209,10 @@ pub struct NodeView {
     pub weight: u32,
     /// Where it listens.
     pub endpoint: String,
+    /// Where applications reach its service.
+    pub service: Option<String>,
+    /// The problem that its agent reports; only the leader knows.
+    pub problem: Option<String>,
     /// Its state if it is a member, else "registered".
     pub state: String,
     /// It is a member.
@@ -634,8 +640,10 @@ impl RingView {
                 self.retained_copies
             )?;
         }
+        let waits = self.transition.iter().flat_map(|one| &one.waiting_for);
         self.warnings
             .iter()
+            .filter(|warning| !waits.clone().any(|shown| shown == *warning))
             .try_for_each(|warning| writeln!(out, "  note        {warning}"))
     }
 }
@@ -647,8 +655,14 @@ impl Render for RingView {
         let (soak, grace) = (span(self.soak_ms.0), span(self.grace_ms.0));
         writeln!(
             out,
-            "  settings    hash {} seed {}  soak {soak}  grace {grace}",
-            self.hash, self.seed
+            "  settings    hash {} seed {}{}  soak {soak}  grace {grace}",
+            self.hash,
+            self.seed,
+            if self.hash_tags {
+                " with hash tags"
+            } else {
+                ""
+            }
         )?;
         if self.kind == "cache" {
             let warm_up = match &self.warm_up {
@@ -712,7 +726,7 @@ pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::
 /// # Errors
 /// The writer's.
 pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
-    let header = [
+    let mut header = vec![
         "NODE",
         "ZONE",
         "WEIGHT",
@@ -723,6 +737,12 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
         "HEARTBEAT",
         "ENDPOINT",
     ];
+    header.extend(
+        nodes
+            .iter()
+            .any(|node| node.service.is_some())
+            .then_some("SERVICE"),
+    );
     let mut table = render::columns(&header);
     for node in nodes {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
@@ -734,7 +754,7 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
             },
             (None, true) => format!("{} (down)", node.state),
         };
-        table.add_row([
+        let mut row = vec![
             node.node.clone(),
             node.zone.clone(),
             node.weight.to_string(),
@@ -744,7 +764,9 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
             or_dash(node.adopted_epoch.map(|epoch| epoch.to_string())),
             or_dash(node.heard_ms_ago.map(|ms| format!("{} ago", span(ms.0)))),
             node.endpoint.clone(),
-        ]);
+        ];
+        row.extend(node.service.clone());
+        table.add_row(row);
     }
     render::write_table(out, &table)
 }

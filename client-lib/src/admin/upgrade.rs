@@ -5,7 +5,7 @@ use annulus_ring::FeatureLevel;
 
 use super::{AdminClient, AdminError, Read, wire};
 
-/// The level that introduced layouts other than `slots`.
+/// The level that introduced hash tags and layouts other than `slots`.
 const LAYOUTS: FeatureLevel = FeatureLevel(2);
 
 impl AdminClient {
@@ -18,6 +18,11 @@ impl AdminClient {
         if matches!(layout, "" | "slots") && tokens.is_none() {
             return Ok(());
         }
+        self.check_support("layouts other than slots").await
+    }
+
+    /// Refuses `settings`, a plural noun, while a server that would ignore them may be running.
+    pub(super) async fn check_support(&self, settings: &str) -> Result<(), AdminError> {
         // The level never falls, so only a refusal needs the leader's confirmation.
         for read in [Read::Local, Read::Linearizable] {
             if self.cluster_status(read).await?.feature_level >= LAYOUTS.0 {
@@ -27,7 +32,7 @@ impl AdminClient {
         Err(AdminError::Refused {
             name: "FeatureLevelTooLow".to_owned(),
             message: format!(
-                "layouts other than slots need feature level {LAYOUTS}; upgrade every server and \
+                "{settings} need feature level {LAYOUTS}; upgrade every server and \
                  agent, then run `annulus cluster upgrade finalize`"
             ),
         })

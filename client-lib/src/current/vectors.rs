@@ -179,3 +179,18 @@ fn strategies_and_tokens_match_the_vectors() {
         assert!(current.placement().unwrap().is_none());
     }
 }
+
+#[test]
+fn services_and_hash_tags_match_the_vectors() {
+    for case in cases("services.json") {
+        let current = holding(&case["ring"], &Value::Null, None);
+        let bytes = v1::SnapshotBytes::decode(unhex(&case["snapshot"]).as_slice()).unwrap();
+        current.offer(&bytes).unwrap();
+        for lookup in case["lookups"].as_array().unwrap() {
+            let route = Route::find(&current, &unhex(&lookup["key"])).unwrap();
+            assert_eq!(route.slot.0, lookup["slot"], "{}", case["name"]);
+            let service = case["services"][text(&lookup["owner"])].as_str();
+            assert_eq!(route.service().map(|found| found.as_str()), service);
+        }
+    }
+}

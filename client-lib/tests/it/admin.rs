@@ -769,6 +769,11 @@ async fn a_layout_is_not_sent_until_the_feature_level_is_confirmed() {
         ..Default::default()
     };
     client.create_ring(request("tokens")).await.unwrap_err();
+    let tagged = v1::CreateRingRequest {
+        hash_tags: true,
+        ..request("slots")
+    };
+    client.create_ring(tagged).await.unwrap_err();
     assert_eq!(admin.calls(), 0);
     client.create_ring(request("slots")).await.unwrap();
     assert_eq!(admin.calls(), 1);

@@ -17,7 +17,9 @@ use std::{
     time::Duration,
 };
 
-use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, RingState, State};
+use annulus_membership::{
+    Boot, Hello as Greeted, Registration, Rejection, RingState, State, reports::Problem,
+};
 use annulus_proto::{
     convert::{self, EpochRef, Hello},
     grpc::cause,
@@ -25,7 +27,7 @@ use annulus_proto::{
 };
 use annulus_publish::Published;
 use annulus_ring::{
-    Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Slot,
+    Endpoint, Epoch, FeatureLevel, Generation, Incarnation, NodeId, RingName, SessionId, Slot,
 };
 use annulus_security::Caller;
 use bytes::Bytes;
@@ -199,6 +201,12 @@ async fn talk(
     }
     let claimed = hello.lineage.take();
     let tls = hello.tls.take();
+    let problem = hello.problem.take().map(reports::problem);
+    let service = (!hello.service.is_empty()).then(|| convert::endpoint("service", &hello.service));
+    let service = match service.transpose() {
+        Ok(service) => service,
+        Err(error) => return End::refused(ApiError::from(error), true),
+    };
     let hello = match Hello::try_from(hello) {
         Ok(hello) => hello,
         Err(error) => return End::refused(ApiError::from(error), true),
@@ -209,7 +217,7 @@ async fn talk(
         Ok(generation) => generation,
         Err(end) => return end,
     };
-    match open(context, &hello, probes).await {
+    match open(context, &hello, probes, service, problem).await {
         Ok((entered, term, incarnation, discard)) => {
             if context.node.shared().level() != level {
                 return End::Leader;
@@ -310,14 +318,17 @@ async fn open(
     context: &Arc<Context>,
     hello: &Hello,
     probes: bool,
+    service: Option<Endpoint>,
+    problem: Option<Problem>,
 ) -> Result<(Entered, u64, Incarnation, bool), End> {
     let (entered, term) = enter(context, hello).await?;
-    let welcome = greeting::greet(context, &hello.ring, &greeted(hello))
+    let welcome = greeting::greet(context, &hello.ring, &greeted(hello), service)
         .await
         .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
     let probed_at = probes.then_some(&hello.endpoint);
     entered.look(|reports| reports.probes().connected(&hello.node_id, probed_at));
     let now_ms = context.clock.now_ms();
+    entered.set_problem(problem, now_ms);
     if !welcome.discard
         && !entered.welcome(
             welcome.incarnation,
@@ -690,13 +701,17 @@ impl Session {
                 }
                 self.entered.renew(now_ms)
             }
-            Some(from_agent::Message::Report(report)) => match self.decode(report) {
-                Ok(report) => {
-                    self.context.metrics.reports.inc();
-                    self.entered.report(report, now_ms)
+            Some(from_agent::Message::Report(mut report)) => {
+                self.entered
+                    .set_problem(report.problem.take().map(reports::problem), now_ms);
+                match self.decode(report) {
+                    Ok(report) => {
+                        self.context.metrics.reports.inc();
+                        self.entered.report(report, now_ms)
+                    }
+                    Err(error) => return Some(End::refused(error, true)),
                 }
-                Err(error) => return Some(End::refused(error, true)),
-            },
+            }
             Some(from_agent::Message::ProbeResult(result)) => {
                 let (target, result) = match reports::probe_result(result) {
                     Ok(decoded) => decoded,

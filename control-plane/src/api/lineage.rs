@@ -224,6 +224,7 @@ fn held_view(
     }
     Ok(HeldView {
         snapshot,
+        services: snapshot::services(bytes).map_err(|error| invalid(error.to_string()))?,
         reigns: view.reigns.iter().copied().map(Epoch).collect(),
         last_changes: view.last_changes.iter().copied().map(Epoch).collect(),
         begun_empty: view

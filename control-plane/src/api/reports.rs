@@ -3,7 +3,7 @@
 use annulus_membership::{
     Directive, Held, MAX_MEMBERS, MAX_WAVE, Report, RingState, SlotReport, TransitionState, WaveId,
     WaveOrder,
-    reports::{Address, Probe, ProbeFailure},
+    reports::{Address, Probe, ProbeFailure, Problem, Severity},
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot};
@@ -80,6 +80,27 @@ pub(super) fn report(
             .collect::<Result<_, _>>()?,
         hits: message.hits.map(hits).transpose()?,
     })
+}
+
+/// The message is shortened and made safe to print on one line of a terminal.
+pub(super) fn problem(problem: v1::Problem) -> Problem {
+    const MAX_CHARS: usize = 512;
+    let printable = |c: char| if c.is_control() { ' ' } else { c };
+    Problem {
+        severity: match problem.severity() {
+            v1::problem::Severity::Unspecified | v1::problem::Severity::Warning => {
+                Severity::Warning
+            }
+            v1::problem::Severity::Blocked => Severity::Blocked,
+            v1::problem::Severity::Down => Severity::Down,
+        },
+        message: problem
+            .message
+            .chars()
+            .take(MAX_CHARS)
+            .map(printable)
+            .collect(),
+    }
 }
 
 fn unreached(message: v1::Unreached) -> Result<(NodeId, String), ApiError> {

@@ -37,6 +37,11 @@ pub(super) fn ring(
             hints::fill_all(&waiting_for(state, ring, reports, now_ms), name.as_str())
         });
         let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
+        warnings.extend(
+            ring.roster.keys().filter_map(|node| {
+                Some(format!("node {node}: {}", reports?.problem(node)?.message))
+            }),
+        );
         if ring.transition.is_none() && recovery.is_none() {
             // A wave without a transition evens the owners out; it has no other place to show.
             warnings.extend(waiting.clone().unwrap_or_default());
@@ -53,6 +58,7 @@ pub(super) fn ring(
             checksum: convert::checksum_bytes(ring.checksum),
             slot_bits: ring.config.slot_bits.into(),
             hash: ring.config.hash.to_string(),
+            hash_tags: ring.config.hash_tags,
             seed: ring.config.seed,
             rf: replication.rf.into(),
             w: replication.w.into(),
@@ -214,6 +220,8 @@ fn nodes(
         Some(maintenance.until_ms.saturating_sub(ring_time_ms))
     };
     let shares = ring.shares();
+    let service = |node: &NodeId| Some(ring.registered(node)?.service.as_ref()?.to_string());
+    let problem = |node: &NodeId| Some(reports?.problem(node)?.message.clone());
     let mut nodes: Vec<v1::NodeStatus> = ring
         .members
         .values()
@@ -225,6 +233,8 @@ fn nodes(
                 zone: member.zone.to_string(),
                 weight: member.weight.get(),
                 endpoint: member.endpoint.to_string(),
+                service: service(&member.node_id),
+                problem: problem(&member.node_id),
                 state: v1::MemberState::from(member.state).into(),
                 availability: v1::Availability::from(member.availability).into(),
                 member: true,
@@ -247,6 +257,8 @@ fn nodes(
             zone: registered.zone.to_string(),
             weight: registered.weight.get(),
             endpoint: registered.endpoint.to_string(),
+            service: service(node),
+            problem: problem(node),
             ..v1::NodeStatus::default()
         })
     }));
@@ -458,6 +470,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Found { .. } => "found",
         RingCommand::Register(_) => "register",
         RingCommand::SetEndpoint { .. } => "set_endpoint",
+        RingCommand::SetService { .. } => "set_service",
         RingCommand::Change { change, .. } => change.kind(),
         RingCommand::ChangeBySteps { change, .. } => change.kind(),
         RingCommand::Convert { .. } => "convert",

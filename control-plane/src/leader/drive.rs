@@ -481,6 +481,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Found { .. }
         | RingCommand::Register(_)
         | RingCommand::SetEndpoint { .. }
+        | RingCommand::SetService { .. }
         | RingCommand::Change { .. }
         | RingCommand::ChangeBySteps { .. }
         | RingCommand::Convert { .. }

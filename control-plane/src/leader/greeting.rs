@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_membership::{
     Command, Greeting, Hello, Outcome, Rejection, Request, RingCommand, greet as judge,
 };
-use annulus_ring::{Incarnation, RingName};
+use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
 use crate::{api, raft::ProposeError, server::context::Context};
 
@@ -39,6 +39,7 @@ pub(crate) async fn greet(
     context: &Context,
     ring: &RingName,
     hello: &Hello,
+    service: Option<Endpoint>,
 ) -> Result<Welcome, GreetError> {
     for _ in 0..ROUNDS {
         let greeting = context.node.shared().read(|state, _| {
@@ -54,6 +55,16 @@ pub(crate) async fn greet(
                 incarnation,
                 discard,
             } => {
+                if !discard {
+                    publish_service(
+                        context,
+                        ring,
+                        &hello.registration.node,
+                        incarnation,
+                        service,
+                    )
+                    .await?;
+                }
                 return Ok(Welcome {
                     incarnation,
                     discard,
@@ -67,6 +78,27 @@ pub(crate) async fn greet(
     Err(GreetError::Unavailable(ProposeError::Unknown {
         reason: "the node's registration kept changing".to_owned(),
     }))
+}
+
+/// Commits a changed service address. At level 1 it waits: agents reconnect when the level rises.
+async fn publish_service(
+    context: &Context,
+    ring: &RingName,
+    node: &NodeId,
+    incarnation: Incarnation,
+    service: Option<Endpoint>,
+) -> Result<(), GreetError> {
+    let shared = context.node.shared();
+    let known = shared.read(|state, _| state.rings.get(ring)?.registered(node)?.service.clone());
+    if known == service || shared.level().is_first() {
+        return Ok(());
+    }
+    let command = RingCommand::SetService {
+        node: node.clone(),
+        incarnation,
+        service,
+    };
+    record(context, ring, command).await
 }
 
 /// Commits a command that is safe to repeat.

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use annulus_membership::{Boot, Report, Reports};
+use annulus_membership::{Boot, Report, Reports, reports::Problem};
 use annulus_proto::v1::{Build, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
 use tokio::sync::{Notify, watch};
@@ -270,6 +270,11 @@ impl Link {
         });
         self.links.heard.notify_one();
         done
+    }
+
+    /// Records the problem that the agent reports, or that it has none.
+    pub(crate) fn set_problem(&self, problem: Option<Problem>, now_ms: u64) {
+        self.look(|reports| reports.set_problem(&self.node, problem, now_ms));
     }
 
     /// Records the agent's build.

@@ -22,6 +22,7 @@ mod reconfigure;
 mod renewals;
 #[path = "../servers/mod.rs"]
 mod servers;
+mod services;
 mod support;
 mod tls;
 mod upgrade;

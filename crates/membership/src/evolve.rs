@@ -219,6 +219,13 @@ impl RingState {
                 }
             }
             Event::Registered { node, registered } => self.register(node, registered),
+            Event::ServiceChanged { node, service } => {
+                if let Some(entry) = self.roster.get_mut(node)
+                    && let Some(registered) = &mut entry.registered
+                {
+                    registered.service.clone_from(service);
+                }
+            }
             Event::EndpointChanged { node, endpoint } => {
                 if let Some(entry) = self.roster.get_mut(node)
                     && let Some(registered) = &mut entry.registered

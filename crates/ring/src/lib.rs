@@ -64,7 +64,7 @@ pub use kind::{RingKind, UnknownKind};
 pub use level::FeatureLevel;
 pub use lookup::{Lookup, LookupError, Route, TokenIndex};
 pub use name::{Endpoint, NameError, NodeId, RingName, Zone};
-pub use node::{Availability, Handle, Member, MemberState, Weight};
+pub use node::{Availability, Handle, Member, MemberState, Services, Weight};
 pub use place::{ASSIGNER_VERSION, AssignError, Candidate};
 pub use placement::{Move, SlotChange};
 pub use range_set::RangeSet;

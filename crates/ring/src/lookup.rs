@@ -16,8 +16,8 @@
 use std::sync::Arc;
 
 use crate::{
-    Epoch, Handle, HashName, Member, RangeSets, Slot, SlotTable, Snapshot, SnapshotError, Step,
-    TokenRange,
+    Endpoint, Epoch, Handle, HashName, Layout, Member, NodeId, RangeSets, Services, Slot,
+    SlotTable, Snapshot, SnapshotError, Step, TokenRange,
 };
 
 mod cells;
@@ -38,7 +38,8 @@ const BLOCK: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Lookup {
     // What the hot path needs is here and not behind the snapshot's pointer.
-    hash: HashName,
+    /// `None` with hash tags, so that other rings need no second branch.
+    hash: Option<HashName>,
     bits: u8,
     /// 32 - `bits`: turns the upper half of a hash into its slot.
     shift: u32,
@@ -48,6 +49,7 @@ pub struct Lookup {
     snapshot: Arc<Snapshot>,
     /// Handle to place in `snapshot.members`; [`NOBODY`] for a handle that no member has.
     by_handle: Box<[u32]>,
+    services: Services,
 }
 
 /// No member's place.
@@ -141,7 +143,8 @@ impl Lookup {
         }
         let layout = &snapshot.layout;
         Self {
-            hash: layout.hash,
+            hash: (!layout.hash_tags()).then_some(layout.hash),
+            services: Services::new(),
             bits: layout.slots.bits(),
             shift: 32 - u32::from(layout.slots.bits()),
             seed: layout.seed,
@@ -157,6 +160,7 @@ impl Lookup {
         self.read == other.read
             && self.by_handle == other.by_handle
             && self.snapshot == other.snapshot
+            && self.services == other.services
     }
 
     /// The snapshot that was compiled.
@@ -179,6 +183,19 @@ impl Lookup {
         self.snapshot.members.get(at as usize)
     }
 
+    /// Attaches the service addresses of this table's epoch. A newly compiled or updated table has
+    /// none; clients and agents attach them.
+    #[must_use]
+    pub fn with_services(self, services: Services) -> Self {
+        Self { services, ..self }
+    }
+
+    /// A member's service address, if its agent has published one. O(log members).
+    #[must_use]
+    pub fn service(&self, node: &NodeId) -> Option<&Endpoint> {
+        self.services.get(node)
+    }
+
     /// Hash of a key under this layout.
     #[must_use]
     #[inline(always)]
@@ -186,8 +203,8 @@ impl Lookup {
         // The default is part of the caller's loop (always: called, a lookup took 11 ns instead
         // of 5). The others are called, as their bodies would only crowd it.
         match self.hash {
-            HashName::Xxh3_64 => HashName::Xxh3_64.hash(self.seed, key),
-            other => called(other, self.seed, key),
+            Some(HashName::Xxh3_64) => HashName::Xxh3_64.hash(self.seed, key),
+            _ => called(&self.snapshot.layout, key),
         }
     }
 
@@ -278,8 +295,8 @@ impl Lookup {
 
 #[cold]
 #[inline(never)]
-fn called(hash: HashName, seed: u64, key: &[u8]) -> u64 {
-    hash.hash(seed, key)
+fn called(layout: &Layout, key: &[u8]) -> u64 {
+    layout.hash_key(key)
 }
 
 /// The longest list that may be read: of O, or of N from the switch on.
@@ -335,6 +352,12 @@ impl<'a> Route<'a> {
     #[must_use]
     pub fn owner(&self) -> &'a Member {
         self.member(self.replicas[0])
+    }
+
+    /// The owner's service address. See [`Lookup::service`].
+    #[must_use]
+    pub fn service(&self) -> Option<&'a Endpoint> {
+        self.lookup.service(&self.owner().node_id)
     }
 
     /// Members of the read set, owner first.

@@ -1,6 +1,6 @@
 //! A node of the ring: its weight, its state, its small number for life.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
@@ -144,3 +144,7 @@ pub struct Member {
     /// Whether it is tried first or last.
     pub availability: Availability,
 }
+
+/// The addresses at which applications reach the members' services, such as Redis servers.
+/// Members without one are absent.
+pub type Services = BTreeMap<NodeId, Endpoint>;

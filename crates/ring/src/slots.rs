@@ -131,6 +131,9 @@ pub struct SlotTable {
     rf: u8,
     /// rf handles per slot, padded at the end with [`Handle::NONE`].
     handles: Vec<Handle>,
+    /// See [`crate::Layout::hash_tags`]. It is stored here because `Layout` cannot gain a field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) hash_tags: bool,
 }
 
 /// A table as read, before its bounds are checked.
@@ -139,11 +142,19 @@ struct StoredTable {
     bits: u8,
     rf: u8,
     handles: Vec<Handle>,
+    #[serde(default)]
+    hash_tags: bool,
 }
 
 impl TryFrom<StoredTable> for SlotTable {
     type Error = TableError;
-    fn try_from(StoredTable { bits, rf, handles }: StoredTable) -> Result<Self, TableError> {
+    fn try_from(stored: StoredTable) -> Result<Self, TableError> {
+        let StoredTable {
+            bits,
+            rf,
+            handles,
+            hash_tags,
+        } = stored;
         let bounded = SLOT_BITS.contains(&bits) && (1..=MAX_RF).contains(&rf);
         if !bounded || handles.len() != (1 << bits) * usize::from(rf) {
             return Err(TableError {
@@ -152,7 +163,12 @@ impl TryFrom<StoredTable> for SlotTable {
                 found: handles.len(),
             });
         }
-        Ok(Self { bits, rf, handles })
+        Ok(Self {
+            bits,
+            rf,
+            handles,
+            hash_tags,
+        })
     }
 }
 
@@ -183,6 +199,7 @@ impl SlotTable {
             bits,
             rf,
             handles: vec![Handle::NONE; (1 << bits) * usize::from(rf)],
+            hash_tags: false,
         }
     }
 
@@ -234,6 +251,7 @@ impl SlotTable {
         SLOT_BITS.contains(&bits).then(|| Self {
             bits,
             rf: self.rf,
+            hash_tags: self.hash_tags,
             handles: lists
                 .flat_map(|list| [list, list])
                 .flatten()
@@ -249,6 +267,7 @@ impl SlotTable {
     #[must_use]
     pub fn resized(&self, rf: u8) -> Self {
         let mut table = Self::empty(self.bits, rf);
+        table.hash_tags = self.hash_tags;
         for slot in self.slots() {
             let list = self.list(slot);
             table.set(slot, &list[..list.len().min(rf.into())]);

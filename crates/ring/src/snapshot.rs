@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Epoch, Generation, Handle, HashName, Member, NodeId, Quorums, RangeSets, Replication,
-    ReplicationError, RingName, Slot, SlotChange, SlotTable, Step, TransitionId, node::MAX_MEMBERS,
+    ReplicationError, RingName, Slot, SlotChange, SlotTable, Step, TransitionId, hash::hash_tag,
+    node::MAX_MEMBERS,
 };
 
 /// The `format` of snapshots that this build writes and reads.
@@ -55,7 +56,7 @@ impl fmt::Debug for ClusterId {
 pub struct Layout {
     /// Version of the algorithm that made the lists; for people, lookups do not need it.
     pub placement_version: u32,
-    /// The hash of keys.
+    /// The hash function. Use [`Layout::hash_key`] to place a key.
     pub hash: HashName,
     /// Seed of the hash.
     pub seed: u64,
@@ -63,6 +64,28 @@ pub struct Layout {
     pub replication: Replication,
     /// O for every slot. While a transition runs, N of the changed ones is in it.
     pub slots: SlotTable,
+}
+
+impl Layout {
+    /// Whether only a key's [`hash_tag`] is hashed, so that keys with one tag share a slot.
+    #[must_use]
+    pub fn hash_tags(&self) -> bool {
+        self.slots.hash_tags
+    }
+
+    /// Turns hash tags on or off. The setting is stored in `slots`, so assign that field first.
+    #[must_use]
+    pub fn with_hash_tags(mut self, enabled: bool) -> Self {
+        self.slots.hash_tags = enabled;
+        self
+    }
+
+    /// The hash that places `key`, taking the seed and hash tags into account.
+    #[must_use]
+    pub fn hash_key(&self, key: &[u8]) -> u64 {
+        let hashed = if self.hash_tags() { hash_tag(key) } else { key };
+        self.hash.hash(self.seed, hashed)
+    }
 }
 
 /// The running transition, as everybody who routes must know it.

@@ -238,7 +238,7 @@ impl From<&Member> for Node {
     }
 }
 
-/// What a snapshot says about how its slots are assigned. Routing does not need it.
+/// The parts of a published snapshot that are not needed to find a key's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Placement {
@@ -248,6 +248,8 @@ pub struct Placement {
     pub tokens: BTreeMap<NodeId, Vec<Token>>,
     /// Jump rings: each member's bucket, from 0. A joining node has none yet.
     pub buckets: BTreeMap<NodeId, u32>,
+    /// The members' service addresses.
+    pub services: crate::Services,
 }
 
 impl Placement {

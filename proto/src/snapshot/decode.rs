@@ -10,7 +10,7 @@ use annulus_ring::{
 };
 use prost::Message;
 
-use super::{DecodeError, SLOTS_PER_SECTION};
+use super::{DecodeError, HASH_TAGS, SLOTS_PER_SECTION};
 use crate::{
     convert::{self, ConvertError},
     packing::{self, Damage},
@@ -108,7 +108,7 @@ pub(super) fn decode(
         epoch,
         previous_checksum: previous_checksum(&header)?,
         created_at_ms: header.created_at_ms,
-        layout: Layout { slots, ..layout },
+        layout: Layout { slots, ..layout }.with_hash_tags(header.hash.ends_with(HASH_TAGS)),
         members,
         transition,
     };
@@ -131,6 +131,8 @@ fn empty_layout(header: &v1::SnapshotHeader, epoch: Epoch) -> Result<Layout, Dec
     }
     let hash: HashName = header
         .hash
+        .strip_suffix(HASH_TAGS)
+        .unwrap_or(&header.hash)
         .parse()
         .map_err(|source| DecodeError::UnknownHash { epoch, source })?;
     let replication = replication(header.rf, header.w, header.r)?;

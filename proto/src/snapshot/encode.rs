@@ -3,7 +3,7 @@
 use annulus_ring::{List, Member, Placement, Slot, SlotChange, SlotTable, Snapshot, Strategy};
 use bytes::Bytes;
 
-use super::{Encoded, SLOTS_PER_SECTION};
+use super::{Encoded, HASH_TAGS, SLOTS_PER_SECTION};
 use crate::{convert, packing::pack, v1};
 
 /// Encodes and hashes a snapshot of a ring with the slots strategy. O(members + slots x rf).
@@ -12,7 +12,7 @@ pub fn encode(snapshot: &Snapshot) -> Encoded {
     encode_with(snapshot, &Placement::default())
 }
 
-/// Encodes and hashes a snapshot with its strategy, tokens and buckets.
+/// Encodes and hashes a snapshot with its strategy, tokens, buckets and service addresses.
 /// O(members + tokens + slots x rf).
 #[must_use]
 pub fn encode_with(snapshot: &Snapshot, placement: &Placement) -> Encoded {
@@ -42,6 +42,11 @@ fn member_section(member: &Member, placement: &Placement) -> Bytes {
     section(&v1::MemberSection {
         tokens: tokens.map(|token| token.0).collect(),
         bucket: placement.buckets.get(&member.node_id).copied(),
+        service: placement
+            .services
+            .get(&member.node_id)
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         ..member.into()
     })
 }
@@ -57,7 +62,7 @@ fn header(snapshot: &Snapshot, strategy: Strategy) -> v1::SnapshotHeader {
         previous_checksum: convert::checksum_bytes(snapshot.previous_checksum),
         created_at_ms: snapshot.created_at_ms,
         placement_version: layout.placement_version,
-        hash: layout.hash.to_string(),
+        hash: layout.hash.to_string() + if layout.hash_tags() { HASH_TAGS } else { "" },
         seed: layout.seed,
         rf: layout.replication.rf.into(),
         w: layout.replication.w.into(),

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{convert, v1};
 
-/// The strategy, tokens and buckets of a snapshot that was already verified. O(members + tokens).
+/// The strategy, tokens, buckets and services of a verified snapshot. O(members + tokens).
 ///
 /// # Errors
 /// [`DecodeError::UnknownStrategy`] if a newer version wrote the snapshot, or a malformed section.
@@ -16,6 +16,7 @@ use crate::{convert, v1};
 pub fn placement(message: &v1::SnapshotBytes) -> Result<Placement, DecodeError> {
     let header: v1::SnapshotHeader = section(message, 0)?;
     let mut placement = Placement::default();
+    placement.services = super::services(message)?;
     if header.strategy.is_empty() {
         return Ok(placement);
     }

@@ -13,6 +13,7 @@ mod file;
 mod mistakes;
 mod refusals;
 mod rings;
+mod services;
 mod strategies;
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
@@ -39,6 +40,7 @@ fn all() -> BTreeMap<&'static str, String> {
         ("deltas.json", delta_cases(&rings)),
         ("refusals.json", refusal_cases(&rings)),
         ("strategies.json", strategies::vectors()),
+        ("services.json", services::vectors()),
     ])
 }
 

@@ -99,6 +99,8 @@ pub(crate) struct Adopter {
     directive: Option<Arc<Directive>>,
     drain: Option<Wait<()>>,
     drains: Waits,
+    /// The store has yet to commit the current view, which an earlier process may have acknowledged.
+    uncommitted: bool,
     seals: seals::Seals,
     retry: Option<Wait<()>>,
     /// The copies were given new names since the last ack: the leader forgot what it knew of them.
@@ -128,6 +130,7 @@ impl Adopter {
             directive: None,
             drain: None,
             drains: Waits::default(),
+            uncommitted: false,
             seals: seals::Seals::default(),
             retry: None,
             renamed: false,
@@ -180,6 +183,11 @@ impl Adopter {
                 let epoch = self.shared.guard.view().epoch();
                 error!(%error, %epoch, "epoch adoption step failed, retrying");
                 self.retry = Some(Box::pin(tokio::time::sleep(AGAIN)));
+                self.shared
+                    .adoption_error
+                    .send_replace(Some(format!("cannot apply the current epoch: {error}")));
+            } else if self.retry.is_none() {
+                self.shared.adoption_error.send_replace(None);
             }
         }
         self.work.stop().await;
@@ -189,7 +197,7 @@ impl Adopter {
         if let Some(view) = self.again.take() {
             return self.adopt(view).await;
         }
-        if self.drain.is_none() && self.acked() < self.epoch() {
+        if self.drain.is_none() && (self.uncommitted || self.acked() < self.epoch()) {
             self.drained().await?;
         }
         self.reconcile().await?;
@@ -288,15 +296,7 @@ impl Adopter {
             // A node with a full disk must still adopt epochs, or it could not be drained.
             warn!(%error, epoch = %view.epoch(), "cannot save the view for recovery");
         }
-        let done = match self.former_cut(&view) {
-            Some(from) => {
-                // Its slots have other numbers.
-                self.drains.clear();
-                (self.new_terms, self.reconciled) = (None, None);
-                self.convert(from, &view).await
-            }
-            None => self.swap(&view).await,
-        };
+        let done = self.begin(&view).await;
         if done.is_err() {
             self.again = Some(view);
             return done;
@@ -306,12 +306,35 @@ impl Adopter {
         self.direct().await
     }
 
-    async fn swap(&mut self, view: &View) -> Result<(), StepError> {
+    async fn begin(&mut self, view: &View) -> Result<(), StepError> {
+        self.shared.guard.set_terms(view.terms);
+        let next = self.node_view(view, self.own_handle(view));
+        self.shared
+            .store
+            .call(move |store| store.begin_epoch(&next))
+            .await?;
+        match self.former_cut(view) {
+            Some(from) => {
+                // Its slots have other numbers.
+                self.drains.clear();
+                (self.new_terms, self.reconciled) = (None, None);
+                self.convert(from, view).await
+            }
+            None => self.swap(view).await,
+        }
+    }
+
+    fn own_handle(&self, view: &View) -> Option<Handle> {
         let known = self.shared.identity.get();
         let member = view.lookup.snapshot().member(&known.node_id);
-        let own = member
+        member
             .filter(|member| member.incarnation == known.incarnation)
-            .map(|member| member.handle);
+            .map(|member| member.handle)
+    }
+
+    async fn swap(&mut self, view: &View) -> Result<(), StepError> {
+        let known = self.shared.identity.get();
+        let own = self.own_handle(view);
         self.remember_cut(view).await?;
         let mut unheld = BTreeSet::new();
         if !self.prepare_owners(view, own).await?
@@ -334,8 +357,8 @@ impl Adopter {
             .board
             .unheld(u32::try_from(unheld.len()).unwrap_or(u32::MAX));
         self.unheld = Arc::new(unheld);
-        self.shared.guard.set_terms(view.terms);
         let adopted = self.obey(view, own);
+        self.uncommitted = true;
         debug!(epoch = %view.epoch(), step = ?adopted.step(), "adopted view, draining requests");
         // Everything that changed since the last ack, also under views that were skipped.
         let changed = changed_since(&view.last_changes, known.adopted);
@@ -452,8 +475,12 @@ impl Adopter {
 
     /// Swaps the guard's view, under the seals in force.
     fn obey(&self, view: &View, own: Option<Handle>) -> Arc<NodeView> {
+        self.shared.guard.adopt(self.node_view(view, own))
+    }
+
+    fn node_view(&self, view: &View, own: Option<Handle>) -> NodeView {
         let known = self.shared.identity.get();
-        self.shared.guard.adopt(NodeView {
+        NodeView {
             seq: 0,
             ring: known.ring.clone(),
             node: known.node_id.clone(),
@@ -466,7 +493,7 @@ impl Adopter {
             unheld: self.unheld.clone(),
             converting: view.converting,
             converted: view.converted,
-        })
+        }
     }
 
     /// Nothing older is in flight: retain what was lost, sync, say so.
@@ -485,6 +512,11 @@ impl Adopter {
         };
         // Before the ack is synced, so that a failure here is made up for with it.
         self.joint(&view, own).await?;
+        let adopted = self.node_view(&view, own);
+        self.shared
+            .store
+            .call(move |store| store.commit_epoch(&adopted))
+            .await?;
         let snapshot = view.lookup.snapshot().clone();
         let (generation, cluster_id) = (view.generation(), snapshot.cluster_id);
         self.remember(move |known| {
@@ -500,6 +532,7 @@ impl Adopter {
         // With the ack of the epoch that began a reign, not a look later.
         self.shared.board.behind(behind);
         self.shared.board.adopted(epoch);
+        self.uncommitted = false;
         self.new_terms = Some(BTreeSet::new());
         self.shared
             .metrics

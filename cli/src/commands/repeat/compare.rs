@@ -238,6 +238,7 @@ fn settings(args: &CreateArgs, view: &RingView) -> Vec<String> {
         differs("--r", view.r, asked.r),
         differs("--hash", &view.hash, &asked.hash),
         differs("--seed", view.seed, asked.seed),
+        differs("--hash-tags", view.hash_tags, asked.hash_tags),
         differs("--kind", &view.kind, &asked.kind),
         time(
             "--warm-up",

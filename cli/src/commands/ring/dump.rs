@@ -18,6 +18,7 @@ pub struct Dump {
     previous_checksum: String,
     created_at_ms: Wide,
     hash: &'static str,
+    hash_tags: bool,
     seed: Wide,
     rf: u8,
     w: u8,
@@ -38,6 +39,7 @@ struct DumpMember {
     zone: String,
     weight: u32,
     endpoint: String,
+    service: Option<String>,
     state: &'static str,
     /// Sorted. Empty unless the ring is a token ring.
     tokens: Vec<Hex64>,
@@ -103,6 +105,7 @@ impl Dump {
             previous_checksum: snapshot.previous_checksum.to_string(),
             created_at_ms: Wide(snapshot.created_at_ms),
             hash: snapshot.layout.hash.as_str(),
+            hash_tags: snapshot.layout.hash_tags(),
             seed: Wide(snapshot.layout.seed),
             rf: replication.rf,
             w: replication.w,
@@ -122,6 +125,10 @@ impl Dump {
                     zone: member.zone.to_string(),
                     weight: member.weight.get(),
                     endpoint: member.endpoint.to_string(),
+                    service: placement
+                        .services
+                        .get(&member.node_id)
+                        .map(ToString::to_string),
                     state: member.state.as_str(),
                     tokens: tokens(&member.node_id),
                     bucket: placement.buckets.get(&member.node_id).copied(),

@@ -35,7 +35,12 @@ pub(super) async fn range(
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (hash, slot) = match &what {
             What::Key(key) => {
-                let hash = ring.config.hash.hash(ring.config.seed, key);
+                let hashed = if ring.config.hash_tags {
+                    annulus_ring::hash::hash_tag(key)
+                } else {
+                    &key[..]
+                };
+                let hash = ring.config.hash.hash(ring.config.seed, hashed);
                 (Some(hash), Slot::of(hash, ring.config.slot_bits))
             }
             What::Slot(slot) => (None, known_slot(ring, "slot", *slot)?),

@@ -63,6 +63,13 @@ impl Admin {
         command: RingCommand,
     ) -> Result<v1::MutationResponse, ApiError> {
         let kind = show::kind(&command);
+        let joins = matches!(
+            command,
+            RingCommand::Change {
+                change: Change::Join { .. },
+                ..
+            }
+        );
         tracing::info!(%ring, %request_id, kind, "received admin command");
         // Above level 1 the state machine rejects commands during a recovery.
         if self.context.node.shared().level().is_first() {
@@ -73,7 +80,14 @@ impl Admin {
             command,
         };
         let outcome = audit::submit(&self.context, call, kind, request_id, command).await?;
-        answer(outcome, &ring)
+        let mut response = answer(outcome, &ring)?;
+        if joins {
+            let shared = self.context.node.shared();
+            response
+                .notes
+                .extend(shared.read(|state, _| state.rings.get(&ring)?.cold_start_warning()));
+        }
+        Ok(response)
     }
 
     /// Brings this server's state up to the call, where it asks for that.

@@ -371,6 +371,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
         serve_when_isolated: request.serve_when_isolated.unwrap_or(true),
         safety_window_ms: request.safety_window_ms,
         liveness: defaults.liveness,
+        hash_tags: request.hash_tags,
         strategy,
     })
 }

@@ -321,8 +321,7 @@ pub fn hello(node: &str) -> v1::Hello {
         adopted_epoch: 0,
         takes_deltas: false,
         build: Some(v1::Build::current()),
-        lineage: None,
-        tls: None,
+        ..Default::default()
     }
 }
 

@@ -230,6 +230,11 @@ fn decide_ring(
             incarnation,
             endpoint,
         } => register::set_endpoint(ring, node, *incarnation, endpoint),
+        RingCommand::SetService {
+            node,
+            incarnation,
+            service,
+        } => register::set_service(ring, node, *incarnation, service.clone()),
         RingCommand::Change {
             change,
             expected_layout_epoch,
@@ -345,6 +350,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::Found { .. }
         | RingCommand::Register(_)
         | RingCommand::SetEndpoint { .. }
+        | RingCommand::SetService { .. }
         | RingCommand::FinishConversion { .. }
         | RingCommand::AbortConversion { .. }
         | RingCommand::Abort { .. }

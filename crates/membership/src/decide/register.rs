@@ -61,12 +61,11 @@ fn free(ring: &RingState, node: &NodeId, endpoint: &Endpoint) -> Result<(), Reje
     }
 }
 
-pub(super) fn set_endpoint(
-    ring: &RingState,
+fn registered<'a>(
+    ring: &'a RingState,
     node: &NodeId,
     incarnation: Incarnation,
-    endpoint: &Endpoint,
-) -> Result<Decision, Rejection> {
+) -> Result<&'a Registered, Rejection> {
     let registered = ring
         .registered(node)
         .ok_or_else(|| Rejection::NotRegistered { node: node.clone() })?;
@@ -77,7 +76,29 @@ pub(super) fn set_endpoint(
             found: incarnation,
         });
     }
-    if registered.endpoint == *endpoint {
+    Ok(registered)
+}
+
+pub(super) fn set_service(
+    ring: &RingState,
+    node: &NodeId,
+    incarnation: Incarnation,
+    service: Option<Endpoint>,
+) -> Result<Decision, Rejection> {
+    if registered(ring, node, incarnation)?.service == service {
+        return Ok(Decision::default());
+    }
+    let node = node.clone();
+    Ok(vec![Event::ServiceChanged { node, service }].into())
+}
+
+pub(super) fn set_endpoint(
+    ring: &RingState,
+    node: &NodeId,
+    incarnation: Incarnation,
+    endpoint: &Endpoint,
+) -> Result<Decision, Rejection> {
+    if registered(ring, node, incarnation)?.endpoint == *endpoint {
         return Ok(Decision::default());
     }
     // Only who is no member yet: members that change places must not wait for each other.

@@ -228,6 +228,15 @@ pub enum RingCommand {
         /// Where now.
         endpoint: Endpoint,
     },
+    /// An agent reports a different service address.
+    SetService {
+        /// The node.
+        node: NodeId,
+        /// Its incarnation.
+        incarnation: Incarnation,
+        /// The new address, if any.
+        service: Option<Endpoint>,
+    },
     /// An operator's request.
     Change {
         /// What for.
@@ -487,6 +496,9 @@ pub struct RingConfig {
     /// Failure-detection times.
     #[serde(default, skip_serializing_if = "Liveness::is_default")]
     pub liveness: Liveness,
+    /// See [`annulus_ring::Layout::hash_tags`]. Never changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hash_tags: bool,
 }
 
 fn yes() -> bool {
@@ -513,6 +525,7 @@ impl Default for RingConfig {
             safety_window_ms: None,
             strategy: Strategy::Slots,
             liveness: Liveness::default(),
+            hash_tags: false,
         }
     }
 }

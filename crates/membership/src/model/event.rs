@@ -51,6 +51,13 @@ pub enum Event {
         /// Where.
         endpoint: Endpoint,
     },
+    /// A node's service address changed.
+    ServiceChanged {
+        /// The node.
+        node: NodeId,
+        /// The new address, if any.
+        service: Option<Endpoint>,
+    },
     /// The founders own the circle.
     Founded {
         /// The members.
@@ -320,7 +327,7 @@ impl Event {
             | Self::Adopted { .. }
             | Self::ConversionAborted
             | Self::MemberRemoved { .. } => true,
-            Self::EndpointChanged { node, .. } => member(node),
+            Self::EndpointChanged { node, .. } | Self::ServiceChanged { node, .. } => member(node),
             Self::Initialised { .. }
             | Self::Ticked { .. }
             | Self::LevelRaised { .. }

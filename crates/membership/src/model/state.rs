@@ -239,6 +239,9 @@ pub struct Registered {
     /// The same of its weights.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_weights: Vec<Weight>,
+    /// Where applications reach its service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<Endpoint>,
 }
 
 impl Registered {
@@ -251,6 +254,7 @@ impl Registered {
             weight: registration.weight,
             former_zones: Vec::new(),
             former_weights: Vec::new(),
+            service: None,
         }
     }
 }

@@ -17,6 +17,9 @@ pub(super) fn warnings(
     layout(outlook, base, plan.rf(base.rf), &mut warnings);
     disks(outlook, &mut warnings);
     parties(outlook, plan, facts, &mut warnings);
+    if outlook.nodes.iter().any(|node| node.gained > 0) {
+        warnings.extend(ring.cold_start_warning());
+    }
     if let Some(brake) = &ring.paused {
         warnings.push(format!(
             "movement is paused ({}); run `annulus ring resume RING` before committing the plan",

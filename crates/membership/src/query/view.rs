@@ -33,7 +33,8 @@ impl State {
                 seed: ring.config.seed,
                 replication: ring.replication(),
                 slots: ring.slots.clone(),
-            },
+            }
+            .with_hash_tags(ring.config.hash_tags),
             members: ring.members.values().cloned().collect(),
             transition: ring.transition.as_ref().map(|transition| Transition {
                 id: transition.id,
@@ -134,6 +135,28 @@ impl RingState {
             .collect()
     }
 
+    /// The members' service addresses.
+    #[must_use]
+    pub fn services(&self) -> annulus_ring::Services {
+        let services = self.roster.iter().filter_map(|(node, entry)| {
+            let service = entry.registered.as_ref()?.service.clone()?;
+            self.members
+                .contains_key(node)
+                .then(|| (node.clone(), service))
+        });
+        services.collect()
+    }
+
+    /// The warning for a change that gives slots to a node of a cache ring without a warm-up.
+    #[must_use]
+    pub fn cold_start_warning(&self) -> Option<String> {
+        let is_cold = self.founded && self.config.is_cache() && self.config.warm_up.is_none();
+        is_cold.then(|| {
+            "this ring has no warm-up, so the slots that move start empty and their keys miss"
+                .to_owned()
+        })
+    }
+
     /// Sentences on balance and spread that an operator should see.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -147,6 +170,14 @@ impl RingState {
             config.slot_bits,
             nodes,
         ));
+        let mut by_service = BTreeMap::new();
+        for (node, service) in self.services() {
+            if let Some(other) = by_service.insert(service.clone(), node.clone()) {
+                warnings.push(format!(
+                    "{other} and {node} have the same service address, {service}"
+                ));
+            }
+        }
         if self.chain.is_some() {
             warnings.push(format!(
                 "replicas are still moving to their places in the {} layout",

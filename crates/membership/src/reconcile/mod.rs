@@ -5,5 +5,6 @@ pub(crate) mod chores;
 pub mod due;
 pub mod greet;
 mod probes;
+mod problems;
 pub mod reports;
 pub mod wanted;

@@ -13,6 +13,7 @@ use annulus_ring::{
 };
 
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
+pub use super::problems::{Problem, Severity};
 use crate::{
     ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
     restart,
@@ -57,6 +58,7 @@ pub struct Reports {
     everyone_adopted: Epoch,
     chores: Chores,
     probes: Probes,
+    pub(super) problems: super::problems::Problems,
     pub(crate) preferred_owners: crate::strategy::PreferredOwners,
 }
 
@@ -68,7 +70,7 @@ pub enum Word {
     Up,
     /// Silent for the ring's suspect time.
     Suspect,
-    /// Silent, or unreachable by all peers, for the ring's down time.
+    /// Silent, unreachable by all peers, or without its store, for the ring's down time.
     Down,
     /// Heard again, and its hold-down runs.
     Recovering,
@@ -434,6 +436,8 @@ impl Reports {
             .retain(|node, _| ring.members.contains_key(node));
         self.excused
             .retain(|node, _| ring.members.contains_key(node));
+        self.problems
+            .retain(|node, _| ring.roster.contains_key(node));
         let burials = ring
             .changes
             .iter()
@@ -530,6 +534,13 @@ impl Reports {
         if self.probes.is_down(&member.node_id) {
             unheard = unheard.max(down_ms);
         }
+        if let Some(store_down_ms) = self.store_down_ms(&member.node_id, now_ms) {
+            // No hold-down runs while the store is down, however recently that was reported.
+            unheard = unheard.max(match member.availability {
+                Availability::Up => store_down_ms,
+                Availability::Down => down_ms,
+            });
+        }
         // Maintenance excuses who is silent; it does not bring back who was down before.
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
         let silent = unheard.min(now_ms.saturating_sub(excused_ms));
@@ -598,7 +609,8 @@ impl Reports {
                     .or(self.office_since_ms)
                     .max(self.excused.get(&member.node_id).copied());
                 let silent = heard_ms.map_or(0, |heard| now_ms.saturating_sub(heard));
-                if silent >= self.liveness.suspect_ms {
+                let store_down_ms = self.store_down_ms(&member.node_id, now_ms).unwrap_or(0);
+                if silent.max(store_down_ms) >= self.liveness.suspect_ms {
                     Word::Suspect
                 } else {
                     Word::Up

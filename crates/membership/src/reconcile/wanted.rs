@@ -273,6 +273,9 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     let Some(transition) = &ring.transition else {
         return sentences;
     };
+    for (node, problem) in reports.blocking_problems(ring, transition) {
+        sentences.push(format!("node {node}: {}", problem.message));
+    }
     for (node, message) in unverified_joiners(transition, reports) {
         if !reports.node(node).is_some_and(|report| report.linked) {
             let heard = heard(reports.node(node), now_ms);

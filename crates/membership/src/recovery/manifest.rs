@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{
-    Epoch, Generation, Incarnation, NodeId, SessionId, Slot, Snapshot, TransitionId,
+    Epoch, Generation, Incarnation, NodeId, Services, SessionId, Slot, Snapshot, TransitionId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,8 @@ use crate::{
 pub struct HeldView {
     /// Members and placement.
     pub snapshot: Snapshot,
+    /// The snapshot's service addresses.
+    pub services: Services,
     /// See [`RingState::reigns`].
     pub reigns: Vec<Epoch>,
     /// See [`RingState::last_changes`].
@@ -186,7 +188,8 @@ impl HeldView {
             founded: manifest.founded,
             roster: BTreeMap::new(),
             members: Default::default(),
-            slots: snapshot.layout.slots.clone(),
+            // The state keeps this setting in `config` only.
+            slots: snapshot.layout.clone().with_hash_tags(false).slots,
             reigns: self.reigns.clone(),
             last_changes: self.last_changes.clone(),
             changes: manifest.changes,
@@ -214,10 +217,11 @@ impl HeldView {
             incarnation_floor: Incarnation(0),
         };
         ring.members.extend(snapshot.members.iter().cloned());
-        manifest.roster.restore(&mut ring);
+        manifest.roster.restore(&mut ring, &self.services);
         let layout = &snapshot.layout;
         if (ring.config.hash, ring.config.seed, ring.quorums())
             != (layout.hash, layout.seed, snapshot.quorums())
+            || ring.config.hash_tags != layout.hash_tags()
         {
             return Err(cannot_adopt(
                 "the manifest has other settings than the view",

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use annulus_ring::{Incarnation, NodeId, Weight, Zone};
+use annulus_ring::{Incarnation, NodeId, Services, Weight, Zone};
 use serde::{Deserialize, Serialize};
 
 use crate::{Birth, Hello, KnownBirth, Registered, RingState, RosterEntry};
@@ -46,7 +46,7 @@ impl Roster {
     }
 
     /// Fills the empty roster of a ring that has its members.
-    pub(super) fn restore(mut self, ring: &mut RingState) {
+    pub(super) fn restore(mut self, ring: &mut RingState, services: &Services) {
         let birth = Birth::UNKNOWN;
         ring.incarnation_floor = self.highest;
         for (node, (incarnation, aborted)) in self.ended {
@@ -75,6 +75,7 @@ impl Roster {
                 weight: member.weight,
                 former_zones,
                 former_weights,
+                service: services.get(&member.node_id).cloned(),
             };
             ring.register(&member.node_id, &registered);
         }

@@ -95,8 +95,10 @@ impl RingCommand {
             Self::Change { change, .. } | Self::ChangeBySteps { change, .. } => change.level(),
             Self::Create { config, .. } if !config.strategy.is_slots() => FeatureLevel(2),
             Self::Create { config, .. } if !config.liveness.is_default() => FeatureLevel(2),
+            Self::Create { config, .. } if config.hash_tags => FeatureLevel(2),
             Self::Realign { .. } | Self::HandOvers(_) | Self::SetLiveness { .. } => FeatureLevel(2),
             Self::SetTimes { .. }
+            | Self::SetService { .. }
             | Self::Forget { .. }
             | Self::Delete { .. }
             | Self::BeginRecovery { .. }

@@ -209,12 +209,13 @@ impl PreferredOwners {
 }
 
 impl RingState {
-    /// The strategy, tokens and buckets that the ring's snapshot carries. O(tokens x log tokens).
+    /// The strategy, tokens, buckets and services of the ring's snapshot. O(tokens x log tokens).
     #[must_use]
     pub fn placement(&self) -> Placement {
         let strategy = self.config.strategy;
         let mut placement = Placement::default();
         placement.strategy = strategy;
+        placement.services = self.services();
         placement.buckets = self.buckets.iter().cloned().zip(0..).collect();
         if !matches!(strategy, Strategy::Tokens { .. }) {
             return placement;

@@ -11,6 +11,7 @@ mod failures;
 mod fleet;
 mod layouts;
 mod plans;
+mod problems;
 mod quorums;
 mod recovery;
 mod scenarios;

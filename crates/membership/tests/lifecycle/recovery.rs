@@ -70,6 +70,7 @@ fn view(world: &World) -> HeldView {
         last_changes: ring.last_changes.clone(),
         begun_empty: ring.begun_empty.clone(),
         manifest: ring.manifest(),
+        services: ring.services(),
     }
 }
 
@@ -402,4 +403,35 @@ fn retired_server_ids_survive_a_restore() {
     let mut world = cluster();
     world.apply(None, Command::RetireServer { id: 3 });
     assert_eq!(world.state.restored(NOW_MS).retired_servers, [3].into());
+}
+
+#[test]
+fn services_and_hash_tags_need_level_2_and_survive_adoption() {
+    let mut config = World::config(4, 1);
+    config.hash_tags = true;
+    let set_service = RingCommand::SetService {
+        node: id("a"),
+        incarnation: annulus_ring::Incarnation(1),
+        service: annulus_ring::Endpoint::new("a:6379").ok(),
+    };
+    let mut old = World::new(World::config(4, 1));
+    for refused in [
+        old.create("tagged", config.clone()),
+        old.ring_command(set_service.clone()),
+    ] {
+        assert_eq!(refused.unwrap_err().name(), "FeatureLevelTooLow");
+    }
+    let mut world = World::at_level(FeatureLevel(2), config);
+    world.agent("a", "a", 100);
+    world.found(&["a"], true).unwrap();
+    let (backup, epoch) = (world.state.clone(), world.ring_state().epoch);
+    for _ in 0..2 {
+        world.ring_command(set_service.clone()).unwrap();
+        assert_eq!(world.ring_state().epoch, epoch.next());
+    }
+    let state = adopt(backup.restored(NOW_MS), &world, "a");
+    let ring = &state.rings[&name()];
+    assert_eq!(ring.services()[&id("a")].as_str(), "a:6379");
+    assert_eq!(ring.slots, world.ring_state().slots);
+    assert!(state.snapshot(&name()).unwrap().layout.hash_tags());
 }

@@ -43,15 +43,19 @@ pub fn crc16_xmodem(key: &[u8]) -> u16 {
 }
 
 /// The slot of a key in a Redis Cluster: CRC-16 of the hash tag, modulo [`SLOTS_OF_CRC16`].
-///
-/// The tag is what stands between the first `{` and the first `}` after it, when that is not
-/// empty; otherwise the whole key (Redis Cluster specification, "Hash tags").
 #[must_use]
 pub fn crc16_hash_tag_slot(key: &[u8]) -> u16 {
+    crc16_xmodem(hash_tag(key)) % SLOTS_OF_CRC16
+}
+
+/// The bytes between the first `{` and the first `}` after it, or the whole key if there are none
+/// (Redis Cluster specification, "Hash tags").
+#[must_use]
+pub fn hash_tag(key: &[u8]) -> &[u8] {
     let tag = || {
         let open = key.iter().position(|byte| *byte == b'{')? + 1;
         let length = key[open..].iter().position(|byte| *byte == b'}')?;
         (length > 0).then(|| &key[open..open + length])
     };
-    crc16_xmodem(tag().unwrap_or(key)) % SLOTS_OF_CRC16
+    tag().unwrap_or(key)
 }

@@ -363,7 +363,9 @@ fn transition_due(
     if transition.step == Step::Switched && soak_left_ms(ring, transition, state.ring_time_ms) > 0 {
         return None;
     }
-    if unverified_joiners(transition, reports).next().is_some() {
+    if unverified_joiners(transition, reports).next().is_some()
+        || reports.blocking_problems(ring, transition).next().is_some()
+    {
         return None;
     }
     let evidence = gather(state, ring, transition, reports).ok()?;

@@ -113,6 +113,7 @@ fn members(world: &mut World) {
                     endpoint: member.endpoint.clone(),
                     zone: member.zone.clone(),
                     weight: member.weight,
+                    service: None,
                     former_zones: Vec::new(),
                     former_weights: Vec::new(),
                 }),

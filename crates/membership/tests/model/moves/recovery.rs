@@ -76,6 +76,7 @@ fn view(world: &World, ring: &RingState) -> HeldView {
         last_changes: ring.last_changes.clone(),
         begun_empty: ring.begun_empty.clone(),
         manifest: ring.manifest(),
+        services: ring.services(),
     }
 }
 

@@ -62,6 +62,7 @@ fn shows_the_same(before: &RingState, after: &RingState) -> bool {
         running.map(|one| (one.id, one.step, one.target.clone()))
     };
     before.members == after.members
+        && before.services() == after.services()
         && before.slots == after.slots
         && before.reigns == after.reigns
         && before.last_changes == after.last_changes

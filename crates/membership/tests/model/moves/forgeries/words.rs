@@ -160,6 +160,16 @@ pub const FORGERIES: &[Forgery] = &[
         };
         Some(world.on_ring(command))
     }),
+    ("set-service", |world, pick| {
+        let ring = world.ring_state()?;
+        let node = pick_of(ring.roster.keys(), pick / 4)?.clone();
+        let current = ring.registered(&node)?.incarnation;
+        Some(world.on_ring(RingCommand::SetService {
+            node,
+            incarnation: pick_of([current, current.next()], pick)?,
+            service: pick_of([Endpoint::new("service:1").ok(), None], pick / 2)?,
+        }))
+    }),
     ("down-in-another-life", |world, pick| {
         let ring = world.ring_state()?;
         let member = pick_of(ring.members.values(), pick)?;

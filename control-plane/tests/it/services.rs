@@ -1,0 +1,45 @@
+//! Cache rings in front of existing services.
+
+use annulus_proto::{snapshot, v1};
+
+use crate::support::{Agent, Cluster, create, found, hello, join, within};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn service_addresses_are_checked_and_published_and_a_cold_join_warns() {
+    let cluster = Cluster::three().await;
+    let mut admin = cluster.admin(1);
+    let request = v1::CreateRingRequest {
+        kind: "cache".to_owned(),
+        rf: 1,
+        accept: true,
+        ..create("r")
+    };
+    within("create", admin.create_ring(request)).await.unwrap();
+    let start = |node, service: &str| {
+        Agent::start(
+            &cluster,
+            v1::Hello {
+                service: service.to_owned(),
+                ..hello(node)
+            },
+        )
+    };
+    let refused = start("x", "redis://x").await.refused().await;
+    assert!(refused.message.contains("service"), "{refused:?}");
+    let (a, b) = (start("a", "a:6379").await, start("b", "b:6379").await);
+    a.welcomed().await;
+    b.welcomed().await;
+
+    let founded = within("bootstrap", admin.found_ring(found(&["a"])))
+        .await
+        .unwrap();
+    let (_, view) = a.sees(founded.get_ref().epoch).await.views.pop().unwrap();
+    let services = snapshot::services(&view.snapshot.unwrap()).unwrap();
+    assert_eq!(
+        Vec::from_iter(services.values().map(|one| one.as_str())),
+        ["a:6379"]
+    );
+
+    let joined = within("join", admin.join_node(join("b"))).await.unwrap();
+    assert!(joined.get_ref().notes.concat().contains("no warm-up"));
+}

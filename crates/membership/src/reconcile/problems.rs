@@ -1,0 +1,89 @@
+//! Problems that agents report about their stores. Leader soft state.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Member, NodeId, Step};
+
+use crate::{Reports, RingState, TransitionState};
+
+/// What the leader does about a problem, besides showing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// Nothing.
+    Warning,
+    /// Transitions that move slots to or from the node wait before the switch.
+    Blocked,
+    /// It counts as missed heartbeats, and transitions that give the node slots wait.
+    Down,
+}
+
+/// A problem of a node's store or of the service behind it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// Its effect.
+    pub severity: Severity,
+    /// The cause, for operators.
+    pub message: String,
+}
+
+/// Each node's problem and the time at which it got its severity. Reconnecting resets neither.
+pub(super) type Problems = BTreeMap<NodeId, (Problem, u64)>;
+
+impl Reports {
+    /// Replaces a node's problem. Call it before taking in the message that carried it.
+    pub fn set_problem(&mut self, node: &NodeId, problem: Option<Problem>, now_ms: u64) {
+        let before = self.problems.remove(node);
+        if let Some(problem) = problem {
+            let same = before.filter(|(before, _)| before.severity == problem.severity);
+            let since_ms = same.map_or(now_ms, |(_, since_ms)| since_ms);
+            self.problems.insert(node.clone(), (problem, since_ms));
+        }
+    }
+
+    /// The problem of a connected node.
+    #[must_use]
+    pub fn problem(&self, node: &NodeId) -> Option<&Problem> {
+        self.node(node).filter(|report| report.linked)?;
+        self.problems.get(node).map(|(problem, _)| problem)
+    }
+
+    /// How long a node has reported that its store is down, in ms.
+    pub(super) fn store_down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
+        let (problem, since_ms) = self.problems.get(node)?;
+        (problem.severity == Severity::Down).then(|| now_ms.saturating_sub(*since_ms))
+    }
+
+    /// The problems that keep a transition from advancing. O(problems x moving slots x rf).
+    pub(super) fn blocking_problems<'a>(
+        &'a self,
+        ring: &'a RingState,
+        transition: &'a TransitionState,
+    ) -> impl Iterator<Item = (&'a NodeId, &'a Problem)> {
+        let problems = self
+            .problems
+            .iter()
+            .map(|(node, (problem, _))| (node, problem));
+        problems.filter(move |(node, problem)| {
+            let member = ring.members.get(*node).filter(|_| !ring.buried(node));
+            transition.step < Step::Switched
+                && member.is_some_and(|member| blocks(ring, transition, member, problem.severity))
+        })
+    }
+}
+
+fn blocks(
+    ring: &RingState,
+    transition: &TransitionState,
+    member: &Member,
+    severity: Severity,
+) -> bool {
+    let mut roles = transition.target.iter().map(|(slot, new)| {
+        let old = ring.slots.list(*slot);
+        (old.contains(&member.handle), new.contains(&member.handle))
+    });
+    match severity {
+        Severity::Warning => false,
+        Severity::Blocked => roles.any(|(before, after)| before || after),
+        Severity::Down => roles.any(|(before, after)| !before && after),
+    }
+}

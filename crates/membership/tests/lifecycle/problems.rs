@@ -1,0 +1,92 @@
+//! What the leader does about the problems that agents report.
+
+use annulus_membership::{
+    WarmUp,
+    reports::{Problem, Severity},
+    waiting_for,
+};
+use annulus_ring::{Availability, FeatureLevel, NodeId, Step};
+
+use crate::support::World;
+
+fn cache() -> World {
+    let config = World::cache(4, 1, WarmUp::Time { time_ms: 5_000 });
+    let mut world = World::at_level(FeatureLevel(2), config);
+    for node in ["a", "b", "c"] {
+        world.agent(node, "z", 100);
+    }
+    world.found(&["a", "b"], true).unwrap();
+    world.run_to_rest();
+    world
+}
+
+fn report(world: &mut World, node: &str, severity: Option<Severity>) {
+    let problem = severity.map(|severity| Problem {
+        severity,
+        message: "no RESTORE".to_owned(),
+    });
+    world
+        .reports
+        .set_problem(&NodeId::new(node).unwrap(), problem, world.now_ms);
+}
+
+fn run(world: &mut World, seconds: u64) {
+    for _ in 0..seconds {
+        world.now_ms += 1_000;
+        world.nodes_act();
+        world.leader_acts();
+    }
+}
+
+#[test]
+fn a_blocking_problem_outlasts_the_warm_up_and_a_warning_does_not_block() {
+    for (node, severity) in [
+        ("a", Severity::Blocked),
+        ("c", Severity::Blocked),
+        ("c", Severity::Down),
+    ] {
+        let mut world = cache();
+        world.join("c").unwrap();
+        world.run_until("the warm-up", |world| world.step() == Some(Step::Copying));
+        report(&mut world, node, Some(severity));
+        run(&mut world, 30);
+        assert_eq!(world.step(), Some(Step::Copying));
+        let waits = waiting_for(
+            &world.state,
+            world.ring_state(),
+            &world.reports,
+            world.now_ms,
+        );
+        assert!(
+            waits.contains(&format!("node {node}: no RESTORE")),
+            "{waits:?}"
+        );
+        report(&mut world, node, Some(Severity::Warning));
+        run(&mut world, 60);
+        assert!(world.owns(&NodeId::new("c").unwrap()));
+    }
+}
+
+#[test]
+fn a_node_is_down_while_its_store_is_down_despite_heartbeats() {
+    let mut world = cache();
+    let mut after = |severity, seconds| {
+        report(&mut world, "a", severity);
+        run(&mut world, seconds);
+        world.ring_state().members[&NodeId::new("a").unwrap()].availability
+    };
+    assert_eq!(after(Some(Severity::Down), 8), Availability::Up);
+    assert_eq!(after(Some(Severity::Down), 4), Availability::Down);
+    assert_eq!(after(Some(Severity::Down), 60), Availability::Down);
+    assert_eq!(after(None, 20), Availability::Down);
+    assert_eq!(after(None, 20), Availability::Up);
+}
+
+#[test]
+fn a_node_whose_store_is_down_can_be_drained() {
+    let mut world = cache();
+    report(&mut world, "a", Some(Severity::Down));
+    world.drain("a").unwrap();
+    run(&mut world, 60);
+    assert_eq!(world.ring_state().members.len(), 1);
+}
