@@ -8,6 +8,9 @@ export interface EpochRef {
   readonly checksum: string;
 }
 
+/** Strings are encoded as UTF-8. */
+export type Key = string | Uint8Array;
+
 export type MemberState = 'joining' | 'copying' | 'catching_up' | 'active' | 'draining' | 'removed';
 
 /** A node as a snapshot lists it. */
@@ -20,6 +23,8 @@ export interface Member {
   readonly weight: number;
   /** host:port */
   readonly endpoint: string;
+  /** host:port of the service behind this member, such as its Redis server, if it has published one. */
+  readonly service: string | null;
   readonly state: MemberState;
   /** False: to be tried last. */
   readonly up: boolean;
@@ -58,6 +63,8 @@ export interface Snapshot {
   readonly createdAtMs: bigint;
   readonly placementVersion: number;
   readonly hash: string;
+  /** Whether only a key's `{tag}` is hashed, if it has one. */
+  readonly hashTags: boolean;
   readonly seed: bigint;
   readonly replication: Replication;
   /** k: 2^k slots. */
@@ -75,6 +82,12 @@ export interface Lookup {
   readonly nodes: readonly Member[];
   /** The same nodes, those marked down last. */
   readonly toTry: readonly Member[];
+  /** The same as `nodes`. */
+  readonly readSet: readonly Member[];
+  /** The members that must receive writes: the old replicas, then any incoming ones. O(log moving slots). */
+  readonly writeSet: readonly Member[];
+  /** Whether the read set has fewer than rf members. Members that are marked down still count. */
+  readonly underReplicated: boolean;
   readonly owner: Member;
   readonly generation: bigint;
   readonly epoch: bigint;
@@ -113,11 +126,13 @@ export interface Table {
    * The token at which the walk for `key` starts; null if the ring has no tokens.
    * Throws as `lookup` and `placement` do. O(members x log tokens).
    */
-  tokenOf(key: Uint8Array): Token | null;
+  tokenOf(key: Key): Token | null;
   /** The read set of a slot, owner first; empty where nobody owns it. */
   nodesOf(slot: number): readonly Member[];
-  /** Throws `NoOwner`, or `TypeError` for a key that is not bytes. */
-  lookup(key: Uint8Array): Lookup;
+  /** The write set of a slot; see `Lookup.writeSet`. */
+  writeSetOf(slot: number): readonly Member[];
+  /** Throws `NoOwner`, or `TypeError` for an invalid key. */
+  lookup(key: Key): Lookup;
   /** Where keys of this hash live. */
   lookupHash(hash: bigint): Lookup;
 }
@@ -210,16 +225,88 @@ export class Client {
    */
   constructor(endpoints: string | readonly string[], ring: string, options?: ClientOptions);
   /** Where `key` lives: asks nobody, waits for nothing. Throws `NoSnapshot`, `Stale` or `NoOwner`. */
-  lookup(key: Uint8Array): Lookup;
+  lookup(key: Key): Lookup;
   /** What is held, for many lookups at one epoch. Throws `NoSnapshot` or `Stale`. */
   table(): Table;
   status(): Status;
   /** Waits until this epoch (default 1) or a newer one is held; whether it is when the time is over. */
   waitFor(epoch?: number | bigint, timeoutMs?: number): Promise<boolean>;
+  /**
+   * Reports that `table` may be outdated, waits up to `timeoutMs` (default 0), and returns whether a newer
+   * one is held. If none arrives soon, the watch moves to another server, at most once a second.
+   */
+  refresh(table: Table, timeoutMs?: number): Promise<boolean>;
   /** What changes from now on, until the client is closed; several epochs may come as one change. */
   changes(): AsyncGenerator<Change, void, void>;
   /** Ends the watch and every `changes`; lookups go on. */
   close(): Promise<void>;
+}
+
+/** What a request carries, so that a node can check its routing. */
+export interface Stamp {
+  readonly ring: string;
+  readonly generation: bigint;
+  readonly epoch: bigint;
+  /** 1, or 2 when the router follows a node's hint. */
+  readonly hops: number;
+}
+
+/** Where one attempt goes. */
+export interface Target {
+  readonly member: Member;
+  readonly slot: number;
+  readonly stamp: Stamp;
+  /** The stamp and key as `annulus-*` headers. For gRPC, use `Metadata.fromHttp2Headers(headers)`. */
+  readonly headers: Record<string, string>;
+  /** This attempt's share of the deadline. */
+  readonly timeoutMs: number;
+  /** Aborted when the attempt times out. */
+  readonly signal: AbortSignal;
+}
+
+export interface CallOptions {
+  /** For all attempts together. Default 5,000. */
+  timeoutMs?: number;
+  /** `owner` (the default), or `any` member of the read set. */
+  reach?: 'owner' | 'any';
+  /** Whether the request may be sent again after an unknown outcome. Default false. */
+  repeatable?: boolean;
+  /** Default 8. */
+  maxTries?: number;
+}
+
+/** Sends requests over any transport, follows epoch mismatches and fails over between replicas. */
+export class Router {
+  constructor(client: Client, defaults?: CallOptions);
+  /**
+   * Calls `attempt` until it returns. A `CallError` leads to a retry or a `RouteError`; other errors are
+   * rethrown. Waits for the first snapshot, and otherwise throws as `Client.lookup` does.
+   */
+  call<T>(key: Key, attempt: (target: Target) => T | Promise<T>, options?: CallOptions): Promise<T>;
+}
+
+/** `unknown` means that the request may have been executed. Every other kind means that it was not. */
+export type FailureKind = 'stale' | 'behind' | 'sealed' | 'not-owner' | 'unavailable' | 'unknown';
+
+/** Thrown by an attempt to tell the router why it failed. */
+export class CallError extends Error {
+  constructor(kind: FailureKind, details?: { epoch?: bigint | number; owner?: string | null; cause?: unknown });
+  /** The refusal in fetch `Headers` or gRPC `Metadata`, if there is one. */
+  static fromHeaders(headers: { get(name: string): unknown }): CallError | null;
+  readonly kind: FailureKind;
+  /** The node's epoch; 0 if it gave none. */
+  readonly epoch: bigint;
+  /** The owner according to the node. */
+  readonly owner: string | null;
+}
+
+/** The router gave up. `cause` is the last `CallError`. */
+export class RouteError extends Error {
+  /** `unknown` if any attempt may have been executed, otherwise the kind of the last failure. */
+  readonly kind: FailureKind;
+  readonly nodeId: string;
+  readonly epoch: bigint;
+  readonly tries: number;
 }
 
 /** Nothing is held yet: no server answered so far, and there is no file. */

@@ -7,6 +7,8 @@ import { Current } from './current.js';
 import { Outage, parseEndpoints } from './endpoints.js';
 import { Keep, read } from './keep.js';
 import * as messages from './messages.js';
+import { MAX_MS, needMs, withDefaults } from './options.js';
+import { Refresh } from './refresh.js';
 import { Refused } from './refused.js';
 import { Servers } from './servers.js';
 import { endpointIsGood, nameIsGood } from './snapshot.js';
@@ -41,6 +43,8 @@ const MOST_WITHOUT_LEADER = 2;
  */
 /** @type {Farewell} */
 const NONE = { hints: [], retryAfterMs: 0, behind: false };
+/** The client left the stream to look for a newer snapshot. @type {Farewell} */
+const REFRESHING = { ...NONE };
 
 const WATCH = '/annulus.v1.Watch/Watch';
 const REPORT_APPLIED = '/annulus.v1.Watch/ReportApplied';
@@ -93,6 +97,7 @@ export class Client {
   #keep;
   #outage;
   #servers;
+  #refresh = new Refresh();
   #news = new EventEmitter().setMaxListeners(0);
   #closing = new AbortController();
   #watching = Promise.resolve();
@@ -153,7 +158,7 @@ export class Client {
     return table;
   }
 
-  /** Where `key` lives: asks nobody, waits for nothing. @param {Uint8Array} key */
+  /** Where `key` lives: asks nobody, waits for nothing. @param {string | Uint8Array} key */
   lookup(key) {
     return this.table().lookup(key);
   }
@@ -192,6 +197,19 @@ export class Client {
       clearTimeout(timer);
     }
     return this.#has(epoch);
+  }
+
+  /**
+   * Reports that `table` may be outdated, and waits for a newer one. Returns whether one is held.
+   *
+   * @param {import('./table.js').Table} table @param {number} [timeoutMs]
+   */
+  async refresh(table, timeoutMs = 0) {
+    if (timeoutMs !== 0) needMs('timeoutMs', timeoutMs);
+    if (this.#current.table !== table) return true;
+    if (this.#servers.groups().flat().length > 1) this.#refresh.request();
+    if (timeoutMs > 0) await this.#refresh.wait(timeoutMs);
+    return this.#current.table !== table;
   }
 
   /**
@@ -235,6 +253,7 @@ export class Client {
     if (confirmed === null) this.#assumed = performance.now();
     else this.#confirm(confirmed);
     this.#accepted += 1;
+    this.#refresh.satisfy();
     this.#news.emit('news');
   }
 
@@ -309,6 +328,10 @@ export class Client {
         ceiling = base;
         queue = [];
       }
+      if (given === REFRESHING) {
+        ceiling = base;
+        if (queue.length === 0) queue = order().filter((other) => other !== endpoint);
+      }
       // A server that kept us for long without being asked to had a leader.
       const lived = performance.now() - begun >= cap;
       if (lived && !(this.#patient && given.behind)) {
@@ -346,7 +369,12 @@ export class Client {
     const cancel = () => call.cancel();
     this.#closing.signal.addEventListener('abort', cancel);
     const patience = new Patience(Math.min(connectTimeoutMs + (tls ? HANDSHAKE_MS : 0), MAX_MS), cancel);
+    let refreshing = false;
     call.once('metadata', () => {
+      this.#refresh.leaveStream = () => {
+        refreshing = true;
+        cancel();
+      };
       this.#endpoint = endpoint;
       patience.extend(this.#options.silenceMs);
       this.#report(channel, endpoint);
@@ -359,9 +387,11 @@ export class Client {
       }
       throw new Error('ended the stream');
     } catch (error) {
+      if (refreshing) return REFRESHING;
       if (patience.over) throw new Error('was silent for too long', { cause: error });
       throw error;
     } finally {
+      this.#refresh.leaveStream = null;
       patience.stop();
       this.#closing.signal.removeEventListener('abort', cancel);
       call.cancel();
@@ -529,15 +559,6 @@ function shuffled(endpoints) {
 
 // -- what a caller may say --------------------------------------------------------------------------
 
-/** Timers take no more: they would fire at once. */
-const MAX_MS = 2 ** 31 - 1;
-
-function needMs(name, value) {
-  if (typeof value !== 'number' || !(value > 0 && value <= MAX_MS)) {
-    throw new RangeError(`${name}: above 0 and at most ${MAX_MS} ms, not ${value}`);
-  }
-}
-
 function needText(name, value) {
   if (value !== null && typeof value !== 'string') throw new TypeError(`${name}: a string, not ${typeof value}`);
 }
@@ -545,14 +566,7 @@ function needText(name, value) {
 /** The options with their defaults; throws `TypeError` or `RangeError` that names what makes no sense. */
 function checked(endpoints, ring, options) {
   if (!nameIsGood(ring)) throw new TypeError(`${JSON.stringify(ring)} is not a valid ring name`);
-  for (const name of Object.keys(options)) {
-    if (!Object.hasOwn(DEFAULTS, name)) {
-      throw new TypeError(`no option is called ${name}; there are ${Object.keys(DEFAULTS).join(', ')}`);
-    }
-  }
-  // What is undefined was not said.
-  const said = Object.fromEntries(Object.entries(options).filter(([, value]) => value !== undefined));
-  const all = { ...DEFAULTS, ...said };
+  const all = withDefaults(DEFAULTS, options);
   for (const name of ['directory', 'file', 'clusterId', 'name']) needText(name, all[name]);
   if (endpoints.length === 0 && all.file === null) throw new TypeError('neither an endpoint nor a file');
   if (all.clusterId !== null && !/^[0-9a-f]{32}$/.test(all.clusterId)) {

@@ -31,12 +31,14 @@ export const STATES = new Map([
   [6, 'removed'],
 ]);
 export const UP = 1;
+export const WRITING = 2;
+export const COPYING = 3;
 export const SWITCHED = 7;
 /** 8 is the end of a transition and so none of its steps; 9 is the way back from 7. */
 export const STEPS = new Map([
   [1, 'prepared'],
-  [2, 'writing'],
-  [3, 'copying'],
+  [WRITING, 'writing'],
+  [COPYING, 'copying'],
   [4, 'catching_up'],
   [5, 'verified'],
   [6, 'joint'],
@@ -94,6 +96,7 @@ export const MEMBER_SECTION = new Shape('MemberSection', {
   6: one('endpoint', 'text'),
   7: one('state', 'enum'),
   8: one('availability', 'enum'),
+  11: one('service', 'text'),
 });
 
 export const SLOT_SECTION = new Shape('SlotSection', {

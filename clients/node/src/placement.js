@@ -1,6 +1,7 @@
 /** A snapshot's strategy, tokens and buckets. Routing never decodes them. */
 
 import { Refused } from './refused.js';
+import { lowerBound } from './search.js';
 import { Malformed, Shape, list, one } from './wire.js';
 
 /**
@@ -60,16 +61,4 @@ export function nextToken(placement, start) {
     }
   }
   return nearest;
-}
-
-/** @param {readonly bigint[]} sorted @param {bigint} value */
-function lowerBound(sorted, value) {
-  let low = 0;
-  let high = sorted.length;
-  while (low < high) {
-    const middle = (low + high) >>> 1;
-    if (sorted[middle] < value) low = middle + 1;
-    else high = middle;
-  }
-  return low;
 }

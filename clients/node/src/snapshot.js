@@ -174,7 +174,8 @@ function replicationOf({ rf, w, r }) {
 
 /** The value, and the members whose state is unknown to this version. @returns {{ snapshot: Snapshot, strangers: Member[] }} */
 function decode(sections, header) {
-  const { epoch, hash, slotBits, memberCount } = header;
+  const { epoch, slotBits, memberCount } = header;
+  const hash = header.hash.replace(/\+tags$/, '');
   if (header.layout !== messages.LAYOUT_SLOTS) {
     const told = `epoch ${epoch}: layout ${header.layout} is unknown to this version`;
     throw new Refused('unknown_layout', `${told}; upgrade this package`);
@@ -217,6 +218,7 @@ function decode(sections, header) {
     createdAtMs: header.createdAtMs,
     placementVersion: header.placementVersion,
     hash,
+    hashTags: hash !== header.hash,
     seed: header.seed,
     replication,
     slotBits,
@@ -242,6 +244,7 @@ function memberIn(sections, at) {
   need(nameIsGood(found.nodeId), at, 'nodeId is not a valid name');
   need(nameIsGood(found.zone), at, 'zone is not a valid name');
   need(endpointIsGood(found.endpoint), at, 'endpoint is not host:port');
+  need(found.service === '' || endpointIsGood(found.service), at, 'service is not host:port');
   need(found.weight <= MAX_WEIGHT, at, `weight is ${found.weight}`);
   need(found.handle <= NONE, at, `handle is ${found.handle}`);
   need(found.state !== 0, at, 'state is missing');
@@ -254,6 +257,7 @@ function memberIn(sections, at) {
     zone: found.zone,
     weight: found.weight,
     endpoint: found.endpoint,
+    service: found.service || null,
     // A member that joins serves nothing, and so does one whose state is unknown to this version.
     state: state ?? 'joining',
     // What is not known is tried last, which is never wrong.

@@ -1,10 +1,10 @@
 /** A snapshot laid out for lookup: immutable, so one reference is enough to swap it. */
 
-import { types } from 'node:util';
-
 import { hashOf } from './hashes/index.js';
 import { U64, toBigInt } from './hashes/u64.js';
+import { hashTag, toBytes } from './keys.js';
 import { decodePlacement, nextToken } from './placement.js';
+import { readRf, writeHandles } from './sets.js';
 import { openSnapshot, readLists } from './snapshot.js';
 
 /**
@@ -24,7 +24,7 @@ export class NoOwner extends Error {
 export class Lookup {
   #hi;
   #lo;
-  #slotBits;
+  #table;
 
   /** @param {ReadSet} set @param {Table} table @param {number} hi @param {number} lo @param {number} slot */
   constructor(set, table, hi, lo, slot) {
@@ -33,13 +33,25 @@ export class Lookup {
     this.generation = table.place.generation;
     this.epoch = table.place.epoch;
     this.slot = slot;
-    this.#slotBits = table.snapshot.slotBits;
+    this.#table = table;
     this.#hi = hi;
     this.#lo = lo;
   }
 
   get owner() {
     return this.nodes[0];
+  }
+
+  get readSet() {
+    return this.nodes;
+  }
+
+  get writeSet() {
+    return this.#table.writeSetOf(this.slot);
+  }
+
+  get underReplicated() {
+    return this.nodes.length < readRf(this.#table.snapshot);
   }
 
   /** Made when it is asked for: a BigInt costs more than the rest of a lookup. */
@@ -49,7 +61,7 @@ export class Lookup {
 
   /** [start, end], of which the start is not in it: the piece of the circle that the key is in. */
   get range() {
-    const shift = BigInt(64 - this.#slotBits), slot = BigInt(this.slot);
+    const shift = BigInt(64 - this.#table.snapshot.slotBits), slot = BigInt(this.slot);
     return [BigInt.asUintN(64, (slot << shift) - 1n), ((slot + 1n) << shift) - 1n];
   }
 }
@@ -58,6 +70,7 @@ export class Lookup {
 export class Table {
   #hash;
   #shift;
+  #byHandle;
   /** @type {ReadSet[]} */
   #sets;
   /** @type {import('../index.js').Placement | undefined} */
@@ -69,13 +82,14 @@ export class Table {
     this.snapshot = snapshot;
     const { generation, epoch } = snapshot;
     this.place = Object.freeze({ generation, epoch, checksum: message.checksum.toString('hex') });
-    this.#hash = hashOf(snapshot.hash, snapshot.seed);
+    const hash = hashOf(snapshot.hash, snapshot.seed);
+    this.#hash = snapshot.hashTags ? (key) => hash(hashTag(key)) : hash;
     // The slot is the top bits of a hash, at most 20, so of its high word.
     this.#shift = 32 - snapshot.slotBits;
-    const byHandle = new Map(snapshot.members.map((member) => [member.handle, member]));
+    this.#byHandle = new Map(snapshot.members.map((member) => [member.handle, member]));
     const made = new Map();
     this.#sets = readLists(snapshot).map((list) => {
-      if (!made.has(list)) made.set(list, readSet(list.map((handle) => byHandle.get(handle))));
+      if (!made.has(list)) made.set(list, readSet(list.map((handle) => this.#byHandle.get(handle))));
       return made.get(list);
     });
   }
@@ -96,7 +110,7 @@ export class Table {
     return this.#placement;
   }
 
-  /** The token at which the walk for `key` starts; null if the ring has no tokens. @param {Uint8Array} key */
+  /** The token at which the walk for `key` starts; null if the ring has no tokens. @param {string | Uint8Array} key */
   tokenOf(key) {
     return nextToken(this.placement, this.lookup(key).range[1]);
   }
@@ -110,12 +124,14 @@ export class Table {
     return this.#sets[slot].nodes;
   }
 
-  /** Where `key` lives; throws `NoOwner`. A key is bytes as they stand. @param {Uint8Array} key */
+  /** The members that must receive a slot's writes. @param {number} slot */
+  writeSetOf(slot) {
+    return writeHandles(this.snapshot, slot)?.map((handle) => this.#byHandle.get(handle)) ?? this.nodesOf(slot);
+  }
+
+  /** Where `key` lives; throws `NoOwner`. @param {string | Uint8Array} key */
   lookup(key) {
-    if (!types.isUint8Array(key)) {
-      throw new TypeError(`a key is bytes, not ${typeof key}: of text, take Buffer.from(text)`);
-    }
-    return this.#find(this.#hash(key));
+    return this.#find(this.#hash(toBytes(key)));
   }
 
   /** Where keys of this hash live; throws `NoOwner`. @param {bigint} hash */

@@ -100,11 +100,11 @@ test('on disk a snapshot does not become younger', async (t) => {
   assert.ok(client().status().ageMs >= 3_599_000);
 });
 
-test('a key is bytes', async (t) => {
+test('a key is bytes or a string', async (t) => {
   const { keep, first, client } = await setUp(t);
   await keep.store(first);
-  for (const key of ['a', 7, null, undefined, [97], new Uint16Array(1)]) {
-    assert.throws(() => client().lookup(key), /a key is bytes.*Buffer\.from/);
+  for (const key of [7, null, undefined, [97], new Uint16Array(1)]) {
+    assert.throws(() => client().lookup(key), /a key is bytes or a string/);
   }
 });
 

@@ -286,3 +286,16 @@ test('it leaves another cluster and an older history', async (t) => {
   assert.deepEqual(client.status().refused, { cluster: 1 });
   assert.match(client.status().lastError, /outdated generation 0/);
 });
+
+test('a refresh leaves a lagging server for another', async (t) => {
+  const { first, second } = await setUp();
+  const scripts = [[{ full: first }], [{ full: second }]];
+  const servers = [await serve(t, scripts), await serve(t, scripts)];
+  const client = clientOf(t, servers.map(({ endpoint }) => endpoint).join(), { silenceMs: 600_000 });
+  assert.ok(await client.waitFor(7, 10_000));
+  const refreshes = Array.from({ length: 100 }, () => client.refresh(client.table(), 30_000));
+  assert.ok((await Promise.all(refreshes)).every(Boolean));
+  assert.deepEqual(servers.map(({ requests }) => requests.length), [1, 1]);
+  assert.equal(client.status().lastError, null);
+  assert.equal(await client.refresh(client.table(), 1), false);
+});

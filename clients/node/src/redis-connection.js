@@ -1,0 +1,99 @@
+/** One connection to a Redis server, which runs the fence script. */
+
+import { createHash } from 'node:crypto';
+import { readFileSync } from 'node:fs';
+
+import { Redis } from 'ioredis';
+
+import { within } from './deadline.js';
+
+/** @import { Deadline } from './deadline.js' */
+/** @typedef {string | number | Buffer} Argument */
+
+const SCRIPT = readFileSync(new URL('fence.lua', import.meta.url));
+const SHA = createHash('sha1').update(SCRIPT).digest('hex');
+
+export class Connection {
+  #redis;
+  #ready;
+  #options;
+  /** The first connection error. ioredis rejects commands with a generic one. @type {Error | undefined} */
+  #error;
+  /** Commands that have timed out and are still unanswered. */
+  #overdue = 0;
+  #closed = false;
+
+  /** @param {string} address @param {Required<import('../redis.js').RedisCacheOptions>} options */
+  constructor(address, options) {
+    this.#options = options;
+    this.#redis = new Redis({
+      ...options.redis,
+      host: address.replace(/^\[|\]?:[^:]*$/g, ''),
+      port: Number(address.split(':').at(-1)),
+      lazyConnect: true,
+      connectTimeout: options.timeoutMs,
+      disconnectTimeout: 0,
+      enableReadyCheck: false,
+      // A queued or replayed write could overwrite a later one.
+      enableOfflineQueue: false,
+      retryStrategy: null,
+    });
+    this.#redis.on('error', (error) => {
+      this.#error ??= error;
+      // After a failed SELECT, ioredis would carry on in database 0.
+      this.close();
+    });
+    this.#ready = this.#bounded(this.#redis.connect());
+    this.#ready.catch(() => this.close());
+  }
+
+  get closed() {
+    return this.#closed || this.#redis.status === 'end';
+  }
+
+  close() {
+    if (this.closed) return;
+    this.#closed = true;
+    this.#redis.disconnect();
+  }
+
+  /** Runs the script. Nothing is sent after the deadline. @param {Argument[]} args @param {Deadline} deadline */
+  async run(args, deadline) {
+    const reply = this.#ready
+      .then(() => this.#send('evalsha', [SHA, ...args], deadline))
+      .catch((error) => {
+        if (error.message.startsWith('NOSCRIPT')) return this.#send('eval', [SCRIPT, ...args], deadline);
+        throw this.#error ?? error;
+      });
+    // One more millisecond, because a timer can fire just before the deadline.
+    const result = await within(deadline.leftMs + 1, reply, () => new Error('no reply before the deadline'));
+    return /** @type {[status: number, epoch: number, ...results: (Buffer | null)[]]} */ (result);
+  }
+
+  /** @param {string} command @param {Argument[]} args @param {Deadline} deadline */
+  #send(command, args, deadline) {
+    if (deadline.leftMs === 0) throw new Error('the deadline has passed');
+    if (this.#overdue > 0) throw new Error(`no reply for more than ${this.#options.attemptTimeoutMs} ms`);
+    return this.#bounded(this.#redis.callBuffer(command, args));
+  }
+
+  /**
+   * Applies the attempt timeout. The connection then stays open until the caller's deadline has passed,
+   * so that a retry on a new connection cannot overtake the unanswered write.
+   *
+   * @param {Promise<unknown>} reply
+   */
+  #bounded(reply) {
+    const { attemptTimeoutMs, timeoutMs } = this.#options;
+    return within(attemptTimeoutMs, reply, () => {
+      this.#overdue += 1;
+      const timer = setTimeout(() => this.close(), timeoutMs).unref();
+      const settle = () => {
+        this.#overdue -= 1;
+        clearTimeout(timer);
+      };
+      reply.then(settle, settle);
+      return new Error(`no reply within ${attemptTimeoutMs} ms`);
+    });
+  }
+}

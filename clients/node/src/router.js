@@ -1,0 +1,177 @@
+/** Routes requests over the caller's transport. The retry rules follow `crates/ring/src/forward.rs`. */
+
+import { Deadline, within } from './deadline.js';
+import { toBytes } from './keys.js';
+import { needMs, needPositiveInteger, withDefaults } from './options.js';
+
+/** @import { CallOptions, Client, FailureKind, Key, Member, Stamp, Table, Target } from '../index.js' */
+
+/** @type {FailureKind[]} */
+const REFUSALS = ['stale', 'behind', 'sealed', 'not-owner', 'unavailable'];
+/** @type {Required<CallOptions>} */
+const DEFAULTS = { timeoutMs: 5_000, reach: 'owner', repeatable: false, maxTries: 8 };
+const FIRST_PAUSE_MS = 10;
+const MAX_PAUSE_MS = 500;
+const REFRESH_WAIT_MS = 1_000;
+/** How long a member that failed is tried last. */
+const AVOID_MS = 5_000;
+
+export class CallError extends Error {
+  name = 'CallError';
+
+  /** @param {FailureKind} kind @param {{ epoch?: bigint | number, owner?: string | null, cause?: unknown }} [details] */
+  constructor(kind, { epoch = 0n, owner = null, cause } = {}) {
+    if (kind !== 'unknown' && !REFUSALS.includes(kind)) {
+      throw new TypeError(`kind: ${REFUSALS.join(', ')} or unknown, not ${kind}`);
+    }
+    const summary = kind === 'unknown' ? 'outcome unknown' : kind;
+    super(`${summary}${epoch ? ` (the node is at epoch ${epoch})` : ''}${cause ? `: ${cause}` : ''}`, { cause });
+    this.kind = kind;
+    this.epoch = BigInt(epoch);
+    this.owner = owner;
+  }
+
+  /** @param {{ get(name: string): unknown }} headers */
+  static fromHeaders(headers) {
+    const [refused, epoch, owner] = ['refused', 'epoch', 'owner'].map((name) => `${headers.get(`annulus-${name}`) ?? ''}`);
+    if (refused === '') return null;
+    const kind = REFUSALS.find((known) => known === refused) ?? 'unavailable';
+    return new CallError(kind, { epoch: /^\d{1,20}$/.test(epoch) ? BigInt(epoch) : 0n, owner: owner || null });
+  }
+}
+
+export class RouteError extends Error {
+  name = 'RouteError';
+
+  /** @param {CallError} cause @param {{ nodeId: string, epoch: bigint, tries: number, uncertain: boolean }} last */
+  constructor(cause, { nodeId, epoch, tries, uncertain }) {
+    const warning = uncertain ? '; the request may have been executed' : '';
+    super(`attempt ${tries}, to ${nodeId} at epoch ${epoch}, failed: ${cause.message}${warning}`, { cause });
+    this.kind = uncertain ? 'unknown' : cause.kind;
+    this.nodeId = nodeId;
+    this.epoch = epoch;
+    this.tries = tries;
+  }
+}
+
+export class Router {
+  #client;
+  #defaults;
+  /** Until when each node is tried last. @type {Map<string, number>} */
+  #avoided = new Map();
+
+  /** @param {Client} client @param {CallOptions} [defaults] */
+  constructor(client, defaults = {}) {
+    this.#client = client;
+    this.#defaults = checked(DEFAULTS, defaults);
+  }
+
+  /**
+   * @template T
+   * @param {Key} key @param {(target: Target) => T | Promise<T>} attempt @param {CallOptions} [options]
+   * @returns {Promise<T>}
+   */
+  async call(key, attempt, options) {
+    const { timeoutMs, reach, repeatable, maxTries } = options ? checked(this.#defaults, options) : this.#defaults;
+    const bytes = Buffer.from(toBytes(key));
+    const deadline = new Deadline(timeoutMs);
+    await this.#client.waitFor(1, timeoutMs);
+    /** Nodes tried since the last pause or refresh. @type {Set<string>} */
+    const tried = new Set();
+    /** @type {Member | undefined} */
+    let hinted;
+    let awaitedEpoch = 0n;
+    let uncertain = false;
+
+    for (let tries = 1; ; tries++) {
+      const table = this.#client.table();
+      const { owner, toTry, slot, generation, epoch } = table.lookup(bytes);
+      const candidates = hinted ? [hinted] : this.#candidates(reach === 'any' ? toTry : [owner], tried);
+      const [member] = candidates;
+      const stamp = { ring: table.snapshot.ring, generation, epoch, hops: hinted ? 2 : 1 };
+      const share = Math.ceil(deadline.leftMs / (repeatable ? candidates.length : 1));
+      try {
+        const result = await send(attempt, { member, slot, stamp, headers: headersOf(stamp, bytes), timeoutMs: share });
+        this.#avoided.delete(member.nodeId);
+        return result;
+      } catch (error) {
+        if (!(error instanceof CallError)) throw error;
+        const { nodeId } = member;
+        uncertain ||= error.kind === 'unknown';
+        if (['unknown', 'unavailable'].includes(error.kind)) this.#avoided.set(nodeId, performance.now() + AVOID_MS);
+        const last = { nodeId, epoch, tries, uncertain };
+        if (error.epoch > epoch) await this.#client.refresh(table);
+        if ((uncertain && !repeatable) || tries >= maxTries) throw new RouteError(error, last);
+
+        tried.add(nodeId);
+        if (error.epoch > epoch && error.epoch > awaitedEpoch) {
+          const arrived = await this.#client.refresh(table, Math.min(REFRESH_WAIT_MS, deadline.leftMs / 2));
+          if (!arrived) awaitedEpoch = error.epoch;
+        }
+        const refreshed = this.#client.table() !== table;
+        hinted = refreshed || hinted ? undefined : hintOf(error, table, tried);
+        if (refreshed) {
+          tried.clear();
+        } else if (!hinted && (error.kind === 'sealed' || candidates.length === 1)) {
+          tried.clear();
+          const pause = Math.min(FIRST_PAUSE_MS * 2 ** (tries - 1), MAX_PAUSE_MS) * (1 - Math.random() / 2);
+          await this.#client.refresh(table, Math.min(pause, deadline.leftMs));
+        }
+        if (deadline.leftMs === 0) throw new RouteError(error, last);
+      }
+    }
+  }
+
+  /** The untried members, best first. @param {readonly Member[]} members @param {Set<string>} tried */
+  #candidates(members, tried) {
+    const now = performance.now();
+    for (const [nodeId, until] of this.#avoided) if (until <= now) this.#avoided.delete(nodeId);
+    const untried = members.filter(({ nodeId }) => !tried.has(nodeId));
+    const rank = (/** @type {Member} */ { nodeId }) => Number(this.#avoided.has(nodeId));
+    return (untried.length > 0 ? untried : members).toSorted((a, b) => rank(a) - rank(b));
+  }
+}
+
+/**
+ * @template T
+ * @param {(target: Target) => T | Promise<T>} attempt @param {Omit<Target, 'signal'>} target
+ */
+function send(attempt, target) {
+  const controller = new AbortController();
+  return within(target.timeoutMs, attempt({ ...target, signal: controller.signal }), () => {
+    const error = new CallError('unknown', { cause: 'the attempt timed out' });
+    controller.abort(error);
+    return error;
+  });
+}
+
+/**
+ * The owner that a node with a newer epoch has named, if it is an untried member.
+ *
+ * @param {CallError} error @param {Table} table @param {Set<string>} tried
+ */
+function hintOf({ kind, epoch, owner }, { snapshot }, tried) {
+  if (kind !== 'not-owner' || epoch <= snapshot.epoch) return undefined;
+  return snapshot.members.find(({ nodeId }) => nodeId === owner && !tried.has(nodeId));
+}
+
+/** @param {Stamp} stamp @param {Buffer} key */
+function headersOf({ ring, generation, epoch, hops }, key) {
+  return {
+    'annulus-ring': ring,
+    'annulus-generation': `${generation}`,
+    'annulus-epoch': `${epoch}`,
+    'annulus-hops': `${hops}`,
+    'annulus-key-bin': key.toString('base64'),
+  };
+}
+
+/** @param {Required<CallOptions>} defaults @param {CallOptions} options */
+function checked(defaults, options) {
+  const all = withDefaults(defaults, options);
+  needMs('timeoutMs', all.timeoutMs);
+  needPositiveInteger('maxTries', all.maxTries);
+  if (all.reach !== 'owner' && all.reach !== 'any') throw new TypeError(`reach: owner or any, not ${all.reach}`);
+  if (typeof all.repeatable !== 'boolean') throw new TypeError(`repeatable: a boolean, not ${typeof all.repeatable}`);
+  return all;
+}

@@ -1,0 +1,145 @@
+/** The cache helper against real Redis servers, with fences that the tests write in place of agents. */
+
+import assert from 'node:assert/strict';
+import { spawn, spawnSync } from 'node:child_process';
+import { once } from 'node:events';
+import { describe, test } from 'node:test';
+import { inspect } from 'node:util';
+
+import { Redis } from 'ioredis';
+
+import { RedisCache } from '../src/redis.js';
+import { NOBODY, folderOf, freeEndpoints, until } from './common.js';
+import { MOVING, REPLICATED, scriptedClient, tableOf } from './rings.js';
+
+const FENCE = 'annulus:fence';
+const COPY = 'annulus:copy';
+const VALUE = Buffer.from([0, 0xff, 13, 10]);
+const skip = spawnSync('redis-server', ['--version']).error ? 'redis-server is not installed' : false;
+
+async function startRedis(t, address) {
+  const [host, port] = address.split(':');
+  const cwd = await folderOf(t);
+  const server = spawn('redis-server', ['--bind', host, '--port', port, '--save', ''], { cwd, stdio: 'ignore' });
+  const exited = once(server, 'exit');
+  const redis = new Redis({ host, port, retryStrategy: () => 10, maxRetriesPerRequest: 3_000 }).on('error', () => {});
+  t.after(() => {
+    redis.disconnect();
+    server.kill('SIGKILL');
+    return exited;
+  });
+  const [, run] = /run_id:(\w+)/.exec(await redis.info('server'));
+  await redis.hset(FENCE, { run, generation: 1, epoch: 7, down: 0, converting: 0, ...Array(4).fill('7 1') });
+  return Object.assign(redis, { server });
+}
+
+async function fleet(t) {
+  const services = await freeEndpoints(3);
+  const [a, b, c] = await Promise.all(services.map((address) => startRedis(t, address)));
+  function open(options = {}, rings = [{}]) {
+    const cache = new RedisCache(scriptedClient(...rings.map((ring) => tableOf({ services, ...ring }))), options);
+    t.after(() => cache.close());
+    return cache;
+  }
+  return { a, b, c, open, copies: (key) => Promise.all([a, b, c].map((redis) => redis.get(key))) };
+}
+
+describe('RedisCache', { skip }, () => {
+  test('sets, gets and deletes binary values on every replica', async (t) => {
+    const { c, open, copies } = await fleet(t);
+    const cache = open();
+    await cache.set(REPLICATED, new Uint8Array(VALUE), { ttlMs: 600_000 });
+    assert.deepEqual(await cache.get(REPLICATED), VALUE);
+    assert.ok((await c.pttl(REPLICATED)) > 0);
+    await cache.delete(REPLICATED);
+    assert.deepEqual(await copies(REPLICATED), [null, null, null]);
+  });
+
+  test('a large multi-get keeps order, misses and duplicates', async (t) => {
+    const cache = (await fleet(t)).open();
+    const keys = Array.from({ length: 20_000 }, (_, at) => `${at % 40}`);
+    for (const key of keys.slice(0, 20)) await cache.set(key, key);
+    assert.deepEqual(await cache.getMany(keys), keys.map((key) => (Number(key) < 20 ? Buffer.from(key) : null)));
+    assert.deepEqual(await cache.getMany([]), []);
+  });
+
+  test('a lagging client refreshes before it writes or reads a moving slot', async (t) => {
+    const { a, c, open, copies } = await fleet(t);
+    await a.hset(FENCE, { epoch: 8, 3: '8 1' });
+    await open({}, [{}, { epoch: 8n, step: 3 }]).set(MOVING, 'v');
+    assert.deepEqual(await copies(MOVING), ['v', null, 'v']);
+    await c.set(MOVING, VALUE);
+    assert.deepEqual(await open({}, [{}, { epoch: 9n, step: 7 }]).get(MOVING), VALUE);
+    await assert.rejects(open({ timeoutMs: 100 }).get(MOVING), { name: 'CacheError' });
+  });
+
+  test('a write fails unless the incoming replica accepts it', async (t) => {
+    const { c, open } = await fleet(t);
+    await c.del(FENCE);
+    await assert.rejects(open({ timeoutMs: 100 }, [{ step: 3 }]).delete(MOVING), { name: 'CacheError' });
+  });
+
+  test('hits on a moving slot probe the incoming replica', async (t) => {
+    const { a, c, open } = await fleet(t);
+    await Promise.all([a.mset(MOVING, 'v', REPLICATED, 'v'), c.hset(COPY, 3, 1)]);
+    await open({}, [{ step: 3 }]).getMany([MOVING, REPLICATED]);
+    assert.equal(await until(() => c.hget(COPY, 'misses')), '1');
+  });
+
+  test('a down replica is skipped, but a down owner is not', async (t) => {
+    const { a, b, c, open, copies } = await fleet(t);
+    const cache = open({}, [{ down: 'ab' }]);
+    await b.set(REPLICATED, 'old');
+    await cache.set(REPLICATED, 'new');
+    assert.deepEqual(await copies(REPLICATED), ['new', 'old', 'new']);
+    await c.del(FENCE);
+    assert.equal(`${await cache.get(REPLICATED)}`, 'new');
+    await a.del(FENCE);
+    assert.equal(await cache.get(REPLICATED), null);
+  });
+
+  test('reads fail over from a dead or frozen server', async (t) => {
+    const { b, open } = await fleet(t);
+    await open().set(REPLICATED, VALUE);
+    const cache = open({ addresses: { a: NOBODY[0] } });
+    assert.deepEqual(await cache.get(REPLICATED), VALUE);
+    b.server.kill('SIGSTOP');
+    assert.deepEqual(await cache.get(REPLICATED), VALUE);
+    await assert.rejects(cache.get(MOVING), { kind: 'unavailable', message: /ECONNREFUSED/ });
+  });
+
+  test('survives a dropped connection and a flushed script cache', async (t) => {
+    const { a, open } = await fleet(t);
+    const cache = open();
+    await cache.set(MOVING, 'old');
+    await Promise.all([a.client('KILL', 'TYPE', 'normal'), a.script('FLUSH')]);
+    await cache.set(MOVING, VALUE);
+    assert.deepEqual(await cache.get(MOVING), VALUE);
+  });
+
+  test('reports permanent errors without the password', async (t) => {
+    const { a, open } = await fleet(t);
+    await assert.rejects(open({ redis: { db: 99 } }).get(MOVING), { kind: 'failed', message: /DB index/ });
+    await a.config('SET', 'requirepass', 'right', 'maxmemory', '1');
+    await assert.rejects(open().get(MOVING), { kind: 'failed', message: /NOAUTH/ });
+    await assert.rejects(open({ redis: { password: 'right' } }).set(MOVING, 'v'), { kind: 'failed', message: /OOM/ });
+    const error = await open({ redis: { password: 'mistyped' } }).get(MOVING).catch((thrown) => thrown);
+    assert.match(error.message, /WRONGPASS/);
+    assert.doesNotMatch(inspect(error, { depth: null }), /mistyped/);
+  });
+});
+
+test('the cache rejects bad input before it connects', async () => {
+  const client = scriptedClient(tableOf());
+  assert.throws(() => new RedisCache(client, { redis: { keyPrefix: 'p' } }), /keyPrefix/);
+  assert.throws(() => new RedisCache(client, { addresses: { a: 'no-port' } }), /host:port/);
+  const cache = new RedisCache(client);
+  await assert.rejects(cache.delete(FENCE), /reserved/);
+  await assert.rejects(cache.set('k', 1), /a value is/);
+  await assert.rejects(cache.set('k', 'v', 60), /an object/);
+  await assert.rejects(cache.set('k', 'v', { ttlMs: 0 }), /ttlMs/);
+  await assert.rejects(cache.getMany('k'), /an array/);
+  await assert.rejects(cache.get('k'), /no service address/);
+  cache.close();
+  await assert.rejects(cache.get('k'), /closed/);
+});

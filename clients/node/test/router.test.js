@@ -1,0 +1,74 @@
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+
+import { Metadata } from '@grpc/grpc-js';
+
+import { CallError, Router } from '../src/index.js';
+import { REPLICATED, scriptedClient, tableOf } from './rings.js';
+
+const routerOf = (options, tables = [tableOf()]) => new Router(scriptedClient(...tables), options);
+
+/** Fails with each error in turn, then returns "node epoch hops" of every attempt. */
+function trace(router, ...errors) {
+  const seen = [];
+  return router.call(REPLICATED, ({ member, stamp }) => {
+    seen.push(`${member.nodeId} ${stamp.epoch} ${stamp.hops}`);
+    if (errors.length > 0) throw errors.shift();
+    return seen;
+  });
+}
+
+test('a mismatch is retried at the newer epoch', async () => {
+  const router = routerOf({}, [tableOf(), tableOf({ epoch: 8n })]);
+  assert.deepEqual(await trace(router, new CallError('stale', { epoch: 8 })), ['a 7 1', 'a 8 1']);
+});
+
+test('without a newer snapshot, a hint is followed for one hop and only to a member', async () => {
+  const hints = ['b', 'c', 'stranger'].map((owner) => new CallError('not-owner', { epoch: 8, owner }));
+  assert.deepEqual(await trace(routerOf(), ...hints), ['a 7 1', 'b 7 2', 'a 7 1', 'a 7 1']);
+});
+
+test('down and recently failed replicas are tried last', async () => {
+  const router = routerOf({ reach: 'any' }, [tableOf({ down: 'a' })]);
+  assert.deepEqual(await trace(router, new CallError('unavailable')), ['b 7 1', 'c 7 1']);
+  assert.deepEqual(await trace(router), ['c 7 1']);
+});
+
+test('a hanging replica is aborted in time to try the next', async () => {
+  const signals = [];
+  const router = routerOf({ reach: 'any', repeatable: true, timeoutMs: 3_000 });
+  const answer = await router.call(REPLICATED, ({ member, signal }) => {
+    signals.push(signal);
+    return member.nodeId === 'a' ? new Promise(() => {}) : member.nodeId;
+  });
+  assert.deepEqual([answer, ...signals.map(({ aborted }) => aborted)], ['b', true, false]);
+});
+
+test('an unknown outcome is retried only if repeatable, and always reported', async () => {
+  const errors = [new CallError('unknown'), new CallError('sealed')];
+  await assert.rejects(trace(routerOf(), ...errors), { name: 'RouteError', kind: 'unknown', tries: 1 });
+  await assert.rejects(trace(routerOf({ repeatable: true, maxTries: 2 }), ...errors), { kind: 'unknown', tries: 2 });
+});
+
+test('the deadline and application errors end a call', async () => {
+  const sealed = () => Promise.reject(new CallError('sealed'));
+  await assert.rejects(routerOf({ maxTries: 1e9 }).call('k', sealed, { timeoutMs: 30 }), { kind: 'sealed' });
+  await assert.rejects(trace(routerOf(), new SyntaxError()), SyntaxError);
+});
+
+test('stamps and refusals convert to and from headers', async () => {
+  const sent = await routerOf().call('k', ({ headers }) => Metadata.fromHttp2Headers(headers));
+  assert.deepEqual([sent.get('annulus-epoch'), sent.get('annulus-key-bin')], [['7'], [Buffer.from('k')]]);
+  assert.equal(CallError.fromHeaders(sent), null);
+  const refusal = { 'annulus-refused': 'not-owner', 'annulus-epoch': '9', 'annulus-owner': 'b' };
+  for (const headers of [new Headers(refusal), Metadata.fromHttp2Headers(refusal)]) {
+    const { kind, epoch, owner } = CallError.fromHeaders(headers);
+    assert.deepEqual([kind, epoch, owner], ['not-owner', 9n, 'b']);
+  }
+});
+
+test('bad router options are named', () => {
+  for (const [name, value] of Object.entries({ reach: 'all', timeoutMs: NaN, maxTries: 0, repeatable: 'no', typo: 1 })) {
+    assert.throws(() => routerOf({ [name]: value }), new RegExp(name));
+  }
+});
