@@ -2,9 +2,8 @@
 
 use std::{net::SocketAddr, path::PathBuf};
 
-use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig};
+use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig, RedisNodeOptions};
 use annulus_ring::{NodeId, RingName, Zone};
-use annulus_security::Limits;
 use clap::{Args, Subcommand};
 use tokio::net::TcpListener;
 
@@ -47,8 +46,8 @@ pub struct RedisServeArgs {
     /// Weight relative to other nodes
     #[arg(long, default_value_t = DEFAULT_WEIGHT)]
     pub weight: u32,
-    /// Redis server as HOST:PORT or a redis:// URL. Pass a password through the environment,
-    /// because other users can see the command line
+    /// Redis server as HOST:PORT or a redis:// or rediss:// URL. Pass a password through the
+    /// environment, because other users can see the command line
     #[arg(
         long,
         env = "ANNULUS_REDIS_SERVER",
@@ -57,6 +56,19 @@ pub struct RedisServeArgs {
         default_value = "127.0.0.1:6379"
     )]
     pub server: String,
+    /// CA certificates for a rediss:// server [default: the system's]
+    #[arg(long, value_name = "FILE")]
+    pub server_ca: Option<PathBuf>,
+    /// Client certificate for a rediss:// server
+    #[arg(long, value_name = "FILE", requires = "server_key")]
+    pub server_cert: Option<PathBuf>,
+    /// Private key of --server-cert
+    #[arg(long, value_name = "FILE", requires = "server_cert")]
+    pub server_key: Option<PathBuf>,
+    /// Redis address published to clients [default: that of --server, with the advertised host in
+    /// place of a loopback host]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub service: Option<String>,
     /// Address to listen on for transfers between agents; clients connect to Redis directly
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     pub listen: SocketAddr,
@@ -116,7 +128,15 @@ async fn serve(global: &Global, args: RedisServeArgs) -> Result {
         control: values::endpoints(&global.endpoints, "--endpoints")?,
         copy_limits: args.copying.or(CopyLimits::default()),
     };
-    let node = RedisNode::start_secure(config, tls, Limits::default())
+    let mut options = RedisNodeOptions::default();
+    options.tls = tls;
+    options.server_tls.ca = args.server_ca;
+    options.server_tls.identity = args.server_cert.zip(args.server_key);
+    options.service = args
+        .service
+        .map(|text| values::endpoint(&text, "--service"))
+        .transpose()?;
+    let node = RedisNode::start_with(config, options)
         .await
         .map_err(super::cannot_start)?;
     if let Some(listener) = metrics {

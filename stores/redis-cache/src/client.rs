@@ -1,12 +1,28 @@
 //! A client of the fleet: reads at the owner, writes and invalidations wherever a key may be read.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use annulus_client::{Client, LookupError};
-use annulus_ring::{Handle, Lookup, NodeId, Slot, Step};
+use annulus_ring::{Availability, Endpoint, Epoch, Handle, Lookup, Member, NodeId, Step};
+use annulus_util::Backoff;
 use bytes::Bytes;
 
-use crate::server::{Server, ServerError};
+use crate::{
+    request::{Dumped, Rejected, Write},
+    server::{OWN_PREFIX, Server, ServerError},
+    tls::RedisTls,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// Keys in one request.
+const BATCH: usize = 500;
+/// Stands for a node's service address in a URL.
+const SERVICE: &str = "{service}";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -15,7 +31,7 @@ pub enum CacheError {
     /// The ring has no snapshot yet, or the key's range no owner.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// The ring names a node of which no server address was given.
+    /// The node publishes no service address, and none was given.
     #[error("no server address is configured for node {node}; add one")]
     UnknownServer {
         /// Which.
@@ -35,147 +51,338 @@ pub enum CacheError {
         /// Why one did not.
         source: ServerError,
     },
+    /// A server requires a newer snapshot, and none arrived in time.
+    #[error(
+        "node {node} rejected epoch {epoch} as outdated; check the connection to the control plane"
+    )]
+    Stale {
+        /// The server's node.
+        node: NodeId,
+        /// The client's epoch.
+        epoch: Epoch,
+    },
+    /// A server's agent did not open the slot in time.
+    #[error(
+        "the Redis server of node {node} does not serve the slot yet; check that its agent is running and up to date"
+    )]
+    Unready {
+        /// The server's node.
+        node: NodeId,
+    },
+    /// The key starts with `annulus:`.
+    #[error("keys that start with \"annulus:\" are reserved")]
+    ReservedKey,
+    /// The URL given to [`CacheClient::with_url`] lacks the placeholder.
+    #[error("the URL must contain {SERVICE}, as in rediss://user:password@{SERVICE}")]
+    NoPlaceholder,
 }
 
-/// Routes keys of one cache ring to Redis-protocol servers. Calls block.
-#[derive(Debug)]
+/// Routes keys of one cache ring to Redis-protocol servers, and checks their fences.
+///
+/// Calls block, and may wait for `ring` to receive a snapshot. In async code, use `spawn_blocking`.
 pub struct CacheClient {
     ring: Client,
-    servers: BTreeMap<NodeId, Server>,
+    servers: BTreeMap<NodeId, Arc<Server>>,
+    published: Mutex<BTreeMap<Endpoint, Arc<Server>>>,
+    /// May hold a password.
+    url: String,
+    tls: RedisTls,
+    timeout: Duration,
+}
+
+impl std::fmt::Debug for CacheClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CacheClient")
+            .field("ring", &self.ring)
+            .field("servers", &self.servers)
+            .finish_non_exhaustive()
+    }
 }
 
 impl CacheClient {
-    /// A client over the ring's router and the address (`host:port` or URL) of each node's server.
+    /// A client that uses the ring's service addresses. `servers` overrides them with a `host:port`
+    /// or URL per node, and may be empty.
     ///
     /// # Errors
-    /// [`CacheError::Server`] where an address is none.
+    /// [`CacheError::Server`] if an address is invalid.
     pub fn new(
         ring: Client,
         servers: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Result<Self, CacheError> {
-        let servers = servers
-            .into_iter()
-            .map(|(node, address)| Ok((node, Server::new(&address)?)))
-            .collect::<Result<_, ServerError>>()?;
-        Ok(Self { ring, servers })
-    }
-
-    fn server(&self, lookup: &Lookup, handle: Handle) -> Result<(&NodeId, &Server), CacheError> {
-        let member = lookup.member(handle);
-        let node = &member
-            .expect("a checked snapshot has a member for every handle")
-            .node_id;
-        match self.servers.get_key_value(node) {
-            Some(known) => Ok(known),
-            None => Err(CacheError::UnknownServer { node: node.clone() }),
+        let mut client = Self::with_url(ring, SERVICE, RedisTls::default())?;
+        for (node, address) in servers {
+            let server = Server::new(&address, &client.tls)?;
+            client.servers.insert(node, Arc::new(server));
         }
+        Ok(client)
     }
 
-    /// The value of a key: from its owner, or the next of its list where that does not answer. While
-    /// the key's range is warmed up, an entry that its gainer lacks is given to it.
+    /// A client that puts each service address into `url`, such as `rediss://user:password@{service}`.
     ///
     /// # Errors
-    /// [`CacheError`] but for `Partial`.
+    /// [`CacheError::NoPlaceholder`], or [`CacheError::Server`] if the URL or a file is invalid.
+    pub fn with_url(ring: Client, url: &str, tls: RedisTls) -> Result<Self, CacheError> {
+        if !url.contains(SERVICE) {
+            return Err(CacheError::NoPlaceholder);
+        }
+        // Validates without connecting.
+        Server::new(&url.replace(SERVICE, "service:6379"), &tls)?;
+        Ok(Self {
+            ring,
+            servers: BTreeMap::new(),
+            published: Mutex::default(),
+            url: url.to_owned(),
+            tls,
+            timeout: TIMEOUT,
+        })
+    }
+
+    /// Sets how long a call keeps retrying; the default is 5 s. A network operation that has
+    /// started has its own limit of 5 s.
+    #[must_use]
+    pub fn retry_for(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// The value of a key, from its owner or else the next replica. During a warm-up, a hit is also
+    /// copied to incoming replicas that lack it.
+    ///
+    /// # Errors
+    /// [`CacheError`], except `Partial` and `Unready`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, CacheError> {
-        let route = self.ring.lookup(key)?;
-        let (lookup, slot) = (route.lookup(), route.slot);
-        let mut unreached = None;
-        for handle in route.handles() {
-            let (_, server) = self.server(lookup, *handle)?;
-            match server.get(key) {
-                Ok(found) => {
-                    if found.is_some() {
-                        self.warm(lookup, slot, key, server);
+        Ok(self.get_many(&[key])?.pop().flatten())
+    }
+
+    /// The values of `keys`, in order. Takes one request per replica set and 500 keys.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn get_many(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Bytes>>, CacheError> {
+        let Some(first) = keys.first() else {
+            return Ok(Vec::new());
+        };
+        keys.iter().try_for_each(|key| check_key(key.as_ref()))?;
+        self.retry(first.as_ref(), false, |lookup| {
+            let mut groups: BTreeMap<&[Handle], Vec<usize>> = BTreeMap::new();
+            for (index, key) in keys.iter().enumerate() {
+                groups
+                    .entry(
+                        lookup
+                            .route(key.as_ref())
+                            .map_err(LookupError::from)?
+                            .handles(),
+                    )
+                    .or_default()
+                    .push(index);
+            }
+            let mut values = vec![None; keys.len()];
+            for (replicas, indexes) in groups {
+                for indexes in indexes.chunks(BATCH) {
+                    let keys = Vec::from_iter(indexes.iter().map(|index| keys[*index].as_ref()));
+                    for (index, value) in indexes.iter().zip(self.read(lookup, replicas, &keys)?) {
+                        values[*index] = value.map(Bytes::from);
                     }
-                    return Ok(found);
                 }
-                Err(error) => unreached = Some(error),
             }
-        }
-        match unreached {
-            Some(error) => Err(error.into()),
-            None => Ok(None),
-        }
+            Ok(values)
+        })
     }
 
-    /// Gives an entry to the gainers of its range that lack it: what is read is what should be warm.
-    fn warm(&self, lookup: &Lookup, slot: Slot, key: &[u8], from: &Server) {
-        let sets = lookup.sets(slot);
-        let warms = sets
-            .step
-            .is_some_and(|step| (Step::Copying..Step::Switched).contains(&step));
-        if !warms {
-            return;
-        }
-        for gainer in sets.gainers() {
-            let Ok((node, server)) = self.server(lookup, gainer) else {
-                continue;
-            };
-            let given = server.has(key).and_then(|there| {
-                if there {
-                    return Ok(());
-                }
-                let key = Bytes::copy_from_slice(key);
-                let entry = from.dump(std::slice::from_ref(&key))?.pop().flatten();
-                let entries: Vec<_> = entry
-                    .into_iter()
-                    .map(|entry| (key.clone(), entry))
-                    .collect();
-                server.restore(&entries).map(drop)
-            });
-            if let Err(error) = given {
-                // The reader has its answer; the gainer stays a little colder.
-                tracing::debug!(%error, %node, "cannot write an entry to an incoming replica");
-            }
-        }
-    }
-
-    /// Sets a key wherever it may be read, before and after a switch that runs. Without `ttl` it
-    /// lives until evicted.
+    /// Sets a key on every server that may serve it. Without `ttl` it lives until evicted.
     ///
     /// # Errors
-    /// [`CacheError`].
+    /// [`CacheError`]. Reads may then return either value until a write of the key succeeds.
     pub fn set(&self, key: &[u8], value: &[u8], ttl: Option<Duration>) -> Result<(), CacheError> {
-        self.everywhere(key, |server, _| server.set(key, value, ttl))
+        let ttl_ms = ttl.map_or(0, |ttl| {
+            u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
+        });
+        self.write(key, Write::Set { value, ttl_ms })
     }
 
-    /// Invalidates a key wherever it may be read, before and after a switch that runs; an entry that
-    /// is being copied does not bring it back.
+    /// Deletes a key on every server that may serve it. A running copy does not bring it back.
     ///
     /// # Errors
-    /// [`CacheError`].
+    /// As [`Self::set`].
     pub fn delete(&self, key: &[u8]) -> Result<(), CacheError> {
-        self.everywhere(key, |server, moves| server.delete(key, moves))
+        self.write(key, Write::Delete)
     }
 
-    /// Calls every server of the key's write set, owner first. The closure is told whether the key's
-    /// range moves.
-    fn everywhere(
+    /// Runs `attempt` with the newest snapshot each time. Only a write waits for an unreachable server.
+    fn retry<T>(
         &self,
         key: &[u8],
-        call: impl Fn(&Server, bool) -> Result<(), ServerError>,
-    ) -> Result<(), CacheError> {
-        let route = self.ring.lookup(key)?;
-        let lookup = route.lookup();
-        let sets = lookup.sets(route.slot);
-        let moves = sets.step.is_some();
-        let write_set = sets.write_set();
-        let (mut done, mut missed) = (0, None);
-        for handle in &write_set {
-            let (_, server) = self.server(lookup, *handle)?;
-            match call(server, moves) {
-                Ok(()) => done += 1,
-                Err(source) => missed = Some(source),
+        is_write: bool,
+        attempt: impl Fn(&Lookup) -> Result<T, CacheError>,
+    ) -> Result<T, CacheError> {
+        let (start, mut pauses) = (Instant::now(), Backoff::new(RETRY.0, RETRY.1));
+        loop {
+            let route = self.ring.lookup(key)?;
+            let result = attempt(route.lookup());
+            let again = match &result {
+                Err(CacheError::Stale { .. } | CacheError::Unready { .. }) => true,
+                Err(CacheError::Server(source) | CacheError::Partial { source, .. })
+                    if source.is_transient() =>
+                {
+                    is_write || self.ring.lookup(key)?.epoch() != route.epoch()
+                }
+                _ => return result,
+            };
+            self.ring.refresh(route.epoch());
+            let left = self.timeout.saturating_sub(start.elapsed());
+            if !again || left.is_zero() {
+                return result;
+            }
+            std::thread::sleep(pauses.next_delay().min(left));
+        }
+    }
+
+    fn read(
+        &self,
+        lookup: &Lookup,
+        replicas: &[Handle],
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Vec<u8>>>, CacheError> {
+        let up = replicas.iter().filter(|node| !is_down(lookup, **node));
+        let down_owner = replicas.first().filter(|node| is_down(lookup, **node));
+        let (mut unready, mut failure) = (false, None);
+        for &node in up.chain(down_owner) {
+            let server = self.server(lookup, node)?;
+            match server.at(lookup).get(keys, is_down(lookup, node)) {
+                Ok(values) => {
+                    let hits = keys
+                        .iter()
+                        .zip(&values)
+                        .filter(|(_, value)| value.is_some());
+                    self.warm(lookup, &server, hits.map(|(key, _)| *key));
+                    return Ok(values);
+                }
+                Err(Rejected::Unready) => unready = true,
+                Err(Rejected::Server(error)) if error.is_loading() => unready = true,
+                Err(Rejected::Server(error)) => failure = Some(error),
+                Err(stale) => return Err(explain(lookup, node, stale)),
             }
         }
-        match missed {
-            None => Ok(()),
-            Some(source) if done == 0 => Err(source.into()),
-            Some(source) => Err(CacheError::Partial {
-                done,
-                of: write_set.len(),
-                source,
-            }),
+        if let Some(error) = failure.filter(|_| !unready) {
+            return Err(error.into());
         }
+        self.ring.refresh(lookup.epoch());
+        Ok(vec![None; keys.len()])
+    }
+
+    /// Probes the incoming replicas for keys that were hits, and copies those they lack.
+    fn warm<'a>(&self, lookup: &Lookup, from: &Server, hits: impl Iterator<Item = &'a [u8]>) {
+        let mut incoming: BTreeMap<Handle, Vec<&[u8]>> = BTreeMap::new();
+        for key in hits {
+            let sets = lookup.sets(lookup.slot(key));
+            if sets.step == Some(Step::Copying) {
+                for node in sets.gainers().filter(|node| !is_down(lookup, *node)) {
+                    incoming.entry(node).or_default().push(key);
+                }
+            }
+        }
+        for (node, keys) in incoming {
+            if let Ok(to) = self.server(lookup, node)
+                && let Err(error) = copy_missing(lookup, from, &to, &keys)
+            {
+                tracing::debug!(%error, "cannot write an entry to an incoming replica");
+            }
+        }
+    }
+
+    fn write(&self, key: &[u8], write: Write<'_>) -> Result<(), CacheError> {
+        check_key(key)?;
+        self.retry(key, true, |lookup| {
+            let owner = lookup.route(key).map_err(LookupError::from)?.owner().handle;
+            let mut others = lookup.sets(lookup.slot(key)).write_set();
+            others.retain(|node| *node != owner && !is_down(lookup, *node));
+            let send = |node, order: &str| {
+                let result = self
+                    .server(lookup, node)?
+                    .at(lookup)
+                    .write(key, write, order);
+                result.map_err(|rejected| explain(lookup, node, rejected))
+            };
+            let version = send(owner, if others.is_empty() { "only" } else { "first" })?;
+            let mut errors =
+                Vec::from_iter(others.iter().filter_map(|node| send(*node, &version).err()));
+            let of = others.len() + 1;
+            let done = of - errors.len();
+            match errors.pop() {
+                None => Ok(()),
+                Some(CacheError::Server(source)) => Err(CacheError::Partial { done, of, source }),
+                Some(error) => Err(error),
+            }
+        })
+    }
+
+    fn server(&self, lookup: &Lookup, handle: Handle) -> Result<Arc<Server>, CacheError> {
+        let node = &member(lookup, handle).node_id;
+        if let Some(server) = self.servers.get(node) {
+            return Ok(server.clone());
+        }
+        let Some(address) = lookup.service(node) else {
+            return Err(CacheError::UnknownServer { node: node.clone() });
+        };
+        let mut published = self
+            .published
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(server) = published.get(address) {
+            return Ok(server.clone());
+        }
+        let members = &lookup.snapshot().members;
+        published.retain(|known, _| {
+            members
+                .iter()
+                .any(|member| lookup.service(&member.node_id) == Some(known))
+        });
+        let server = Arc::new(Server::new(
+            &self.url.replace(SERVICE, address.as_str()),
+            &self.tls,
+        )?);
+        published.insert(address.clone(), server.clone());
+        Ok(server)
+    }
+}
+
+fn copy_missing(
+    lookup: &Lookup,
+    from: &Server,
+    to: &Server,
+    keys: &[&[u8]],
+) -> Result<(), Rejected> {
+    for (key, present) in keys.iter().zip(to.at(lookup).probe(keys)?) {
+        if !present && let Some(Dumped::Entry(entry)) = from.at(lookup).dump(&[key])?.pop() {
+            to.at(lookup)
+                .restore(&[(Bytes::copy_from_slice(key), entry)])?;
+        }
+    }
+    Ok(())
+}
+
+fn check_key(key: &[u8]) -> Result<(), CacheError> {
+    match key.starts_with(OWN_PREFIX) {
+        true => Err(CacheError::ReservedKey),
+        false => Ok(()),
+    }
+}
+
+fn member(lookup: &Lookup, handle: Handle) -> &Member {
+    lookup
+        .member(handle)
+        .expect("a checked snapshot has a member for every handle")
+}
+
+fn is_down(lookup: &Lookup, handle: Handle) -> bool {
+    member(lookup, handle).availability == Availability::Down
+}
+
+fn explain(lookup: &Lookup, handle: Handle, rejected: Rejected) -> CacheError {
+    let (node, epoch) = (member(lookup, handle).node_id.clone(), lookup.epoch());
+    match rejected {
+        Rejected::Stale => CacheError::Stale { node, epoch },
+        Rejected::Unready => CacheError::Unready { node },
+        Rejected::Server(error) => error.into(),
     }
 }

@@ -11,19 +11,11 @@
 //!   +--------------+ PTTL +-----------+      +-----------+ TORE +--------------+
 //! ```
 //!
-//! **What a cache promises here.** A moved entry is found at its new owner, with what is left of
-//! its TTL, if the warm-up gave it the time; otherwise it is a miss. An invalidation through
-//! [`CacheClient::delete`] reaches every server that may serve the key, before and after the
-//! switch, and an entry under way does not bring a deleted key back. **What it does not**: there
-//! are no versions, so two writers of one key are ordered by each server for itself; there are no
-//! digests, so nobody compares copies; a client that has not heard of an epoch yet (a second, as a
-//! rule) invalidates under the old one, and what it misses lives as long as its TTL. Entries
-//! without a TTL live until evicted: give them one.
+//! Agents are not in the request path. Each records its slots' epochs inside Redis, and
+//! [`CacheClient`] checks that fence with every request. A read may then miss, but does not return
+//! a value that a successful write replaced. `docs/guides/redis.md` lists the exceptions.
 //!
-//! Clients speak to the servers directly, so the agent cannot refuse them anything:
-//! `serve_when_isolated` has no effect here. One server is one node, database 0 alone; the
-//! prefix `annulus:` of keys is this crate's. The ring is a cache ring of any rf; founded over
-//! a fleet that holds entries already, those that lie elsewhere than the ring says are misses.
+//! Keys that start with `annulus:` are reserved, and `serve_when_isolated` has no effect.
 //!
 //! Read on in [`store`] (what the agent drives), [`node`] (the process beside a server),
 //! [`client`] (reads, writes, invalidations).
@@ -34,12 +26,17 @@ pub mod store;
 
 mod copies;
 mod entry;
+mod fence;
+mod problems;
+mod request;
 mod server;
 #[cfg(test)]
 mod tests;
+mod tls;
 
 pub use annulus_agent::CopyLimits;
 pub use client::{CacheClient, CacheError};
-pub use node::{RedisNode, RedisNodeConfig, StartError};
+pub use node::{RedisNode, RedisNodeConfig, RedisNodeOptions, StartError};
 pub use server::ServerError;
 pub use store::{OpenError, RedisStore};
+pub use tls::RedisTls;

@@ -1,6 +1,13 @@
 //! The process beside one server: an agent, and the service that other nodes copy from.
 
-use std::{fmt, net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, CopyLimits};
 use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
@@ -15,8 +22,9 @@ use tonic::{
 };
 
 use crate::{
-    server::redact,
+    server::{Server, redact},
     store::{OpenError, RedisStore},
+    tls::RedisTls,
 };
 
 /// How long open calls may delay a shutdown.
@@ -44,7 +52,7 @@ pub struct RedisNodeConfig {
     /// How other nodes reach it. Default: the address listened on. Set it where that one is not
     /// reachable from outside, such as behind 0.0.0.0.
     pub advertise: Option<Endpoint>,
-    /// The server beside it: `host:port` or a `redis://` URL.
+    /// The server beside it: `host:port` or a `redis://` or `rediss://` URL.
     pub server: String,
     /// Servers of the control plane; at least one.
     pub control: Vec<Endpoint>,
@@ -67,6 +75,21 @@ impl fmt::Debug for RedisNodeConfig {
             .field("copy_limits", &self.copy_limits)
             .finish()
     }
+}
+
+/// Optional settings for [`RedisNode::start_with`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RedisNodeOptions {
+    /// Protects connections to the control plane and between agents.
+    pub tls: Option<Tls>,
+    /// Apply only with `tls`.
+    pub limits: Limits,
+    /// Certificates for a `rediss://` server.
+    pub server_tls: RedisTls,
+    /// The Redis address published to clients. Default: the server's, with the agent's advertised
+    /// host in place of a loopback host.
+    pub service: Option<Endpoint>,
 }
 
 /// Why a node did not start.
@@ -127,7 +150,7 @@ impl RedisNode {
     /// # Errors
     /// [`StartError`].
     pub async fn start(config: RedisNodeConfig) -> Result<Self, StartError> {
-        Self::start_boxed(config, None, Limits::default()).await
+        Self::start_boxed(config, RedisNodeOptions::default()).await
     }
 
     /// As [`Self::start`]. `tls` protects connections to the control plane and between agents, but
@@ -140,23 +163,37 @@ impl RedisNode {
         tls: Option<Tls>,
         limits: Limits,
     ) -> Result<Self, StartError> {
-        Self::start_boxed(config, tls, limits).await
+        let options = RedisNodeOptions {
+            tls,
+            limits,
+            ..RedisNodeOptions::default()
+        };
+        Self::start_boxed(config, options).await
+    }
+
+    /// As [`Self::start`], with further settings.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start_with(
+        config: RedisNodeConfig,
+        options: RedisNodeOptions,
+    ) -> Result<Self, StartError> {
+        Self::start_boxed(config, options).await
     }
 
     /// Boxed, so that the server is compiled and optimized here rather than in each caller.
     #[inline(never)]
     fn start_boxed(
         config: RedisNodeConfig,
-        tls: Option<Tls>,
-        limits: Limits,
+        options: RedisNodeOptions,
     ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
-        Box::pin(Self::listen(config, tls, limits))
+        Box::pin(Self::listen(config, options))
     }
 
     async fn listen(
         config: RedisNodeConfig,
-        tls: Option<Tls>,
-        limits: Limits,
+        options: RedisNodeOptions,
     ) -> Result<Self, StartError> {
         let listen = |source| StartError::Listen {
             address: config.listen,
@@ -173,6 +210,10 @@ impl RedisNode {
             None => Endpoint::new(address.to_string())
                 .map_err(|source| StartError::Address { address, source })?,
         };
+        let redis = Server::new(&config.server, &options.server_tls).map_err(OpenError::from)?;
+        let service = options
+            .service
+            .or_else(|| default_service(&redis, &endpoint));
         let mut agent = AgentConfig::new(
             config.dir.join("agent"),
             config.ring,
@@ -183,12 +224,12 @@ impl RedisNode {
             config.control,
         );
         agent.copy_limits = config.copy_limits;
-        agent.dial = tls.into();
-        let gate = agent.gate(limits)?;
-        let store = RedisStore::open(&config.dir, &config.server)?;
+        agent.dial = options.tls.into();
+        let gate = agent.gate(options.limits)?;
+        let store = RedisStore::with_server(&config.dir, redis, service)?;
         // A server that is not there would be noticed by the first change otherwise, in its middle.
         let asked = store.clone();
-        let answered = tokio::task::spawn_blocking(move || asked.ask()).await;
+        let answered = tokio::task::spawn_blocking(move || asked.preflight()).await;
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
         let agent = Arc::new(Agent::start_with_gate(
             agent,
@@ -277,12 +318,51 @@ impl RedisNode {
     }
 }
 
+fn default_service(server: &Server, agent: &Endpoint) -> Option<Endpoint> {
+    let is_local = |host: &str| {
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+    };
+    let (host, port) = server.host_and_port()?;
+    let (agent_host, _) = agent.as_str().rsplit_once(':')?;
+    let address = if is_local(host) && !is_local(agent_host) {
+        format!("{agent_host}:{port}")
+    } else if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    };
+    Endpoint::new(address).ok()
+}
+
 async fn readiness(agent_is_ready: bool, store: RedisStore) -> Readiness {
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.ask()).await {
-        tracing::warn!(%error, "the Redis server does not answer");
-        return Err("the Redis server does not answer");
+    if let Ok(Err(_)) = tokio::task::spawn_blocking(move || store.check()).await {
+        return Err("the Redis server is unavailable; see the agent's log");
     }
     agent_is_ready
         .then_some(())
         .ok_or("the agent is not ready; see its log")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_published_address_has_no_password_and_suits_other_hosts() {
+        for (server, agent, expected) in [
+            ("127.0.0.1:6379", "n1.example:1", Some("n1.example:6379")),
+            (
+                "rediss://u:p@r.example",
+                "n1.example:1",
+                Some("r.example:6379"),
+            ),
+            ("[::1]:7", "127.0.0.1:1", Some("[::1]:7")),
+            ("unix:///redis.sock", "n1.example:1", None),
+        ] {
+            let server = Server::new(server, &RedisTls::default()).expect("an address");
+            let service = default_service(&server, &Endpoint::new(agent).expect("an address"));
+            assert_eq!(service.as_ref().map(Endpoint::as_str), expected);
+        }
+    }
 }

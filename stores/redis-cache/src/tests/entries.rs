@@ -1,98 +1,97 @@
 //! Single entries between two servers.
 
-use std::time::Duration;
-
-use bytes::Bytes;
-
-use super::Redis;
-use crate::server::Restored;
-
-const TTL: Duration = Duration::from_secs(600);
+use super::node::copying;
+use crate::request::Restored;
 
 #[test]
 #[ignore = "needs redis-server"]
 fn an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing() {
-    let (one, other) = (Redis::start(), Redis::start());
-    let (from, to) = (one.server(), other.server());
-    from.set(b"short", b"v", Some(TTL)).unwrap();
-    from.set(b"long", b"w", None).unwrap();
-    from.set(b"newer", b"old", None).unwrap();
-    to.set(b"newer", b"new", None).unwrap();
-    let keys = [b"short".as_slice(), b"long", b"newer", b"absent"].map(Bytes::copy_from_slice);
-    let dumped = from.dump(&keys).unwrap();
-    assert_eq!(dumped[3], None);
-    let entries: Vec<_> = keys
-        .iter()
-        .cloned()
-        .zip(dumped)
-        .filter_map(|(key, entry)| Some((key, entry?)))
-        .collect();
-    let restored = to.restore(&entries).unwrap();
-    assert_eq!(
-        restored,
-        Restored {
-            taken: 2,
-            unreadable: 0
-        }
-    );
-    assert_eq!(to.get(b"newer").unwrap().as_deref(), Some(&b"new"[..]));
-    let there = to.dump(&keys).unwrap();
-    let ttl = |at: usize| there[at].as_ref().unwrap().ttl_ms;
-    let whole = u64::try_from(TTL.as_millis()).unwrap();
-    assert!((1..=whole).contains(&ttl(0)), "{} ms left", ttl(0));
-    assert_eq!(ttl(1), 0, "it has no TTL there either");
+    let (from, to, ring) = copying();
+    from.redis.run("SET short v EX 600");
+    from.redis.run("MSET long w newer old");
+    to.redis.run("SET newer new");
+    assert_eq!(from.dump(&ring, "absent"), None);
+    for key in ["short", "long", "newer"] {
+        to.restore(&ring, from.dump(&ring, key).unwrap()).unwrap();
+    }
+    assert_eq!(to.get(&ring, "newer"), "new");
+    assert!((1..=600_000).contains(&to.redis.query::<i64>("PTTL short")));
+    assert_eq!(to.redis.query::<i64>("PTTL long"), -1);
 }
 
 #[test]
 #[ignore = "needs redis-server"]
 fn a_deleted_key_is_not_brought_back_by_an_entry_under_way() {
-    let (one, other) = (Redis::start(), Redis::start());
-    let (from, to) = (one.server(), other.server());
-    let keys = [b"k".as_slice(), b"kept"].map(Bytes::copy_from_slice);
-    for key in &keys {
-        from.set(key, b"v", Some(TTL)).unwrap();
+    let (from, to, ring) = copying();
+    // Each command then plays the part of an eviction.
+    for (key, value, evict, outcome) in [
+        ("deleted", "", "PING", Restored::Superseded),
+        ("evicted", "new", "DEL evicted", Restored::Superseded),
+        ("forgotten", "", "DEL annulus:copy", Restored::Closed),
+    ] {
+        from.redis.run(&format!("SET {key} old"));
+        let in_flight = from.dump(&ring, key).unwrap();
+        let version = from.write(&ring, key, value, "first").unwrap();
+        to.write(&ring, key, value, &version).unwrap();
+        to.redis.run(evict);
+        assert_eq!(to.restore(&ring, in_flight).unwrap(), outcome);
+        assert_eq!(to.get(&ring, key), "miss");
     }
-    let dumped = from.dump(&keys).unwrap();
-    // The invalidation reaches both before the entry arrives.
-    for server in [&from, &to] {
-        server.delete(b"k", true).unwrap();
-    }
-    let entries: Vec<_> = keys
-        .iter()
-        .cloned()
-        .zip(dumped.into_iter().flatten())
-        .collect();
-    assert_eq!(to.restore(&entries).unwrap().taken, 1);
-    assert_eq!(to.get(b"k").unwrap(), None);
-    assert!(to.get(b"kept").unwrap().is_some());
-    // What is written since is served, and the marks are no keys of anybody.
-    to.set(b"k", b"again", None).unwrap();
-    assert_eq!(to.get(b"k").unwrap().as_deref(), Some(&b"again"[..]));
-    let mut seen = Vec::new();
-    to.scan(|key| seen.push(key)).unwrap();
-    seen.sort();
-    assert_eq!(seen, keys);
 }
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_entry_that_a_server_cannot_read_is_a_miss() {
-    let redis = Redis::start();
-    let server = redis.server();
-    let dump = Bytes::from_static(b"written by a version to come");
-    let entry = crate::entry::Entry { ttl_ms: 0, dump };
-    let restored = server
-        .restore(&[(Bytes::from_static(b"k"), entry)])
-        .unwrap();
+fn an_entry_that_a_server_cannot_read_is_an_error() {
+    let (from, to, ring) = copying();
+    from.redis.run("SET k v");
+    let mut entry = from.dump(&ring, "k").unwrap();
+    entry.1.dump = "written by a newer version".into();
+    let error = to.restore(&ring, entry).unwrap_err().to_string();
+    assert!(error.contains("payload version"), "{error}");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn restores_leave_memory_for_clients() {
+    let (from, to, ring) = copying();
+    to.redis.run("CONFIG SET maxmemory 8mb");
+    from.redis.run("SETRANGE k 1000000 x");
+    let (_, entry) = from.dump(&ring, "k").unwrap();
+    let entries = Vec::from_iter((0..40).map(|n| (n.to_string().into(), entry.clone())));
+    let outcomes = to.server.at(&ring.lookup).restore(&entries).unwrap();
     assert_eq!(
-        restored,
-        Restored {
-            taken: 0,
-            unreadable: 1
-        }
+        (outcomes[0], outcomes[39]),
+        (Restored::Stored, Restored::Full)
     );
-    assert_eq!(server.get(b"k").unwrap(), None);
-    // Moving entries counts as no lookup, or it would pass for a cold gainer.
-    let (hits, misses) = server.lookups().unwrap();
-    assert_eq!((hits, misses), (0, 1), "the GET above alone");
+    to.redis.run("SET client value");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_full_server_still_invalidates_and_adopts_epochs() {
+    let (from, to, ring) = copying();
+    from.redis.run("SET k old");
+    let entry = from.dump(&ring, "k").unwrap();
+    to.restore(&ring, entry.clone()).unwrap();
+    to.redis.run("CONFIG SET maxmemory 1");
+    let version = from.write(&ring, "k", "new", "first").unwrap();
+    to.write(&ring, "k", "new", &version).unwrap();
+    assert_eq!(to.restore(&ring, entry).unwrap(), Restored::Closed);
+    let switched = ring.step(annulus_ring::Step::Switched);
+    to.adopt(&switched);
+    assert_eq!(to.get(&switched, "k"), "miss");
+    let error = to.write(&switched, "k", "v", "first").unwrap_err();
+    assert!(error.to_string().contains("maxmemory"), "{error}");
+    assert_eq!(to.server.preflight().unwrap(), None);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn only_probes_count_toward_the_hit_ratio() {
+    let (_from, to, ring) = copying();
+    to.redis.run("SET k v");
+    to.redis.run("MGET k k k k");
+    let found = to.server.at(&ring.lookup).probe(&[b"k", b"x", b"y"]);
+    assert_eq!(found.unwrap(), [true, false, false]);
+    assert_eq!(to.server.probes().unwrap(), (1, 2));
 }

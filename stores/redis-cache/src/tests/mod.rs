@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 
 mod entries;
+mod fence;
+mod interleavings;
+mod node;
 mod ring;
 mod tls;
 
@@ -12,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::server::Server;
+use crate::{RedisTls, server::Server};
 
 /// Longest wait for anything here.
 const DEADLINE: Duration = Duration::from_secs(90);
@@ -21,46 +24,77 @@ const DEADLINE: Duration = Duration::from_secs(90);
 struct Redis {
     process: Child,
     address: String,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        // It may have ended by itself; nothing of it is kept either way.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.kill();
     }
+}
+
+fn free_port() -> u16 {
+    TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
+}
+
+fn spawn(address: &str, dir: &std::path::Path) -> Child {
+    let (host, port) = address.split_once(':').unwrap();
+    Command::new("redis-server")
+        .args(["--bind", host, "--port", port, "--save", ""])
+        .current_dir(dir)
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("this test needs redis-server")
 }
 
 impl Redis {
     /// Starts one and waits until it answers.
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let port = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
-        let process = Command::new("redis-server")
-            .args(["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
-            .args(["--port", &port.to_string()])
-            .arg("--dir")
-            .arg(dir.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("this test needs redis-server");
+        let address = format!("127.0.0.1:{}", free_port());
         let redis = Self {
-            process,
-            address: format!("127.0.0.1:{port}"),
-            _dir: dir,
+            process: spawn(&address, dir.path()),
+            address,
+            dir,
         };
-        let server = redis.server();
-        wait_for("redis-server to answer", || server.lookups().is_ok());
+        redis.wait();
         redis
     }
 
+    fn kill(&mut self) {
+        // It may have ended already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+
+    fn restart(&mut self) {
+        self.kill();
+        self.process = spawn(&self.address, self.dir.path());
+        self.wait();
+    }
+
+    fn wait(&self) {
+        wait_for("redis-server to answer", || self.server().probes().is_ok());
+    }
+
     fn server(&self) -> Server {
-        Server::new(&self.address).unwrap()
+        Server::new(&self.address, &RedisTls::default()).unwrap()
+    }
+
+    fn query<T: redis::FromRedisValue>(&self, line: &str) -> T {
+        let mut command = redis::Cmd::new();
+        command.arg(Vec::from_iter(line.split(' ')));
+        self.server()
+            .with("run a command", |connection| command.query(connection))
+            .unwrap()
+    }
+
+    fn run(&self, line: &str) {
+        self.query(line)
     }
 }
 

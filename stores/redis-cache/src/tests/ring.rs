@@ -46,6 +46,56 @@ impl Fleet {
         }
     }
 
+    async fn bootstrap(one: Redis, two: Redis) -> Self {
+        let mut fleet = Self::start().await;
+        let create = v1::CreateRingRequest {
+            ring: RING.to_owned(),
+            slot_bits: 5,
+            rf: 1,
+            w: 1,
+            r: 1,
+            kind: "cache".to_owned(),
+            warm_up: Some(v1::WarmUp {
+                limit_ms: 60_000,
+                hit_ratio_permille: 0,
+            }),
+            ..v1::CreateRingRequest::default()
+        };
+        fleet.admin.create_ring(create).await.unwrap();
+        fleet.node("n1", one).await;
+        fleet.node("n2", two).await;
+        let found = v1::FoundRingRequest {
+            ring: RING.to_owned(),
+            nodes: vec!["n1".to_owned(), "n2".to_owned()],
+            ..v1::FoundRingRequest::default()
+        };
+        fleet.admin.found_ring(found).await.unwrap();
+        fleet
+    }
+
+    async fn join(&mut self, name: &'static str, redis: Redis) {
+        self.node(name, redis).await;
+        let join = v1::JoinNodeRequest {
+            ring: RING.to_owned(),
+            node: name.to_owned(),
+            ..v1::JoinNodeRequest::default()
+        };
+        self.admin.join_node(join).await.unwrap();
+    }
+
+    /// Waits until a node reports a problem that contains `text`, and returns the transition's step.
+    async fn problem(&self, text: &str) -> Option<u32> {
+        let (name, start) = (RingName::new(RING).unwrap(), Instant::now());
+        loop {
+            let ring = self.admin.ring(&name, Read::Linearizable).await.unwrap();
+            if ring.nodes.iter().any(|node| node.problem().contains(text)) {
+                return ring.transition.map(|transition| transition.step);
+            }
+            assert!(start.elapsed() < DEADLINE, "{text}: {ring:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     fn endpoint(&self) -> Endpoint {
         Endpoint::new(self.control.local_addr().to_string()).unwrap()
     }
@@ -145,12 +195,10 @@ fn all_found(
         assert_eq!(value, Some(Bytes::from(format!("value {at}"))), "{key:?}");
         let owner = client.lookup(&key).unwrap().owner().node_id.to_string();
         let (redis, _) = &fleet.nodes[owner.as_str()];
-        let there = redis.server().dump(std::slice::from_ref(&key)).unwrap();
-        let left = there[0].as_ref().map(|entry| entry.ttl_ms);
-        let whole = u64::try_from(TTL.as_millis()).unwrap();
+        let left: i64 = redis.query(&format!("TTL user:{at}"));
         match ttl(at) {
-            Some(_) => assert!(left.is_some_and(|ms| (1..=whole).contains(&ms)), "{left:?}"),
-            None => assert_eq!(left, Some(0), "{key:?} at {owner}"),
+            Some(_) => assert!((1..=3_600).contains(&left), "{left}"),
+            None => assert_eq!(left, -1, "{key:?} at {owner}"),
         }
         *owned.entry(owner).or_default() += 1;
     }
@@ -185,29 +233,7 @@ async fn an_address_that_names_no_machine_is_not_told_to_others() {
 #[ignore = "needs redis-server"]
 async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     let [one, two, three] = std::array::from_fn(|_| Redis::start());
-    let mut fleet = Fleet::start().await;
-    let create = v1::CreateRingRequest {
-        ring: RING.to_owned(),
-        slot_bits: 5,
-        rf: 1,
-        w: 1,
-        r: 1,
-        kind: "cache".to_owned(),
-        warm_up: Some(v1::WarmUp {
-            limit_ms: 60_000,
-            hit_ratio_permille: 0,
-        }),
-        ..v1::CreateRingRequest::default()
-    };
-    fleet.admin.create_ring(create).await.unwrap();
-    fleet.node("n1", one).await;
-    fleet.node("n2", two).await;
-    let found = v1::FoundRingRequest {
-        ring: RING.to_owned(),
-        nodes: vec!["n1".to_owned(), "n2".to_owned()],
-        ..v1::FoundRingRequest::default()
-    };
-    fleet.admin.found_ring(found).await.unwrap();
+    let mut fleet = Fleet::bootstrap(one, two).await;
 
     let client = Client::builder(RING).endpoints([fleet.endpoint()]);
     let client = client.connect_lazy().unwrap();
@@ -237,13 +263,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     let owned = all_found(&fleet, &client, &cache, KEYS);
     assert_eq!(owned.keys().collect::<Vec<_>>(), ["n1", "n2"]);
 
-    fleet.node("n3", three).await;
-    let join = v1::JoinNodeRequest {
-        ring: RING.to_owned(),
-        node: "n3".to_owned(),
-        ..v1::JoinNodeRequest::default()
-    };
-    fleet.admin.join_node(join).await.unwrap();
+    fleet.join("n3", three).await;
     let joined = fleet.at_rest("n3", true).await;
     client
         .wait_newer_than(epoch(&joined), DEADLINE)
@@ -304,6 +324,75 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     // An invalidation holds at whoever owns the key now.
     cache.delete(&key(7)).unwrap();
     assert_eq!(cache.get(&key(7)).unwrap(), None);
+    for (_, (_, node)) in fleet.nodes {
+        node.shutdown().await;
+    }
+    fleet.control.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn status_names_what_blocks_a_join_and_what_it_skipped() {
+    let [one, two, three] = std::array::from_fn(|_| Redis::start());
+    let mut fleet = Fleet::bootstrap(one, two).await;
+    let client = Client::builder(RING)
+        .endpoints([fleet.endpoint()])
+        .connect_lazy()
+        .unwrap();
+    client.ready(DEADLINE).await.unwrap();
+    let cache = CacheClient::new(client.clone(), [])
+        .unwrap()
+        .retry_for(DEADLINE);
+    let keys = Vec::from_iter((0..KEYS).map(key));
+    keys.iter()
+        .for_each(|key| cache.set(key, key, None).unwrap());
+    assert!(cache.delete(b"annulus:fence").is_err());
+
+    three.run("ACL SETUSER default -restore");
+    three.run("CONFIG SET maxmemory 8mb proto-max-bulk-len 1mb");
+    fleet.join("n3", three).await;
+    assert_eq!(fleet.problem("RESTORE").await, Some(1));
+
+    super::wait_for("the transition", || {
+        client.current().unwrap().snapshot().transition.is_some()
+    });
+    let lookup = client.current().unwrap();
+    let moves_from = |node: &'static str| {
+        let lookup = &lookup;
+        (0..).map(|n| format!("big:{n}")).filter(move |key| {
+            let owner = lookup.route(key.as_bytes()).unwrap().owner();
+            owner.node_id.as_str() == node
+                && lookup.sets(lookup.slot(key.as_bytes())).step.is_some()
+        })
+    };
+    fleet.nodes["n1"].0.run("CONFIG SET rdbcompression no");
+    // Too large for a message, for n3's protocol limit, and (once decompressed) for its memory.
+    for (node, nth, mib) in [("n1", 0, 65), ("n1", 1, 2), ("n2", 0, 9)] {
+        let key = moves_from(node).nth(nth).unwrap();
+        fleet.nodes[node]
+            .0
+            .run(&format!("SETRANGE {key} {} x", mib << 20));
+    }
+
+    // The preflight passes now, but real entries are still rejected.
+    let n3 = &fleet.nodes["n3"].0;
+    n3.run("ACL SETUSER default +restore resetkeys ~annulus:*");
+    assert_eq!(fleet.problem("cannot restore").await, Some(3));
+    n3.run("ACL SETUSER default allkeys");
+    let joined = fleet.at_rest("n3", true).await;
+    let problem = |index: usize| joined.nodes[index].problem();
+    assert!(problem(0).contains("too large"), "{joined:?}");
+    assert!(
+        problem(2).contains("too large") && problem(2).contains("maxmemory"),
+        "{joined:?}"
+    );
+    assert_eq!(
+        cache.get_many(&keys).unwrap(),
+        Vec::from_iter(keys.into_iter().map(Some))
+    );
+
+    fleet.nodes.get_mut("n3").unwrap().0.kill();
+    fleet.problem("refused").await;
     for (_, (_, node)) in fleet.nodes {
         node.shutdown().await;
     }

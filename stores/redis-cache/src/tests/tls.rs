@@ -1,4 +1,4 @@
-//! The agent's listener with TLS.
+//! TLS on the agent's listener and toward Redis.
 
 use annulus_client::{Channels, Dial};
 use annulus_proto::v1::{IdentifyRequest, peer_client::PeerClient};
@@ -6,7 +6,7 @@ use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
 use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Tls};
 
 use super::Redis;
-use crate::{CopyLimits, RedisNode, RedisNodeConfig};
+use crate::{CopyLimits, RedisNode, RedisNodeConfig, RedisTls, server::Server};
 
 #[tokio::test]
 #[ignore = "needs redis-server"]
@@ -39,4 +39,31 @@ async fn a_secure_agent_serves_only_callers_with_a_certificate() {
     let refused = identify(None).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unauthenticated);
     node.shutdown().await;
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn rediss_verifies_the_server_and_presents_a_certificate() {
+    let (redis, port) = (Redis::start(), super::free_port());
+    let authority = Authority::create(redis.dir.path(), CA_VALIDITY).unwrap();
+    let hosts = ["127.0.0.1".to_owned()];
+    let issued = authority.issue(&"node/n1".parse().unwrap(), &hosts, CERT_VALIDITY);
+    let files = issued.unwrap().write(redis.dir.path(), "n1").unwrap();
+    redis.run("CONFIG SET tls-ca-cert-file ca.crt tls-cert-file n1.crt tls-key-file n1.key");
+    redis.run(&format!("CONFIG SET tls-port {port}"));
+    let connect = |ca, identity| {
+        Server::new(
+            &format!("rediss://127.0.0.1:{port}"),
+            &RedisTls { ca, identity },
+        )?
+        .run_id()
+    };
+    let (ca, identity) = (Some(files.ca), Some((files.cert, files.key)));
+    connect(ca.clone(), identity.clone()).unwrap();
+    assert!(connect(None, identity.clone()).is_err());
+    assert!(connect(ca.clone(), None).is_err());
+    assert!(
+        Server::new(&redis.address, &RedisTls { ca, identity }).is_err(),
+        "certificates need rediss://"
+    );
 }

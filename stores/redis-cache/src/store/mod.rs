@@ -13,24 +13,30 @@ use std::{
 };
 
 use annulus_agent::{
-    Copy, Cut, DigestAt, EpochGuard, Holding, RangeStore, Record, SlotOf, StoreError, Stray,
-    Versions, Watermark,
+    Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
+    StoreError, Stray, Versions, Watermark,
 };
-use annulus_ring::{Epoch, Position, SessionId, Slot};
+use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot, Step};
 use bytes::Bytes;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     copies::{Copies, State},
     entry::Entry,
+    fence::{Fence, FenceError},
+    problems::Problems,
+    request::Rejected,
     server::{Server, ServerError},
+    tls::RedisTls,
 };
+
+mod transfer;
 
 /// How long one pass over the key space answers the cuts of one session. Keys set since are with its
 /// gainers already, as clients write to them too; a shorter time costs more passes.
 const PASS_AGE: Duration = Duration::from_secs(30);
-/// Entries read at once for a cut.
-const CHUNK: usize = 200;
+/// Fewer probes say too little about the hit ratio.
+const MIN_PROBES: u64 = 100;
 
 /// Why a store did not open.
 #[derive(Debug, thiserror::Error)]
@@ -63,8 +69,9 @@ struct Inner {
     /// Of live copies that this node owns: what a cut is stamped with.
     reigns: Mutex<BTreeMap<Slot, Epoch>>,
     pass: Mutex<Option<Arc<Pass>>>,
-    /// The server's (hits, misses) when a session's staging was opened.
-    lookups: Mutex<Option<(SessionId, (u64, u64))>>,
+    fence: Mutex<Fence>,
+    problems: Mutex<Problems>,
+    service: Option<Endpoint>,
 }
 
 /// The keys of one pass over the key space, by slot. Costs each key's bytes and some 40 more.
@@ -82,7 +89,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn failed(error: ServerError) -> StoreError {
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
     StoreError::Backend {
         doing: "query the redis server",
         source: error.into(),
@@ -97,32 +104,79 @@ fn unsynced(error: io::Error) -> StoreError {
 }
 
 impl RedisStore {
-    /// Opens the file of copies in `dir`; `server` is `host:port` or a `redis://` URL, and is
+    /// Opens the file of copies in `dir`; `server` is `host:port` or a URL, and is
     /// connected to at the first call.
     ///
     /// # Errors
     /// [`OpenError`].
     pub fn open(dir: &Path, server: &str) -> Result<Self, OpenError> {
+        Self::with_server(dir, Server::new(server, &RedisTls::default())?, None)
+    }
+
+    pub(crate) fn with_server(
+        dir: &Path,
+        server: Server,
+        service: Option<Endpoint>,
+    ) -> Result<Self, OpenError> {
         let copies = Copies::open(dir).map_err(|source| OpenError::Copies {
             path: dir.display().to_string(),
             source,
         })?;
         let inner = Inner {
-            server: Server::new(server)?,
+            server,
             copies: Mutex::new(copies),
             guard: OnceLock::new(),
             reigns: Mutex::default(),
             pass: Mutex::default(),
-            lookups: Mutex::default(),
+            fence: Mutex::new(Fence::new(dir)),
+            problems: Mutex::default(),
+            service,
         };
         Ok(Self {
             inner: Arc::new(inner),
         })
     }
 
-    /// Whether the server answers. Blocks.
-    pub(crate) fn ask(&self) -> Result<(), ServerError> {
-        self.inner.server.lookups().map(drop)
+    /// Checks that the server is usable, and notes which commands it rejects. Blocks.
+    pub(crate) fn preflight(&self) -> Result<(), ServerError> {
+        self.inner.server.run_id()?;
+        let forbidden = self.inner.server.preflight()?;
+        self.problems().forbidden = forbidden;
+        Ok(())
+    }
+
+    /// Checks the server, updates the node's health and rebuilds a lost fence. Blocks.
+    ///
+    /// [`crate::RedisNode`] does this periodically. A program that starts its own agent must too.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`] if the server is unavailable.
+    pub fn check(&self) -> Result<(), StoreError> {
+        let preflight = self.problems().forbidden.is_some();
+        self.update_fence(preflight, Fence::check)
+    }
+
+    fn update_fence(
+        &self,
+        preflight: bool,
+        update: impl FnOnce(&mut Fence, &Server) -> Result<(), FenceError>,
+    ) -> Result<(), StoreError> {
+        let mut fence = lock(&self.inner.fence);
+        let mut result = update(&mut fence, &self.inner.server);
+        if preflight && result.is_ok() {
+            result = self.preflight().map_err(FenceError::from);
+        }
+        self.problems()
+            .set_down(result.as_ref().err().map(ToString::to_string));
+        result.map_err(failed)
+    }
+
+    fn problems(&self) -> MutexGuard<'_, Problems> {
+        lock(&self.inner.problems)
+    }
+
+    fn view(&self) -> Option<Arc<NodeView>> {
+        self.inner.guard.get().map(EpochGuard::view)
     }
 
     /// Tells the store by which ring keys belong to slots. Once, right after the agent's start:
@@ -154,7 +208,7 @@ impl RedisStore {
     fn pass(&self) -> Result<Arc<Pass>, StoreError> {
         // Held while it runs: whoever comes meanwhile wants the same.
         let mut kept = lock(&self.inner.pass);
-        let view = self.inner.guard.get().map(EpochGuard::view);
+        let view = self.view();
         let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
         let session = view.as_ref().and_then(|view| view.session());
         if let Some(pass) = &*kept
@@ -170,7 +224,7 @@ impl RedisStore {
 
     /// One pass over all keys.
     fn scan(&self, session: Option<SessionId>) -> Result<Pass, StoreError> {
-        let view = self.inner.guard.get().map(EpochGuard::view);
+        let view = self.view();
         let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
         let mut keys: HashMap<Slot, Vec<Bytes>> = HashMap::new();
         let at = Instant::now();
@@ -197,18 +251,17 @@ impl RedisStore {
             let unheld = slots.iter().filter(|slot| copies.of(**slot).is_empty());
             unheld.copied().collect()
         };
-        if orphaned.is_empty() {
+        self.delete_entries(&orphaned)
+    }
+
+    fn delete_entries(&self, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        let Some(view) = self.view().filter(|_| !slots.is_empty()) else {
             return Ok(());
-        }
-        // Not one to cut by: it may be older than the session's first writes at its gainers.
-        let pass = self.scan(None)?;
-        let mut count = 0;
-        for keys in orphaned.iter().filter_map(|slot| pass.keys.get(slot)) {
-            self.inner.server.unlink(keys).map_err(failed)?;
-            count += keys.len();
-        }
+        };
+        let matches = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
+        let count = self.inner.server.purge(matches).map_err(failed)?;
         info!(
-            slots = orphaned.len(),
+            slots = slots.len(),
             count, "deleted the entries of unassigned slots"
         );
         Ok(())
@@ -216,11 +269,30 @@ impl RedisStore {
 }
 
 impl RangeStore for RedisStore {
+    fn service(&self) -> Option<Endpoint> {
+        self.inner.service.clone()
+    }
+
+    fn begin_epoch(&self, view: &NodeView) -> Result<(), StoreError> {
+        self.problems().adopt(view);
+        let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
+        self.update_fence(preflight, |fence, server| fence.adopt(server, view))
+    }
+
+    fn health(&self) -> Health {
+        let copies = self.inner.guard.get().is_some_and(EpochGuard::copies_slots);
+        self.problems().health(copies)
+    }
+
     fn holdings(&self) -> Result<Vec<Holding>, StoreError> {
         Ok(self.copies().holdings())
     }
 
     fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError> {
+        // A slot that restarts empty must not inherit the entries of an aborted transition.
+        let is_staged =
+            |slot: &Slot| matches!(self.copies().of(*slot)[..], [(Copy::Staging(_), _), ..]);
+        self.delete_entries(&slots.iter().copied().filter(is_staged).collect())?;
         self.change(|held| {
             for slot in slots {
                 held.entry((*slot, Copy::Live)).or_default();
@@ -228,8 +300,7 @@ impl RangeStore for RedisStore {
         })
     }
 
-    /// Entries carry no versions, so nothing is told apart: what a deposed owner set lives until it
-    /// is set again, invalidated or runs out, as any old entry of a cache may.
+    /// Entries carry no versions, so there are no divergent records to find.
     fn find(&self, _slot: Slot, _copy: Copy, _key: &[u8]) -> Result<Option<Record>, StoreError> {
         Ok(None)
     }
@@ -266,47 +337,27 @@ impl RangeStore for RedisStore {
         Ok(())
     }
 
-    /// Entries of an older attempt stay: clients write to them and invalidate them as well.
+    /// The fence has already purged the slots. Entries of an older attempt stay, because clients
+    /// keep them current.
     fn open_staging(
         &self,
         session: SessionId,
         attempt: u32,
         slots: &[Slot],
     ) -> Result<(), StoreError> {
-        // What was retained heard of no invalidation since: it must not come back as staged.
-        let stale: Vec<Slot> = {
-            let copies = self.copies();
-            let retained = |slot: &&Slot| {
-                let held = copies.of(**slot);
-                let kept = |one: &(Copy, State)| matches!(one.0, Copy::Retained(_));
-                !held.is_empty() && held.iter().all(kept)
-            };
-            slots.iter().filter(retained).copied().collect()
+        let is_new = |slot: &&Slot| {
+            let held = self.copies().of(**slot);
+            !held
+                .iter()
+                .any(|(copy, _)| matches!(copy, Copy::Staging(of) if *of >= session))
         };
-        self.change(|held| {
-            held.retain(|(slot, _), _| !stale.contains(slot));
-        })?;
-        self.purge(&stale)?;
-        let mut lookups = lock(&self.inner.lookups);
-        if lookups.is_none_or(|(of, _)| of < session) {
-            *lookups = Some((session, self.inner.server.lookups().map_err(failed)?));
+        let slots: BTreeSet<&Slot> = slots.iter().filter(is_new).collect();
+        if slots.is_empty() {
+            return Ok(());
         }
-        drop(lookups);
         self.change(|held| {
+            held.retain(|(slot, copy), _| *copy == Copy::Live || !slots.contains(slot));
             for slot in slots {
-                let staged: Vec<(SessionId, u32)> = held
-                    .iter()
-                    .filter_map(|((of, copy), state)| match copy {
-                        Copy::Staging(session) if of == slot => Some((*session, state.attempt)),
-                        _ => None,
-                    })
-                    .collect();
-                if staged.iter().any(|one| *one >= (session, attempt)) {
-                    continue;
-                }
-                for (older, _) in staged {
-                    held.remove(&(*slot, Copy::Staging(older)));
-                }
                 let complete = false;
                 held.insert((*slot, Copy::Staging(session)), State { attempt, complete });
             }
@@ -318,24 +369,9 @@ impl RangeStore for RedisStore {
         let reign = lock(&self.inner.reigns).get(&slot).copied();
         let position = Position::new(reign.unwrap_or_default(), 0);
         let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
-        let inner = self.inner.clone();
-        let chunks: Vec<Vec<Bytes>> = keys.chunks(CHUNK).map(<[Bytes]>::to_vec).collect();
-        let records = chunks.into_iter().flat_map(move |keys| {
-            let told = match inner.server.dump(&keys) {
-                Ok(entries) => entries,
-                Err(error) => return vec![Err(failed(error))],
-            };
-            let found = keys.into_iter().zip(told);
-            found
-                .filter_map(|(key, entry)| {
-                    Some(Ok(Record {
-                        key,
-                        version: position,
-                        value: Some(entry?.to_bytes()),
-                    }))
-                })
-                .collect()
-        });
+        let lookup = self.view().and_then(|view| view.lookup.clone());
+        let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
+        let records = self.clone().dump(lookup, slot, keys, position);
         Ok(Cut {
             position,
             records: Box::new(records),
@@ -365,12 +401,13 @@ impl RangeStore for RedisStore {
             };
             entries.push((key, entry));
         }
-        let restored = self.inner.server.restore(&entries).map_err(failed)?;
-        if restored.unreadable > 0 {
-            let count = restored.unreadable;
-            warn!(%slot, count, "cannot restore entries from a newer server version, they will be cache misses");
-        }
-        Ok(())
+        // With the next transition's epoch, a late call would pass the fence.
+        let view = self
+            .view()
+            .filter(|view| view.session().map(Copy::Staging) == Some(copy));
+        let lookup = view.and_then(|view| view.lookup.clone());
+        let lookup = lookup.ok_or(StoreError::Missing { slot, copy })?;
+        self.restore(&lookup, slot, entries)
     }
 
     fn mark_complete(
@@ -382,6 +419,7 @@ impl RangeStore for RedisStore {
         let copy = Copy::Staging(session);
         self.must_hold(slot, copy)?;
         self.copies().complete(slot, copy);
+        self.problems().succeed(slot);
         Ok(())
     }
 
@@ -465,14 +503,12 @@ impl RangeStore for RedisStore {
     }
 
     fn hit_permille(&self, session: SessionId) -> Result<Option<u16>, StoreError> {
-        let begun = *lock(&self.inner.lookups);
-        let Some((_, (hits, misses))) = begun.filter(|(of, _)| *of == session) else {
+        if self.view().and_then(|view| view.session()) != Some(session) {
             return Ok(None);
-        };
-        let (hits_now, misses_now) = self.inner.server.lookups().map_err(failed)?;
-        let hits = hits_now.saturating_sub(hits);
-        let lookups = hits + misses_now.saturating_sub(misses);
-        let permille = (hits * 1_000).checked_div(lookups);
+        }
+        let (hits, misses) = self.inner.server.probes().map_err(failed)?;
+        let probes = hits + misses;
+        let permille = (probes >= MIN_PROBES).then(|| hits * 1_000 / probes);
         Ok(permille.and_then(|permille| u16::try_from(permille).ok()))
     }
 }

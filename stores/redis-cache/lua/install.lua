@@ -1,0 +1,19 @@
+-- Updates the fence, unless it has changed since the agent read it.
+-- KEYS: annulus:fence, annulus:copy.
+-- ARGV: the expected revision, then edits as (key index, field, value).
+-- An empty field deletes the key, and an empty value deletes the field.
+if (redis.call('HGET', KEYS[1], 'revision') or '') ~= ARGV[1] then
+  return redis.error_reply('TRYAGAIN the fence changed during the update')
+end
+-- After a deletion, Redis lets a script write even if memory is full.
+redis.call('HDEL', KEYS[1], 'revision')
+for i = 2, #ARGV, 3 do
+  local key, field, value = KEYS[tonumber(ARGV[i])], ARGV[i + 1], ARGV[i + 2]
+  if field == '' then
+    redis.call('UNLINK', key)
+  elseif value == '' then
+    redis.call('HDEL', key, field)
+  else
+    redis.call('HSET', key, field, value)
+  end
+end

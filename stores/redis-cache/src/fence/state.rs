@@ -1,0 +1,177 @@
+//! The contents of a fence, and which slots keep their entries under a new view.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_agent::NodeView;
+use annulus_ring::{Availability, Lookup, Slot, Step};
+
+pub(super) type Fields = BTreeMap<String, String>;
+
+/// A slot that the server serves.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Open {
+    /// The oldest epoch that requests may carry.
+    floor: u64,
+    /// Whether its writes go to other servers too.
+    pub shared: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct State {
+    /// The server's `run_id`.
+    pub run: String,
+    /// The ring and node, for messages and to detect a second agent.
+    pub holder: String,
+    /// The cluster, incarnation and hash. No entry survives a change of these.
+    lineage: String,
+    generation: u64,
+    pub epoch: u64,
+    pub session: u64,
+    bits: u8,
+    down: bool,
+    converting: bool,
+    pub slots: BTreeMap<Slot, Open>,
+}
+
+/// The work that remains after the slots that keep their entries are installed.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub purge: BTreeSet<Slot>,
+    /// Opened after the purge.
+    pub open: BTreeMap<Slot, Open>,
+    /// Opened slots that accept restores.
+    pub copy: Vec<Slot>,
+}
+
+impl State {
+    /// The fence for `view`, without slots.
+    pub(super) fn new(run: String, view: &NodeView, lookup: &Lookup) -> Self {
+        let snapshot = lookup.snapshot();
+        let member = view.own.and_then(|own| lookup.member(own));
+        let incarnation = view.incarnation.map_or(0, |incarnation| incarnation.0);
+        let layout = &snapshot.layout;
+        Self {
+            run,
+            holder: format!("{}/{}", view.ring, view.node),
+            lineage: format!(
+                "{} {incarnation} {} {}",
+                snapshot.cluster_id, layout.hash, layout.seed
+            ),
+            generation: snapshot.generation.0,
+            epoch: snapshot.epoch.0,
+            session: view.session().map_or(0, |session| session.0),
+            bits: layout.slots.bits(),
+            down: member.is_some_and(|member| member.availability == Availability::Down),
+            converting: view.converting,
+            slots: BTreeMap::new(),
+        }
+    }
+
+    /// Whether entries that were valid under `earlier` can still be.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        (&self.run, &self.holder, &self.lineage, self.generation)
+            == (
+                &earlier.run,
+                &earlier.holder,
+                &earlier.lineage,
+                earlier.generation,
+            )
+    }
+
+    /// Adds the slots that cannot have missed a write, and plans the others. `first`: the server
+    /// was never fenced, so it keeps the entries of the slots it owns.
+    pub(super) fn carry_over(
+        &mut self,
+        view: &NodeView,
+        earlier: Option<&Self>,
+        first: bool,
+    ) -> Plan {
+        let mut plan = Plan::default();
+        let Some(own) = view.own else { return plan };
+        for slot in (0..1 << self.bits).map(Slot) {
+            let sets = view.sets(slot);
+            if !sets.old.contains(&own) && !sets.new.contains(&own) {
+                continue;
+            }
+            let (owns, incoming) = (sets.owner() == Some(own), !sets.old.contains(&own));
+            let before = earlier.and_then(|earlier| {
+                let parent = Slot(slot.0 >> self.bits.checked_sub(earlier.bits)?);
+                Some((earlier, earlier.slots.get(&parent)?))
+            });
+            let intact = before.filter(|(earlier, _)| {
+                // Writers skip a node that is down, except for the slots it owns.
+                let owned_throughout = owns && view.reign(slot).0 <= earlier.epoch;
+                let skipped = (self.down || earlier.down) && !owned_throughout;
+                let restaged = incoming && self.session != earlier.session;
+                !skipped && !restaged
+            });
+            let mut open = Open {
+                floor: view.last_change(slot).0,
+                shared: incoming || sets.write_set().len() > 1,
+            };
+            if intact.is_some() || (first && owns) {
+                open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
+                self.slots.insert(slot, open);
+            } else if self.down && !owns {
+                // Purging now shortens the purge for which writers will wait.
+                plan.purge.extend(before.map(|_| slot));
+            } else {
+                if open.shared {
+                    open.floor = self.epoch;
+                }
+                plan.purge.insert(slot);
+                plan.open.insert(slot, open);
+                // In later steps, a write may already have gone unrecorded.
+                if incoming && sets.step == Some(Step::Prepared) {
+                    plan.copy.push(slot);
+                }
+            }
+        }
+        plan
+    }
+
+    pub(super) fn encode(&self) -> Fields {
+        let header = [
+            ("run", self.run.clone()),
+            ("holder", self.holder.clone()),
+            ("lineage", self.lineage.clone()),
+            ("generation", self.generation.to_string()),
+            ("epoch", self.epoch.to_string()),
+            ("session", self.session.to_string()),
+            ("bits", self.bits.to_string()),
+            ("down", u8::from(self.down).to_string()),
+            ("converting", u8::from(self.converting).to_string()),
+        ];
+        let slots = self.slots.iter().map(|(slot, open)| {
+            (
+                slot.0.to_string(),
+                format!("{} {}", open.floor, u8::from(open.shared)),
+            )
+        });
+        slots
+            .chain(header.map(|(field, value)| (field.to_owned(), value)))
+            .collect()
+    }
+
+    /// `None` if the fence is absent or incomplete.
+    pub(super) fn decode(fields: &Fields) -> Option<Self> {
+        let number = |field: &str| fields.get(field)?.parse::<u64>().ok();
+        let slots = fields.iter().filter_map(|(field, value)| {
+            let (floor, shared) = value.split_once(' ')?;
+            let (floor, shared) = (floor.parse().ok()?, shared == "1");
+            Some((Slot(field.parse().ok()?), Open { floor, shared }))
+        });
+        Some(Self {
+            run: fields.get("run")?.clone(),
+            holder: fields.get("holder")?.clone(),
+            lineage: fields.get("lineage")?.clone(),
+            generation: number("generation")?,
+            epoch: number("epoch")?,
+            session: number("session")?,
+            bits: number("bits")?.try_into().ok()?,
+            down: number("down")? == 1,
+            converting: number("converting")? == 1,
+            slots: slots.collect(),
+        })
+    }
+}

@@ -1,0 +1,138 @@
+//! Which entries and epochs the fence accepts after restarts, failovers and evictions.
+
+use std::{fs, path::Path};
+
+use annulus_agent::{Health, RangeStore as _};
+use annulus_ring::Availability::{Down, Up};
+
+use super::node::{A, B, Node, Ring, copying};
+use crate::request::Rejected;
+
+#[test]
+fn the_clients_ship_the_same_script() {
+    let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients");
+    for copy in ["python/annulus/fence.lua", "node/src/fence.lua"] {
+        let text = fs::read_to_string(clients.join(copy)).unwrap();
+        assert!(
+            text == include_str!("../../lua/fence.lua"),
+            "copy lua/fence.lua to clients/{copy}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn bootstrap_keeps_owned_entries_and_staging_purges_leftovers() {
+    let (a, b, ring) = (Node::start(A), Node::start(B), Ring::new(&[A]));
+    let prepared = ring.prepare(B);
+    for node in [&a, &b] {
+        node.redis.run("SET k old");
+        node.adopt(&ring);
+        node.adopt(&prepared);
+    }
+    assert_eq!(a.get(&ring, "k"), "old");
+    assert_eq!(b.get(&prepared, "k"), "miss");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_restart_from_an_older_file_serves_nothing_of_it() {
+    let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    for agent_restarts in [false, true] {
+        a.write(&ring, "k", "old", "only").unwrap();
+        if agent_restarts {
+            a.redis.run("DEL annulus:fence");
+        }
+        a.redis.run("SAVE");
+        a.redis.kill();
+        assert!(a.store.check().is_err());
+        assert!(matches!(a.store.health(), Health::Down(_)));
+        a.redis.restart();
+        assert_eq!(a.redis.query::<String>("GET k"), "old");
+        assert_eq!(a.get(&ring, "k"), "unready");
+        if agent_restarts {
+            a.restart_agent();
+            a.adopt(&ring);
+        }
+        a.store.check().unwrap();
+        assert_eq!(a.store.health(), Health::Healthy);
+        assert_eq!(a.get(&ring, "k"), "miss");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_sole_owner_stays_warm_through_an_agent_outage_and_an_evicted_fence() {
+    let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    let down = ring.mark(A, Down);
+    a.write(&down, "k", "v", "only").unwrap();
+    assert_eq!(a.get(&down, "k"), "v");
+    a.restart_agent();
+    a.adopt(&down);
+    a.adopt(&down.mark(A, Up));
+    a.redis.run("DEL annulus:fence");
+    assert_eq!(a.get(&ring, "k"), "unready");
+    a.store.check().unwrap();
+    assert_eq!(a.get(&ring, "k"), "v");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_failover_is_warm_and_the_skipped_replica_returns_empty() {
+    let (a, b, ring) = (Node::start(A), Node::start(B), Ring::new(&[A, B]));
+    a.adopt(&ring);
+    b.adopt(&ring);
+    let version = a.write(&ring, "k", "old", "first").unwrap();
+    b.write(&ring, "k", "old", &version).unwrap();
+    let down = ring.mark(A, Down);
+    assert_eq!(a.get(&down, "k"), "unready");
+    a.adopt(&down);
+    let failed_over = down.assign(&[B, A]);
+    b.adopt(&failed_over);
+    assert_eq!(b.get(&failed_over, "k"), "old");
+    b.write(&failed_over, "k", "new", "only").unwrap();
+
+    let back = failed_over.mark(A, Up).assign(&[A, B]);
+    assert_eq!(a.get(&back, "k"), "unready");
+    a.adopt(&back);
+    assert_eq!(a.get(&back, "k"), "miss");
+    // B's agent lags, but this write locks out the clients that still skip A.
+    let version = a.write(&back, "k", "newer", "first").unwrap();
+    b.write(&back, "k", "newer", &version).unwrap();
+    assert!(matches!(
+        b.write(&failed_over, "k", "", "only"),
+        Err(Rejected::Stale)
+    ));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn writes_that_cross_invalidate_the_other_replica() {
+    let (from, to, ring) = copying();
+    let first = from.write(&ring, "k", "1", "first").unwrap();
+    let second = from.write(&ring, "k", "2", "first").unwrap();
+    to.write(&ring, "k", "2", &second).unwrap();
+    assert_eq!(to.get(&ring, "k"), "2");
+    to.write(&ring, "k", "1", &first).unwrap();
+    assert_eq!(to.get(&ring, "k"), "miss");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_second_agent_or_a_replica_is_refused() {
+    let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
+    a.adopt(&ring);
+    a.restart_agent();
+    let error = a.store.begin_epoch(&ring.view(B)).unwrap_err();
+    assert!(
+        error.to_string().contains("belongs to node cache/a"),
+        "{error}"
+    );
+    let primary = super::Redis::start();
+    a.redis
+        .run(&format!("REPLICAOF {}", primary.address.replace(':', " ")));
+    let error = a.store.check().unwrap_err();
+    assert!(error.to_string().contains("not a primary"), "{error}");
+}

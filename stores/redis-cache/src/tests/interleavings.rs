@@ -1,0 +1,113 @@
+//! Seeded schedules of lagging clients, lagging agents, delayed restores, aborts and evictions.
+
+use annulus_ring::{Handle, Slot, Step};
+
+use super::node::{A, B, Node, Ring};
+
+const HANDLES: [Handle; 2] = [A, B];
+
+/// The next epoch, and the agents that must have adopted the current one first.
+fn advance(ring: &Ring, abort: bool) -> (Ring, Vec<Handle>) {
+    let sets = ring.lookup.sets(Slot(0));
+    let (old, new) = (sets.old[0], sets.new[0]);
+    match (sets.step, abort) {
+        (None, _) => (ring.prepare(if old == A { B } else { A }), vec![]),
+        (Some(Step::FlippingBack), _) => (ring.assign(&[old]), vec![new]),
+        (Some(Step::Switched), true) => (ring.step(Step::FlippingBack), vec![]),
+        (Some(Step::Switched), false) => (ring.assign(&[new]), vec![old, new]),
+        (Some(_), true) => (ring.assign(&[old]), vec![]),
+        (Some(Step::Prepared), _) => (ring.step(Step::Writing), vec![new]),
+        (Some(Step::Writing), _) => (ring.step(Step::Copying), vec![old]),
+        (Some(Step::Joint), _) => (ring.step(Step::Switched), vec![old, new]),
+        (Some(_), _) => (ring.step(Step::Joint), vec![new]),
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn no_schedule_reads_a_replaced_value() {
+    let nodes = HANDLES.map(Node::start);
+    let index = |handle| usize::from(handle == B);
+    let mut seed = 1_u64;
+    let mut pick = |below: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        usize::try_from(seed >> 33).unwrap() % below
+    };
+    let (mut rings, mut adopted) = (vec![Ring::new(&[A])], [0, 0]);
+    nodes.iter().for_each(|node| node.adopt(&rings[0]));
+    // Each key has one writer, and a value is the tick at which its write began.
+    let mut acknowledged = [0; 4];
+    let mut half_written: [Option<(usize, usize, String, String)>; 4] = Default::default();
+    let (mut in_flight, mut hits) = (Vec::new(), 0);
+    for tick in 1..15_000 {
+        let (newest, k, n) = (rings.len() - 1, pick(4), pick(2));
+        let held = newest.saturating_sub(pick(2) * pick(4));
+        let (ring, key) = (&rings[held], k.to_string());
+        let (owner, sets) = (index(ring.owner()), ring.lookup.sets(Slot(0)));
+        match pick(100) {
+            0..8 => {
+                let (next, barrier) = advance(&rings[newest], pick(8) == 0);
+                if barrier.iter().all(|node| adopted[index(*node)] == newest) {
+                    rings.push(next);
+                }
+            }
+            8..16 => {
+                nodes[n].adopt(&rings[newest]);
+                adopted[n] = newest;
+            }
+            16 if pick(2) == 0 => {
+                nodes[n].redis.run(&format!(
+                    "DEL {}",
+                    ["annulus:fence", "annulus:copy", &key][pick(3)]
+                ));
+                nodes[n].store.check().unwrap();
+            }
+            17..45 => {
+                if let Some((held, began, value, version)) = half_written[k].take() {
+                    let other = &nodes[1 - index(rings[held].owner())];
+                    if other.write(&rings[held], &key, &value, &version).is_ok() {
+                        acknowledged[k] = began;
+                    }
+                    continue;
+                }
+                let value = if pick(3) == 0 {
+                    String::new()
+                } else {
+                    tick.to_string()
+                };
+                let alone = sets.write_set().len() == 1;
+                match nodes[owner].write(ring, &key, &value, if alone { "only" } else { "first" }) {
+                    Ok(_) if alone => acknowledged[k] = tick,
+                    Ok(version) => half_written[k] = Some((held, tick, value, version)),
+                    Err(_) => {}
+                }
+            }
+            45..60 if sets.step == Some(Step::Copying) => {
+                in_flight.extend(
+                    nodes[owner]
+                        .dump(ring, &key)
+                        .map(|entry| (1 - owner, held, entry)),
+                );
+            }
+            60..68 if !in_flight.is_empty() => {
+                let (to, held, entry) = in_flight.swap_remove(pick(in_flight.len()));
+                drop(nodes[to].restore(&rings[held], entry));
+            }
+            _ => {
+                if let Ok(value) = nodes[owner].get(ring, &key).parse::<usize>() {
+                    assert!(
+                        value >= acknowledged[k],
+                        "tick {tick}: read {value} in {sets:?} after {} was written",
+                        acknowledged[k]
+                    );
+                    hits += 1;
+                }
+            }
+        }
+    }
+    assert!(
+        hits > 1_000 && rings.len() > 200,
+        "{hits} hits in {} epochs",
+        rings.len()
+    );
+}

@@ -1,0 +1,40 @@
+//! Certificates for `rediss://` connections.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use redis::{ClientTlsConfig, TlsCertificates};
+
+/// PEM files for `rediss://`, read once. The default trusts the system's roots and presents no
+/// certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RedisTls {
+    /// Roots to trust instead of the system's.
+    pub ca: Option<PathBuf>,
+    /// A client certificate and its private key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+impl RedisTls {
+    pub(crate) fn load(&self) -> io::Result<TlsCertificates> {
+        let client_tls = match &self.identity {
+            Some((cert, key)) => Some(ClientTlsConfig {
+                client_cert: read("certificate", cert)?,
+                client_key: read("key", key)?,
+            }),
+            None => None,
+        };
+        Ok(TlsCertificates {
+            client_tls,
+            root_cert: self.ca.as_ref().map(|ca| read("CA", ca)).transpose()?,
+        })
+    }
+}
+
+/// The error omits the path, which may be a private key passed by mistake.
+fn read(what: &str, path: &Path) -> io::Result<Vec<u8>> {
+    fs::read(path).map_err(|error| io::Error::new(error.kind(), format!("{what} file: {error}")))
+}
