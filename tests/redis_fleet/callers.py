@@ -1,0 +1,100 @@
+"""The Python and Node.js cache helpers behind one interface.
+
+A call with a `lag` starts from the table that its client held that many tables ago.
+It gets the current table only if the helper asks for a refresh.
+"""
+
+import json
+import subprocess
+from pathlib import Path
+from typing import NamedTuple, cast
+
+from annulus import Client, EpochRef
+from annulus.redis import RedisCache
+from annulus.table import Table
+from fleet import RING, TIMEOUT
+
+
+class Request(NamedTuple):
+    operation: str
+    keys: list[str]
+    value: str = ""
+    lag: int = 0
+
+
+class Reply(NamedTuple):
+    values: list[str | None]
+    refreshed: bool
+
+
+class LaggingClient:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.wait_for = client.wait_for
+        self._history = [client.table()]
+        self.rewind(0)
+
+    def rewind(self, lag: int) -> None:
+        current = self._client.table()
+        if current is not self._history[0]:
+            self._history.insert(0, current)
+        self._held = self._history[min(lag, len(self._history) - 1)]
+        self.refreshed = False
+
+    def table(self) -> Table:
+        return self._client.table() if self.refreshed else self._held
+
+    def refresh(self, place: EpochRef, timeout: float) -> bool:
+        self.refreshed = True
+        return self._client.refresh(place, timeout)
+
+
+class PythonCaller:
+    language = "Python"
+
+    def __init__(self, client: Client) -> None:
+        self._client = LaggingClient(client)
+        self._cache = RedisCache(cast(Client, self._client), timeout=TIMEOUT)
+
+    def call(self, request: Request) -> Reply:
+        self._client.rewind(request.lag)
+        key, found = request.keys[0], []
+        match request.operation:
+            case "get":
+                found = [self._cache.get(key)]
+            case "get_many":
+                found = self._cache.get_many(request.keys)
+            case "set":
+                self._cache.set(key, request.value.encode())
+            case "delete":
+                self._cache.delete(key)
+        values = [None if value is None else value.decode() for value in found]
+        return Reply(values, self._client.refreshed)
+
+    def close(self) -> None:
+        self._cache.close()
+
+
+class NodeCaller:
+    language = "Node.js"
+
+    def __init__(self, endpoint: str) -> None:
+        script = Path(__file__).with_name("caller.mjs")
+        self._child = subprocess.Popen(
+            ["node", script, endpoint, RING, str(TIMEOUT * 1000)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+    def call(self, request: Request) -> Reply:
+        assert self._child.stdin and self._child.stdout
+        print(json.dumps(request), file=self._child.stdin, flush=True)
+        line = self._child.stdout.readline()
+        if not line:
+            raise RuntimeError(f"Node.js exited during {request}")
+        return Reply(*json.loads(line))
+
+    def close(self) -> None:
+        self._child.kill()
+        self._child.communicate()

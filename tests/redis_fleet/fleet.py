@@ -1,0 +1,176 @@
+"""A control plane, Redis servers and their agents, as processes on loopback."""
+
+import json
+import os
+import random
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import redis
+from annulus import Client
+
+HOST = "127.0.0.1"
+RING = "cache"
+TIMEOUT = 120
+
+# Below the ephemeral range, so that an outgoing connection cannot take a chosen port.
+_ports = iter(random.sample(range(12_000, 32_000), 2_000))
+
+
+def free_port() -> int:
+    for port in _ports:
+        with suppress(OSError), socket.create_server((HOST, port)):
+            return port
+    raise RuntimeError("no free loopback port")
+
+
+def wait_until(what: str, condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out waiting for {what}")
+        time.sleep(0.05)
+
+
+class Processes(ExitStack):
+    """Daemons in a temporary directory. Kills them on exit."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
+
+    def spawn(
+        self, name: str, port: int, command: Sequence[str]
+    ) -> subprocess.Popen[bytes]:
+        """Starts a daemon and waits for it to listen."""
+        path = self.directory / f"{name}.log"
+        with path.open("ab") as log:
+            child = subprocess.Popen(
+                command,
+                cwd=self.directory,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+            )
+        self.enter_context(child)
+        self.callback(child.kill)
+
+        def listens() -> bool:
+            if child.poll() is not None:
+                raise RuntimeError(f"{name} exited: {path.read_text()}")
+            with socket.socket() as probe:
+                return probe.connect_ex((HOST, port)) == 0
+
+        wait_until(f"{name} to listen", listens)
+        return child
+
+    def start_redis(self, program: str) -> int:
+        """Starts a server without persistence and returns its port."""
+        port = free_port()
+        command = [program, "--bind", HOST, "--port", str(port), "--save", ""]
+        self.spawn(f"redis-{port}", port, command)
+        return port
+
+
+class Fleet:
+    """One cache ring with 2^14 slots, one replica and a warm-up."""
+
+    def __init__(self, processes: Processes) -> None:
+        self._processes = processes
+        self._binary = os.path.abspath(os.environ["ANNULUS_BIN"])
+        self.servers: dict[str, redis.Redis] = {}
+        port = free_port()
+        self.endpoint = f"{HOST}:{port}"
+        self._start("annulus-server", port, "serve --id 1")
+        self.run(f"cluster init 1={self.endpoint}")
+        self.run(f"ring create {RING} --kind cache --slot-bits 14 --rf 1 --warm-up 10m")
+        self.client = processes.enter_context(Client([self.endpoint], RING))
+
+    def _command(self, line: str) -> list[str]:
+        return [self._binary, *line.split(), "--endpoints", self.endpoint]
+
+    def _start(self, name: str, port: int, line: str) -> None:
+        line += f" --listen {HOST}:{port} --data-dir {name} --until-stdin-closes"
+        self._processes.spawn(name, port, self._command(line))
+
+    def run(self, line: str) -> Any:
+        """Runs a command and returns its JSON output."""
+        result = subprocess.run(
+            self._command(f"{line} -o json"),
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=TIMEOUT,
+        )
+        if result.returncode != 0:
+            raise RuntimeError(f"annulus {line}: {result.stderr}")
+        return json.loads(result.stdout)
+
+    def add(self, program: str, count: int, flags: str = "") -> list[str]:
+        """Starts servers and their agents. Returns the names of the new nodes."""
+        names = [f"n{len(self.servers) + 1 + index}" for index in range(count)]
+        for name in names:
+            port = self._processes.start_redis(program)
+            self.servers[name] = redis.Redis(HOST, port)
+            self._processes.callback(self.servers[name].close)
+            line = f"redis serve --ring {RING} --node {name} --zone z1 {flags}"
+            self._start(
+                f"annulus-{name}", free_port(), f"{line} --server {HOST}:{port}"
+            )
+
+        def connected() -> bool:
+            nodes = self.run(f"ring show {RING}")["nodes"]
+            return set(names) <= {node["node"] for node in nodes if node["linked"]}
+
+        wait_until(f"{names} to connect", connected)
+        return names
+
+    def bootstrap(self, nodes: Sequence[str], entries: Mapping[str, str]) -> None:
+        """Bootstraps the ring and writes `entries` directly to their owners."""
+        self.run(f"ring bootstrap {RING} {' '.join(nodes)}")
+        self.wait_for_adoption()
+        shares: dict[str, dict[str, str]] = {node: {} for node in nodes}
+        for key, value in entries.items():
+            shares[self.client.lookup(key.encode()).owner.node_id][key] = value
+        for node, share in shares.items():
+            self.servers[node].mset(share)
+
+    def change(self, verb: str, nodes: Sequence[str]) -> None:
+        """Joins or drains `nodes` in one change and waits for its end."""
+        steps = " ".join(f"{verb} {node}" for node in nodes)
+        plan = self.run(f"plan make {RING} {steps}")["plan"]
+        self.run(f"plan commit {RING} {plan}")
+        self.wait_for_adoption()
+
+    def wait_for_adoption(self) -> None:
+        def adopted() -> bool:
+            ring = self.run(f"ring show {RING}")
+            epochs = {node["adopted_epoch"] for node in ring["nodes"] if node["member"]}
+            return epochs == {ring["epoch"]} and self.client.wait_for(
+                int(ring["epoch"]), timeout=0
+            )
+
+        wait_until("the members and the client to adopt the epoch", adopted)
+
+    def owners(self) -> set[str]:
+        return {nodes[0].node_id for nodes in self.client.table().lists}
+
+
+@contextmanager
+def running_fleet() -> Iterator[Fleet]:
+    """Prints the end of each Annulus log if the block fails."""
+    with Processes() as processes:
+        try:
+            yield Fleet(processes)
+        except Exception:
+            for log in sorted(processes.directory.glob("annulus-*.log")):
+                tail = log.read_text().splitlines()[-10:]
+                print(f"---- {log.stem}", *tail, sep="\n", file=sys.stderr)
+            raise

@@ -1,0 +1,84 @@
+"""Real Redis and Valkey fleets change size without serving a stale or deleted value."""
+
+import json
+import unittest
+from collections import Counter
+from contextlib import closing
+
+from annulus.redis import RedisCache
+from fleet import RING, running_fleet, wait_until
+from workload import Writer, repeating
+
+REDIS, VALKEY = "redis-server", "valkey-server"
+
+
+def entries(prefix: str, count: int) -> dict[str, str]:
+    return {f"{prefix}:{index}": f"{prefix}:{index}=0" for index in range(count)}
+
+
+class FleetTest(unittest.TestCase):
+    def test_redis_grows_from_8_to_12_and_drains(self) -> None:
+        self.resize(REDIS, 8, 12, 20_000, ["join", "drain"])
+
+    def test_valkey_grows_from_8_to_12_and_drains(self) -> None:
+        self.resize(VALKEY, 8, 12, 20_000, ["join", "drain"])
+
+    def test_200_000_keys_stay_fresh_through_a_join_from_3_to_4(self) -> None:
+        self.resize(REDIS, 3, 4, 200_000, ["join"])
+
+    def test_an_unreadable_dump_format_blocks_the_join_and_loses_nothing(self) -> None:
+        stored = entries("a", 2_000)
+        with running_fleet() as fleet:
+            fleet.bootstrap(fleet.add(VALKEY, 1), stored)
+            fleet.add(REDIS, 1)
+            change = fleet.run(f"node join {RING} n2 --detach")["change_id"]
+
+            def blocked() -> bool:
+                transition = fleet.run(f"ring show {RING}")["transition"]
+                return "cannot restore" in json.dumps(transition)
+
+            wait_until("the transition to name the cause", blocked)
+            self.assertIn("cannot restore", json.dumps(fleet.run("status")))
+            self.assertEqual(fleet.owners(), {"n1"})
+
+            fleet.run(f"node abort {RING} {change}")
+            fleet.wait_for_adoption()
+            with closing(RedisCache(fleet.client)) as cache:
+                found = cache.get_many(list(stored))
+            self.assertEqual(found, [value.encode() for value in stored.values()])
+
+    def resize(
+        self, program: str, small: int, large: int, keys: int, verbs: list[str]
+    ) -> None:
+        shares = [entries(prefix, keys // 2) for prefix in "ab"]
+        with running_fleet() as fleet:
+            # The throttle keeps the copy open for writes on a fast machine.
+            nodes = fleet.add(program, large, f"--throttle {keys * 2}")
+            fleet.bootstrap(nodes[:small], shares[0] | shares[1])
+            with (
+                closing(Writer(fleet, shares[0])) as first,
+                closing(Writer(fleet, shares[1])) as second,
+            ):
+                for verb in verbs:
+                    self.read_all(first, second)
+                    with repeating([first.step, second.step]):
+                        fleet.change(verb, nodes[small:])
+                    size = large if verb == "join" else small
+                    self.assertEqual(fleet.owners(), set(nodes[:size]))
+                    counts = first.counts + second.counts
+                    print(f"\n{verb}: {dict(sorted(counts.items()))}", flush=True)
+                    self.assert_exercised(counts)
+                self.read_all(first, second)
+
+    def read_all(self, *writers: Writer) -> None:
+        """An empty cache is never stale, so this also requires 99% hits."""
+        for writer in writers:
+            writer.counts.clear()
+            writer.read_all()
+            self.assertLessEqual(writer.counts["misses"] * 99, writer.counts["hits"])
+            writer.counts.clear()
+
+    def assert_exercised(self, counts: Counter[str]) -> None:
+        for language in ("Python", "Node.js"):
+            for event in ("fenced", "set during copy", "delete during copy"):
+                self.assertIn(f"{language} {event}", counts)
