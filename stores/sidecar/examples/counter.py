@@ -1,0 +1,68 @@
+"""Per-key counters behind HAProxy: POST increments, GET reads. Usage: counter.py PORT"""
+
+import json
+import sys
+import threading
+import uuid
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.request import urlopen
+
+INSTANCE = uuid.uuid4().hex
+lock = threading.Lock()
+counters: dict[str, tuple[int, int]] = {}  # key -> (top 32 bits of its hash, count)
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.reply("ok" if self.path == "/health" else self.count(0))
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.reply(
+            self.hook(body) if self.path.startswith("/annulus/") else self.count(1)
+        )
+
+    def count(self, step: int) -> object:
+        key, token = self.headers["X-Key"], int(self.headers["X-Annulus-Hash"])
+        with lock:
+            count = counters.get(key, (token, 0))[1] + step
+            if step:
+                counters[key] = (token, count)
+        return {"count": count, "port": int(sys.argv[1])}
+
+    def hook(self, body: bytes) -> object:
+        name, batch, copied = self.path.removeprefix("/annulus/"), json.loads(body), {}
+        slots, shift = set(batch["slots"]), 32 - batch["slot_bits"]
+        if name == "prepare" and batch["source"]:
+            with urlopen(
+                f"http://{batch['source']['service']}/annulus/export", body, 30
+            ) as peer:
+                copied = json.load(peer)
+        with lock:
+            held = {
+                key: entry
+                for key, entry in counters.items()
+                if entry[0] >> shift in slots
+            }
+            if name in ("prepare", "lost"):
+                for key in held:
+                    del counters[key]
+                counters.update(copied)
+        return held if name == "export" else None
+
+    def reply(self, value: object) -> None:
+        body = json.dumps(value).encode() + b"\n"
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Annulus-Instance", INSTANCE)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+        if self.path.startswith("/annulus/"):
+            super().log_request(code, size)
+
+
+if __name__ == "__main__":
+    ThreadingHTTPServer.request_queue_size = 128
+    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

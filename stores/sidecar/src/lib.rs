@@ -1,0 +1,43 @@
+//! Makes a service a member of a cache ring, through the five methods of [`Service`].
+//!
+//! This gives key affinity and a warm handover, but no fencing: updates between
+//! [`Service::prepare`] and the switch may be lost. [`Remote`] implements the trait for another
+//! process, and is what `annulus agent` runs.
+//!
+//! ```no_run
+//! use annulus_ring::Endpoint;
+//! use annulus_sidecar::{AgentConfig, Batch, Error, Service, Sidecar};
+//! use std::{collections::HashMap, sync::Mutex};
+//!
+//! struct Sessions(Endpoint, Mutex<HashMap<Vec<u8>, String>>);
+//!
+//! impl Service for Sessions {
+//!     fn address(&self) -> Endpoint {
+//!         self.0.clone()
+//!     }
+//!
+//!     async fn lost(&self, batch: &Batch) -> Result<(), Error> {
+//!         self.1.lock().unwrap().retain(|key, _| !batch.contains(key));
+//!         Ok(())
+//!     }
+//! }
+//!
+//! async fn run(config: AgentConfig, sessions: Sessions) -> Result<(), Error> {
+//!     let listener = tokio::net::TcpListener::bind(config.endpoint.as_str()).await?;
+//!     let sidecar = Sidecar::start(config, listener, sessions)?;
+//!     Err(sidecar.ended().await.into())
+//! }
+//! ```
+
+mod hooks;
+mod monitor;
+mod node;
+mod remote;
+mod service;
+mod shared;
+mod store;
+
+pub use annulus_agent::AgentConfig;
+pub use node::{Sidecar, StartError};
+pub use remote::{Check, Remote, RemoteError};
+pub use service::{Batch, Error, Service, Source};

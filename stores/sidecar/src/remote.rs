@@ -1,0 +1,293 @@
+//! A service in another process: health checks over TCP, HTTP or gRPC, and hooks over HTTP.
+
+use std::{str::FromStr, time::Duration};
+
+use annulus_ring::Endpoint;
+use bytes::Bytes;
+use http::{HeaderMap, Request, Uri, header::CONTENT_TYPE};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::{
+    client::legacy::{Client, connect::HttpConnector},
+    rt::TokioExecutor,
+};
+use serde_json::json;
+use tokio::net::TcpStream;
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use crate::{Batch, Error, Service, Source};
+
+/// The response header with which a service identifies its running instance.
+const INSTANCE: &str = "annulus-instance";
+/// Error responses up to this size are quoted.
+const QUOTED_BYTES: usize = 200;
+
+/// An invalid setting of a [`Remote`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RemoteError {
+    /// The kind of health check is unknown.
+    #[error("expected tcp, grpc, grpc:SERVICE, /PATH or http://HOST:PORT/PATH")]
+    Check,
+    /// A URL is unusable.
+    #[error("expected /PATH or http://HOST:PORT/PATH, without credentials or a fragment")]
+    Url,
+    /// Hook names could not be appended to the URL.
+    #[error("the URL of the hooks cannot have a query")]
+    Query,
+}
+
+/// A kind of health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Check {
+    /// The service accepts a connection.
+    Tcp,
+    /// A GET of this path or URL returns 2xx.
+    Http(String),
+    /// `grpc.health.v1` reports this service name as serving. Empty means the whole server.
+    Grpc(String),
+}
+
+impl FromStr for Check {
+    type Err = RemoteError;
+
+    fn from_str(text: &str) -> Result<Self, RemoteError> {
+        match text.split_once(':').unwrap_or((text, "")) {
+            ("tcp", "") => Ok(Self::Tcp),
+            ("grpc", name) if !name.contains('/') => Ok(Self::Grpc(name.to_owned())),
+            _ if text.starts_with('/') || text.starts_with("http://") => {
+                Ok(Self::Http(text.to_owned()))
+            }
+            _ => Err(RemoteError::Check),
+        }
+    }
+}
+
+/// A [`Service`] that forwards to another process, in plaintext.
+#[derive(Debug)]
+pub struct Remote {
+    address: Endpoint,
+    check: Check,
+    hooks: Option<(String, Duration)>,
+    http: Client<HttpConnector, Full<Bytes>>,
+}
+
+impl Remote {
+    /// A service without hooks.
+    ///
+    /// # Errors
+    /// The URL of an HTTP check is invalid.
+    pub fn new(address: Endpoint, check: Check) -> Result<Self, RemoteError> {
+        if let Check::Http(target) = &check {
+            url(&address, target)?;
+        }
+        // An idle connection would block a single-threaded server and hide a closed listener.
+        let http = Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(0)
+            .build_http();
+        Ok(Self {
+            address,
+            check,
+            hooks: None,
+            http,
+        })
+    }
+
+    /// Posts to `prepare`, `gained` and `lost` under `base`, which is a URL or a path on the service.
+    ///
+    /// # Errors
+    /// `base` is invalid.
+    pub fn with_hooks(mut self, base: &str, timeout: Duration) -> Result<Self, RemoteError> {
+        let base = url(&self.address, base)?;
+        if base.query().is_some() {
+            return Err(RemoteError::Query);
+        }
+        self.hooks = Some((base.to_string().trim_end_matches('/').to_owned(), timeout));
+        Ok(self)
+    }
+
+    async fn send(&self, request: Request<Full<Bytes>>) -> Result<HeaderMap, Error> {
+        let call = format!("{} {}", request.method(), request.uri().path());
+        let response = self.http.request(request).await;
+        let (head, mut body) = response
+            .map_err(|error| explain(&call, &error))?
+            .into_parts();
+        if !head.status.is_success() {
+            let body = Limited::new(body, QUOTED_BYTES).collect().await;
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            let text = format!(
+                "{call} returned {}: {}",
+                head.status,
+                body.trim_ascii().escape_ascii()
+            );
+            return Err(text.trim_end_matches(": ").into());
+        }
+        // A service may send its headers before it has finished the work.
+        while let Some(frame) = body.frame().await {
+            frame.map_err(|error| explain(&call, &error))?;
+        }
+        Ok(head.headers)
+    }
+
+    async fn post(&self, hook: &str, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
+        let Some((base, timeout)) = &self.hooks else {
+            return Ok(());
+        };
+        let (snapshot, layout) = (&batch.snapshot, &batch.snapshot.layout);
+        let body = json!({
+            "ring": snapshot.ring,
+            "generation": snapshot.generation.0.to_string(),
+            "epoch": snapshot.epoch.0.to_string(),
+            "hash": layout.hash.as_str(),
+            "seed": layout.seed.to_string(),
+            "hash_tags": layout.hash_tags(),
+            "slot_bits": layout.slots.bits(),
+            "slots": batch.slots,
+            "source": source,
+        });
+        let request = Request::post(format!("{base}/{hook}"))
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.to_string().into())?;
+        tokio::time::timeout(*timeout, self.send(request))
+            .await
+            .map_err(|_| format!("no response within {timeout:?}"))?
+            .map(drop)
+    }
+
+    async fn check_grpc(&self, service: String) -> Result<HeaderMap, Error> {
+        let endpoint = tonic::transport::Endpoint::from(url(&self.address, "/")?);
+        let channel = endpoint
+            .connect()
+            .await
+            .map_err(|error| explain(self.address.as_str(), &error))?;
+        let response = HealthClient::new(channel)
+            .check(HealthCheckRequest { service })
+            .await
+            .map_err(|status| format!("gRPC {:?}: {}", status.code(), status.message()))?;
+        match response.get_ref().status() {
+            ServingStatus::Serving => Ok(response.into_parts().0.into_headers()),
+            other => Err(format!("the gRPC status is {}", other.as_str_name()).into()),
+        }
+    }
+}
+
+impl Service for Remote {
+    fn address(&self) -> Endpoint {
+        self.address.clone()
+    }
+
+    async fn check(&self) -> Result<Option<String>, Error> {
+        let headers = match &self.check {
+            Check::Tcp => {
+                let address = self.address.as_str();
+                TcpStream::connect(address)
+                    .await
+                    .map_err(|error| explain(address, &error))?;
+                return Ok(None);
+            }
+            Check::Http(target) => {
+                let request = Request::get(url(&self.address, target)?).body(Full::default())?;
+                self.send(request).await?
+            }
+            Check::Grpc(service) => self.check_grpc(service.clone()).await?,
+        };
+        Ok(headers
+            .get(INSTANCE)
+            .map(|id| id.as_bytes().escape_ascii().to_string()))
+    }
+
+    async fn prepare(&self, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
+        self.post("prepare", batch, source).await
+    }
+
+    async fn gained(&self, batch: &Batch) -> Result<(), Error> {
+        self.post("gained", batch, None).await
+    }
+
+    async fn lost(&self, batch: &Batch) -> Result<(), Error> {
+        self.post("lost", batch, None).await
+    }
+}
+
+fn url(service: &Endpoint, target: &str) -> Result<Uri, RemoteError> {
+    let url = if target.starts_with('/') {
+        format!("http://{service}{target}").parse::<Uri>()
+    } else {
+        target.parse()
+    };
+    let is_usable = |url: &Uri| {
+        let host = url.host().unwrap_or_default();
+        // `Uri` ignores credentials and an invalid port.
+        let authority = url
+            .port()
+            .map_or(host.to_owned(), |port| format!("{host}:{port}"));
+        url.scheme_str() == Some("http")
+            && !host.is_empty()
+            && url.authority().is_some_and(|found| *found == authority)
+            && !target.contains('#')
+    };
+    url.ok().filter(is_usable).ok_or(RemoteError::Url)
+}
+
+/// Reports the root cause, because the outer errors of hyper and tonic say little.
+fn explain(context: &str, mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    format!("{context}: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tonic::transport::{Server, server::TcpIncoming};
+
+    use super::*;
+
+    #[test]
+    fn unusable_urls_are_rejected() {
+        let service = Endpoint::new("[::1]:80").unwrap();
+        assert_eq!(url(&service, "/a").unwrap(), "http://[::1]:80/a");
+        for target in [
+            "",
+            "hooks",
+            "/a b",
+            "/a#b",
+            "https://h/",
+            "http://u:p@h/",
+            "http://h:99999/",
+        ] {
+            assert!(url(&service, target).is_err(), "{target}");
+        }
+    }
+
+    #[tokio::test]
+    async fn grpc_and_tcp_checks_follow_the_server() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
+        let (reporter, health) = tonic_health::server::health_reporter();
+        reporter
+            .set_service_status("busy", tonic_health::ServingStatus::NotServing)
+            .await;
+        let server = Server::builder().add_service(health);
+        let server = tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+        let check = async |kind: &str| {
+            let remote = Remote::new(address.clone(), kind.parse().unwrap()).unwrap();
+            remote.check().await.map_err(|error| error.to_string())
+        };
+        assert_eq!(check("tcp").await, Ok(None));
+        assert_eq!(check("grpc").await, Ok(None));
+        assert!(
+            check("grpc:busy")
+                .await
+                .unwrap_err()
+                .contains("NOT_SERVING")
+        );
+        assert!(check("grpc:other").await.unwrap_err().contains("NotFound"));
+        server.abort();
+        drop(server.await);
+        assert!(check("tcp").await.unwrap_err().contains("refused"));
+    }
+}

@@ -1,0 +1,86 @@
+//! The trait that a service implements.
+
+use std::sync::Arc;
+
+use annulus_ring::{Endpoint, Epoch, NodeId, Slot, Snapshot};
+use serde::Serialize;
+
+/// A failed check or hook. `annulus status` shows its text.
+pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// A service whose keys are assigned by a cache ring.
+///
+/// The three hooks run one at a time, and must be idempotent: they are retried until they succeed
+/// or become obsolete, and replayed when the sidecar or the service restarts.
+pub trait Service: Send + Sync + 'static {
+    /// The address that callers connect to. It is read once and published in snapshots.
+    fn address(&self) -> Endpoint;
+
+    /// Called twice a second, with a timeout of 2 s. The node is marked down after failing for the
+    /// ring's down time. May return an ID of the running instance; hooks are replayed when it
+    /// changes, and whenever the service recovers.
+    fn check(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no
+    /// replica is up. The switch waits for this up to the ring's warm-up limit, and then the future
+    /// is dropped. Not called on a ring without warm-up.
+    fn prepare(
+        &self,
+        batch: &Batch,
+        source: Option<&Source>,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
+        let _ = (batch, source);
+        async { Ok(()) }
+    }
+
+    /// This node is now a replica of the slots. Requests for them may arrive before this call.
+    fn gained(&self, batch: &Batch) -> impl Future<Output = Result<(), Error>> + Send {
+        let _ = batch;
+        async { Ok(()) }
+    }
+
+    /// The slots' state can be deleted: their move away has soaked, or their move here was aborted.
+    /// A replay lists every slot that belongs elsewhere.
+    fn lost(&self, batch: &Batch) -> impl Future<Output = Result<(), Error>> + Send {
+        let _ = batch;
+        async { Ok(()) }
+    }
+}
+
+/// The slots of one hook call.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Batch {
+    /// At most 1,024, in ascending order.
+    pub slots: Vec<Slot>,
+    /// The snapshot that caused the call.
+    pub snapshot: Arc<Snapshot>,
+}
+
+impl Batch {
+    /// The epoch that caused the call.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.snapshot.epoch
+    }
+
+    /// Whether `key` is in one of the slots. O(log slots).
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let layout = &self.snapshot.layout;
+        let slot = Slot::of(layout.hash_key(key), layout.slots.bits());
+        self.slots.binary_search(&slot).is_ok()
+    }
+}
+
+/// The node to copy from.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[non_exhaustive]
+pub struct Source {
+    /// Its name.
+    pub node: NodeId,
+    /// Its service address.
+    pub service: Endpoint,
+}

@@ -1,0 +1,40 @@
+//! State that connects the agent, the health monitor and the hooks.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use annulus_agent::NodeView;
+use annulus_ring::{SessionId, Slot, Step};
+use tokio::sync::watch::Sender;
+
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    pub input: Sender<Input>,
+    /// Incoming slots whose `prepare` has succeeded.
+    pub prepared: Sender<BTreeSet<(SessionId, Slot)>>,
+    pub check_error: Sender<Option<String>>,
+    pub hook_error: Sender<Option<String>>,
+    /// The node has left the ring, and the service has acknowledged the loss of every slot.
+    pub released: Sender<bool>,
+}
+
+/// Everything that decides which hooks are due.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Input {
+    pub view: Option<Arc<NodeView>>,
+    /// The last transition for which the agent requested a warm-up.
+    pub warm_up: Option<SessionId>,
+    pub healthy: bool,
+    /// How often the service may have lost its memory.
+    pub restarts: u64,
+    pub left: bool,
+}
+
+impl Input {
+    /// The transition that is waiting for `prepare`.
+    pub fn warming(&self) -> Option<SessionId> {
+        let view = self.view.as_ref()?;
+        self.warm_up.filter(|session| {
+            view.session() == Some(*session) && view.step() == Some(Step::Copying) && !self.left
+        })
+    }
+}
