@@ -127,6 +127,8 @@ fn is_daemon(command: &Command) -> bool {
             | Command::Relay(_)
             | Command::Kv(commands::kv::KvCommand::Serve(_))
             | Command::Redis(_)
+            | Command::Agent(_)
+            | Command::Haproxy(daemons::haproxy::HaproxyCommand::Sync(_))
     )
 }
 

@@ -40,6 +40,7 @@ mod safety_window;
 mod scripting;
 mod security;
 mod shipped;
+mod sidecar;
 mod tls_cli;
 mod told;
 mod undo;

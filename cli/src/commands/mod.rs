@@ -24,7 +24,7 @@ pub mod zone;
 use clap::{Parser, Subcommand};
 
 use crate::{
-    daemons::{redis, relay, serve},
+    daemons::{agent, haproxy, redis, relay, serve},
     dev,
     exit::Result,
     input::Global,
@@ -124,6 +124,14 @@ pub enum Command {
     /// Run an agent that adds a Redis server to a cache ring
     #[command(subcommand)]
     Redis(redis::RedisCommand),
+    /// Run a sidecar that adds any service to a cache ring
+    #[command(
+        after_help = "Example:\n  annulus agent --ring sessions --node n1 --zone z1 --service 127.0.0.1:9001"
+    )]
+    Agent(Box<agent::AgentArgs>),
+    /// Configure HAProxy to route requests by a ring
+    #[command(subcommand)]
+    Haproxy(haproxy::HaproxyCommand),
     /// Simulate balance and data movement as nodes join, leave or fail
     #[command(after_help = "Example:\n  annulus simulate --nodes 12 --zones 3")]
     Simulate(Box<simulate::SimulateArgs>),
@@ -137,7 +145,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev"]),
     (
         "Run servers and data nodes",
-        &["serve", "relay", "kv", "redis"],
+        &["serve", "relay", "kv", "redis", "agent", "haproxy"],
     ),
     (
         "Manage a cluster",
@@ -202,6 +210,8 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Audit(args) => audit::run(global, &args).await,
         Command::Kv(command) => kv::run(global, command).await,
         Command::Redis(command) => redis::run(global, command).await,
+        Command::Agent(args) => agent::run(global, &args).await,
+        Command::Haproxy(command) => haproxy::run(global, &command).await,
         Command::Simulate(args) => simulate::run(global, &args),
         Command::Compare(args) => simulate::compare(global, &args),
     }

@@ -21,7 +21,8 @@ pub fn parse(text: &str) -> Result<Endpoint> {
     }
 }
 
-fn problem(endpoint: &str) -> Option<&'static str> {
+/// Why no peer could dial `endpoint`, if that is certain.
+pub fn problem(endpoint: &str) -> Option<&'static str> {
     if let Ok(address) = endpoint.parse::<SocketAddr>() {
         return match address.ip().to_canonical() {
             ip if ip.is_unspecified() => Some("it is a wildcard address"),

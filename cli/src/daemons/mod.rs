@@ -1,16 +1,34 @@
 //! Long-running commands, with their configuration and shutdown.
 
 mod advertise;
+pub mod agent;
 pub mod closing;
 pub mod config;
 pub mod copying;
+pub mod haproxy;
 pub mod host;
 pub mod kv_node;
 pub mod redis;
 pub mod relay;
 pub mod serve;
 
+use std::{net::SocketAddr, time::Duration};
+
+use annulus_ring::Endpoint;
+
 use crate::exit::Failure;
+
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The lowest address of `endpoint`, which prefers IPv4 and is stable when DNS rotates its answers.
+async fn resolve(endpoint: &Endpoint) -> Result<SocketAddr, String> {
+    tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(endpoint.as_str()))
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
+        .map_err(|error| format!("cannot resolve {endpoint}: {error}"))?
+        .min()
+        .ok_or_else(|| format!("{endpoint} has no address"))
+}
 
 fn cannot_start(error: impl std::fmt::Display) -> Failure {
     Failure::failed(

@@ -1,0 +1,159 @@
+//! `--join` and `--drain-on-exit`.
+
+use std::{path::PathBuf, time::Duration};
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_proto::v1::{self, ChangeState};
+use annulus_ring::{Incarnation, NodeId, RingName};
+use annulus_security::policy;
+use annulus_util::Backoff;
+use clap::Args;
+use tracing::{info, warn};
+
+use super::AgentArgs;
+use crate::{
+    exit::{Failure, Kind, Result},
+    input::Global,
+};
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct MembershipArgs {
+    /// Join the ring once the service is healthy, unless the node is already a member
+    #[arg(long)]
+    pub join: bool,
+    /// On SIGTERM or Ctrl-C, drain the node and delete its identity before exiting
+    #[arg(long)]
+    pub drain_on_exit: bool,
+    /// Operator certificate for --join and --drain-on-exit under TLS (PEM)
+    #[arg(long, value_name = "FILE", requires = "operator_key")]
+    operator_cert: Option<PathBuf>,
+    /// The operator certificate's private key (PEM)
+    #[arg(long, value_name = "FILE", requires = "operator_cert")]
+    operator_key: Option<PathBuf>,
+}
+
+pub(super) struct Membership<'a> {
+    admin: AdminClient,
+    ring: &'a RingName,
+    node: &'a NodeId,
+}
+
+impl<'a> Membership<'a> {
+    pub fn new(global: &Global, args: &'a AgentArgs) -> Result<Self> {
+        let (flags, mut global) = (&args.membership, global.clone());
+        if flags.operator_cert.is_some() {
+            global.tls.tls_cert.clone_from(&flags.operator_cert);
+            global.tls.tls_key.clone_from(&flags.operator_key);
+        }
+        if (flags.join || flags.drain_on_exit)
+            && let Some(tls) = global.tls.load(None)?
+            && let Some(policy) = policy::lookup("/annulus.v1.Admin/JoinNode")
+            && !(policy.allows(tls.identity().role()) && tls.identity().covers(args.ring.as_str()))
+        {
+            return Err(Failure::usage(
+                format!(
+                    "{} may not join or drain nodes of ring {}",
+                    tls.identity(),
+                    args.ring
+                ),
+                "pass --operator-cert and --operator-key with an operator's certificate for this ring",
+            ));
+        }
+        Ok(Self {
+            admin: global.admin()?,
+            ring: &args.ring,
+            node: &args.node,
+        })
+    }
+
+    /// Joins the ring, and retries while the control plane is unavailable.
+    pub async fn join(&self) -> Result {
+        let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+        loop {
+            match self.request_join().await {
+                Err(failure) if matches!(failure.kind(), Kind::Unavailable | Kind::Unknown) => {
+                    warn!(%failure, "cannot join yet, retrying");
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn request_join(&self) -> Result {
+        if self.admin.ring(self.ring, Read::Linearizable).await?.kind != "cache" {
+            return Err(Failure::refused(
+                format!(
+                    "ring {} is durable, but a sidecar needs a cache ring",
+                    self.ring
+                ),
+                "use a ring created with --kind cache",
+            ));
+        }
+        let request = v1::JoinNodeRequest {
+            ring: self.ring.to_string(),
+            node: self.node.to_string(),
+            ..Default::default()
+        };
+        match self.admin.join_node(request).await {
+            Ok(accepted) => {
+                info!(change = accepted.change_id, notes = ?accepted.notes, "requested the join")
+            }
+            Err(AdminError::Refused { name, .. }) if name == "AlreadyMember" => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// Drains `incarnation`, but never another process with the same name. Returns false if this
+    /// cluster knows nothing about it, in which case its identity must be kept.
+    pub async fn drain(&self, incarnation: Incarnation) -> Result<bool> {
+        let status = self.admin.ring(self.ring, Read::Linearizable).await?;
+        let is_own = |node: &&v1::NodeStatus| {
+            node.node_id == self.node.as_str() && node.incarnation == incarnation.0
+        };
+        let Some(node) = status.nodes.iter().find(is_own) else {
+            return Ok(status.changes.iter().any(|change| {
+                change.kind == "drain"
+                    && change.node == self.node.as_str()
+                    && change.state() == ChangeState::Done
+            }));
+        };
+        let open = |kind| {
+            status.changes.iter().find(|change| {
+                let is_open = matches!(change.state(), ChangeState::Queued | ChangeState::Running);
+                is_open && change.kind == kind && change.node == node.node_id
+            })
+        };
+        let change_id = match (open("drain"), open("join")) {
+            (Some(drain), _) => drain.id,
+            (None, None) if !node.member => return Ok(true),
+            (None, Some(join)) if !node.member => {
+                let request = v1::AbortChangeRequest {
+                    ring: self.ring.to_string(),
+                    change_id: join.id,
+                    ..Default::default()
+                };
+                self.admin.abort_change(request).await?;
+                self.admin.wait_change(self.ring, join.id).await?;
+                return Ok(true);
+            }
+            (None, _) => {
+                let request = v1::DrainNodeRequest {
+                    ring: self.ring.to_string(),
+                    node: self.node.to_string(),
+                    ..Default::default()
+                };
+                self.admin.drain_node(request).await?.change_id
+            }
+        };
+        let change = self.admin.wait_change(self.ring, change_id).await?;
+        if change.state() != ChangeState::Done {
+            return Err(Failure::failed(
+                format!("the drain was aborted or refused: {}", change.reason),
+                "start the agent again, because the node is still a member",
+            ));
+        }
+        Ok(true)
+    }
+}
