@@ -57,7 +57,13 @@ async fn a_call_through_a_follower_is_recorded_once_under_its_caller() {
             .await
             .unwrap();
     }
-    assert_eq!(refusal(bob.create_ring(create("new")).await), "RingExists");
+    let rejected = create("new");
+    for _ in 0..2 {
+        assert_eq!(
+            refusal(bob.create_ring(rejected.clone()).await),
+            "RingExists"
+        );
+    }
     let forwarded = v1::FoundRingRequest {
         ring: "new".to_owned(),
         ..found(&[])
@@ -84,7 +90,7 @@ async fn a_call_through_a_follower_is_recorded_once_under_its_caller() {
     let expected = [
         "operator/bob create_ring new applied größer",
         "operator/bob create_ring new rejected RingExists",
-        "operator/bob found_ring new rejected NoFounders launch",
+        "operator/bob bootstrap_ring new rejected NoFounders launch",
     ];
     assert_eq!(trail(&mut bob, all()).await, expected);
     for server in &servers {
@@ -200,4 +206,24 @@ async fn the_trail_starts_with_the_upgrade_and_covers_backups_and_server_changes
             "anonymous transfer_leadership applied",
         ]
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_identity_is_not_revoked_while_a_member_is_unreachable() {
+    let pki = Pki::new();
+    let mut servers = pki.cluster(3).await;
+    let follower = servers
+        .iter()
+        .position(|server| !server.node().standing().is_leader())
+        .unwrap();
+    servers.remove(follower).shutdown().await;
+    let id = follower + 1;
+    let mut root = Admin::new(pki.channel("admin/root", &servers[0]));
+    let request = v1::IdentityRequest {
+        identity: format!("server/s{id}"),
+        ..Default::default()
+    };
+    let status = root.revoke_identity(request).await.unwrap_err();
+    let hint = format!("`annulus cluster remove {id}`");
+    assert!(status.message().contains(&hint), "{status}");
 }

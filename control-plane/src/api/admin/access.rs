@@ -83,14 +83,31 @@ fn identity(text: &str) -> Result<Identity, ApiError> {
 
 /// Revoking a running server could cost the quorum that is needed to restore it.
 async fn check_unused(admin: &Admin, identity: String) -> Result<(), ApiError> {
-    let servers = tls_by_server(admin, &probe_others(&admin.context).await);
-    match servers
-        .into_iter()
-        .find(|(_, tls)| tls.identity == identity)
-    {
-        Some((server, _)) => Err(ApiError::IdentityInUse { identity, server }),
-        None => Ok(()),
+    let probes = probe_others(&admin.context).await;
+    let servers = tls_by_server(admin, &probes);
+    if let Some((&server, _)) = servers.iter().find(|(_, tls)| tls.identity == identity) {
+        return Err(ApiError::IdentityInUse { identity, server });
     }
+    let standing = admin.context.node.standing();
+    for (&id, member) in &standing.servers {
+        let responder = probes
+            .get(&id)
+            .and_then(|probe| probe.as_ref().ok())
+            .filter(|status| !status.servers.is_empty())
+            .and_then(|status| Some(status.freshness?.server_id));
+        if id != standing.server_id && responder != Some(id) {
+            return Err(ApiError::BadPeer {
+                id,
+                endpoint: member.endpoint.clone(),
+                reason: format!(
+                    "did not report its identity and may be using {identity}; retry when it \
+                     responds, or first run `annulus cluster remove {id}`"
+                ),
+                silent: true,
+            });
+        }
+    }
+    Ok(())
 }
 
 async fn submit(

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use annulus_ring::{Epoch, Generation, RingName};
 use serde::{Deserialize, Serialize};
 
-use crate::{ChangeId, PlanId, State};
+use crate::{ChangeId, PlanId, RequestId, State};
 
 /// Records kept of changes to rings.
 pub const MAX_RING_RECORDS: usize = 5_000;
@@ -34,6 +34,9 @@ pub struct Action {
     /// The caller's reason; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// The caller's request ID, which its retries share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<RequestId>,
 }
 
 /// The result of an action.
@@ -118,11 +121,25 @@ impl Trail {
         records.sort_by_key(|record| record.id);
         records
     }
+
+    /// Whether an earlier attempt of this request was rejected for the same reason.
+    fn repeats(&self, action: &Action, verdict: &Verdict) -> bool {
+        let (Some(_), Verdict::Rejected { name, .. }) = (action.request_id, verdict) else {
+            return false;
+        };
+        self.rejected.iter().any(|record| {
+            record.action == *action
+                && matches!(&record.verdict, Verdict::Rejected { name: known, .. } if known == name)
+        })
+    }
 }
 
 impl State {
     /// Appends to the audit trail.
     pub(crate) fn record(&mut self, wall_ms: u64, action: Action, verdict: Verdict) {
+        if self.audit.repeats(&action, &verdict) {
+            return;
+        }
         let ring = action.ring.as_ref().and_then(|name| self.rings.get(name));
         let trail = &mut self.audit;
         let (class, limit) = match (&verdict, &action.ring) {

@@ -18,6 +18,11 @@ pub(crate) trait Describe {
         ""
     }
 
+    /// Empty if the request has no ID.
+    fn request_id(&self) -> &[u8] {
+        &[]
+    }
+
     /// The reason to record if the call's metadata has none.
     fn reason(&self) -> &str {
         ""
@@ -161,6 +166,10 @@ macro_rules! requests {
 
             $(fn ring(&self) -> &str {
                 &self.$ring
+            }
+
+            fn request_id(&self) -> &[u8] {
+                &self.request_id
             })?
         }
     )*};
@@ -175,7 +184,6 @@ requests! {
     ReplaceServerRequest { old_id, id, endpoint }
     SetServerAddressRequest { id, endpoint }
     TransferLeadershipRequest { id }
-    IdentityRequest { identity }
 
     CreateRingRequest in ring {
         kind, layout, tokens, slot_bits, rf, w, r, hash, seed, soak_ms, grace_ms, warm_up,
@@ -207,7 +215,21 @@ requests! {
     PlanRequest in ring { plan_id }
 }
 
+impl Describe for v1::IdentityRequest {
+    fn details(&self) -> String {
+        fields!(self: identity)
+    }
+
+    fn request_id(&self) -> &[u8] {
+        &self.request_id
+    }
+}
+
 impl Describe for v1::BrakeRequest {
+    fn request_id(&self) -> &[u8] {
+        &self.request_id
+    }
+
     fn details(&self) -> String {
         format!("enabled={}", self.reason.is_some())
     }

@@ -12,6 +12,7 @@ use annulus_membership::{
     Command, MAX_REASON, Outcome, Rejection, Request as Proposal, RequestId, RingCommand,
     audit::{Action, SYSTEM, Verdict},
 };
+use annulus_proto::convert;
 use annulus_ring::RingName;
 use tonic::{Code, Request, Status};
 
@@ -49,12 +50,19 @@ fn with_action(mut call: Call, name: &str, request: &dyn Describe) -> Result<Cal
             .ok_or(Rejection::BadReason { limit: MAX_REASON })?,
         None => printable(request.reason()),
     };
+    let name = match name {
+        "found_ring" => "bootstrap_ring",
+        other => other,
+    };
     call.action = Some(Action {
         actor: call.caller.to_string(),
         name: name.to_owned(),
         ring: RingName::new(request.ring()).ok(),
         details: printable(&request.details()),
         reason,
+        request_id: convert::id128("request_id", request.request_id())
+            .ok()
+            .map(RequestId),
     });
     Ok(call)
 }
@@ -171,7 +179,7 @@ pub(crate) fn automatic(context: &Context, command: Command) -> Command {
                     .node()
                     .map(|node| format!("node={node}"))
                     .unwrap_or_default(),
-                reason: String::new(),
+                ..Action::default()
             };
             command.audited(action)
         }
