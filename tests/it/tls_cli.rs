@@ -59,6 +59,23 @@ fn keys_are_private_and_never_overwritten() {
 }
 
 #[test]
+fn issuing_refuses_wildcard_addresses_and_warns_about_a_changed_renewal() {
+    let home = Home::new();
+    for (args, code, expected, warns) in [
+        ("0.0.0.0", 2, "wildcard", false),
+        ("::", 2, "wildcard", false),
+        ("a,::1", 0, "wrote", false),
+        ("::1,a --out same", 0, "wrote", false),
+        ("a --out hosts", 0, "old: annulus://node/n, ::1, a", true),
+        ("a,::1 --ring r --out rings", 0, "ring=r", true),
+    ] {
+        let args = format!("cert issue --dir . --role node --name n --host {args}");
+        let text = check(&mut home.annulus(&args), code, expected);
+        assert_eq!(text.contains("warning"), warns, "{text}");
+    }
+}
+
+#[test]
 fn a_flag_overrides_the_environment_which_overrides_the_file() {
     let home = Home::new();
     home.write("c.toml", "listen = '127.0.0.1:0'\ndata_dir = 'd'\ntls_ca = 'ca.crt'\ntls_cert = 'a.crt'\ntls_key = 'file.key'");

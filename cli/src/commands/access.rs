@@ -43,7 +43,10 @@ pub async fn run(global: &Global, command: AccessCommand) -> Result {
     let admin = global.admin()?;
     let (response, identity, revoked) = match command {
         AccessCommand::Revoke { identity } => {
-            (admin.revoke_identity(&identity).await?, identity, true)
+            let mut response = admin.revoke_identity(&identity).await?;
+            let note = "names are not checked against issued certificates; verify the spelling";
+            response.notes.push(note.to_owned());
+            (response, identity, true)
         }
         AccessCommand::Restore { identity } => {
             (admin.restore_identity(&identity).await?, identity, false)

@@ -27,7 +27,7 @@ pub struct AuditArgs {
     #[arg(long, value_name = "IDENTITY", value_parser = parse_actor)]
     actor: Option<String>,
     /// Show only records newer than this, such as 2h
-    #[arg(long, value_name = "TIME", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     since: Option<Duration>,
     /// Show at most this many of the newest records
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = values::from_one::<u32>)]

@@ -7,7 +7,7 @@ use std::{
 };
 
 use annulus_ring::RingName;
-use annulus_security::{Authority, Error, Identity, Role, TlsFiles};
+use annulus_security::{Authority, Coverage, Error, Identity, Role, TlsFiles};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -108,6 +108,15 @@ fn issue(args: &IssueArgs) -> Result<Written> {
     let files = issued
         .write(args.out.as_ref().unwrap_or(&args.dir), &args.name)
         .map_err(|error| failure(error, "write to another directory with --out"))?;
+    let existing = TlsFiles::in_dir(&args.dir, &args.name).cert;
+    if let (Ok(old), Ok(new)) = (Coverage::read(&existing), Coverage::read(&files.cert))
+        && old != new
+    {
+        eprintln!(
+            "warning: the certificate differs from {}; check --role, --host and --ring\n  old: {old}\n  new: {new}",
+            existing.display()
+        );
+    }
     if args.role.listens() && args.hosts.is_empty() {
         eprintln!(
             "note: without --host, the certificate is valid only for localhost, 127.0.0.1 and ::1"

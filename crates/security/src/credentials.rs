@@ -10,12 +10,12 @@ use std::{
 use tokio_rustls::rustls::{
     self, ClientConfig, RootCertStore,
     client::{Resumption, WebPkiServerVerifier},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
-use crate::{Error, Identity, certificate::Certificate};
+use crate::{Error, Identity, certificate::Certificate, requirement::Requirement};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -167,6 +167,21 @@ impl Credentials {
             server_verifier,
             client_verifier,
         })
+    }
+
+    /// Checks the validity period and `requirements`.
+    pub fn check(&self, requirements: &[Requirement]) -> Result<(), String> {
+        self.certificate.check_dates()?;
+        requirements
+            .iter()
+            .try_for_each(|requirement| requirement.check(self))
+    }
+
+    pub fn trusts_itself(&self) -> bool {
+        let chain = &self.contents.chain;
+        self.client_verifier
+            .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
+            .is_ok()
     }
 }
 

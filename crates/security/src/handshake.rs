@@ -33,6 +33,21 @@ pub(crate) fn check_role(identity: &Identity, roles: &[Role]) -> Result<(), Stri
     ))
 }
 
+/// rustls supplies the certificate's names only as debug text, such as `DnsName("a")`.
+fn wrong_host(expected: &str, presented: &[String]) -> String {
+    let hosts: Vec<_> = presented
+        .iter()
+        .filter_map(|name| name.strip_suffix(')')?.split_once('('))
+        .filter(|(kind, _)| matches!(*kind, "DnsName" | "IpAddress"))
+        .map(|(_, host)| host.trim_matches('"'))
+        .collect();
+    if hosts.is_empty() {
+        return format!("wrong host: the certificate does not cover {expected}");
+    }
+    let hosts = hosts.join(", ");
+    format!("wrong host: the certificate covers {hosts}, but not {expected}")
+}
+
 /// The other end of an established connection.
 pub(crate) struct Peer {
     pub identity: std::sync::Arc<Identity>,
@@ -114,7 +129,11 @@ impl Failure {
                 "unknown_ca",
                 "the peer's certificate is signed by an unknown CA",
             ),
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            CertificateError::NotValidForNameContext {
+                expected,
+                presented,
+            } => Self::new("wrong_host", wrong_host(&expected.to_str(), presented)),
+            CertificateError::NotValidForName => {
                 Self::new("wrong_host", format!("wrong host: {error}"))
             }
             _ => Self::new(

@@ -61,7 +61,10 @@ impl Role {
 
     pub(crate) fn list(roles: &[Self]) -> String {
         let names: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
-        names.join(" or ")
+        match names.split_last() {
+            Some((last, rest)) if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
+            _ => names.concat(),
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! A minimal certificate authority with ECDSA P-256 keys.
 
 use std::{
+    collections::BTreeSet,
     fmt, fs,
     io::{self, Write as _},
+    net::IpAddr,
     path::Path,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -11,7 +13,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, SanType,
 };
-use x509_cert::ext::pkix::SubjectKeyIdentifier;
+use x509_cert::ext::pkix::{SubjectAltName, SubjectKeyIdentifier, name::GeneralName};
 
 use crate::{
     Error, Identity, TlsFiles,
@@ -218,6 +220,48 @@ impl fmt::Debug for Issued {
     }
 }
 
+/// The identity and hosts that a certificate is valid for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Coverage {
+    identity: Identity,
+    hosts: BTreeSet<String>,
+}
+
+impl Coverage {
+    /// Reads the first certificate in a PEM file.
+    ///
+    /// # Errors
+    /// An unreadable or malformed file, or a certificate without an identity.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let unusable = |problem: String| Error::file(path, problem);
+        let certificate = Certificate::parse(&read_certificates(path)?[0]).map_err(unusable)?;
+        let identity = certificate.identity().map_err(unusable)?;
+        let extension = certificate.0.get::<SubjectAltName>().ok().flatten();
+        let names = extension.iter().flat_map(|(_, names)| &names.0);
+        let hosts = names.filter_map(host_of).collect();
+        Ok(Self { identity, hosts })
+    }
+}
+
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.identity.uri())?;
+        self.hosts.iter().try_for_each(|host| write!(f, ", {host}"))
+    }
+}
+
+fn host_of(name: &GeneralName) -> Option<String> {
+    match name {
+        GeneralName::DnsName(name) => Some(name.as_str().to_ascii_lowercase()),
+        GeneralName::IpAddress(octets) => <[u8; 4]>::try_from(octets.as_bytes())
+            .map(IpAddr::from)
+            .or_else(|_| <[u8; 16]>::try_from(octets.as_bytes()).map(IpAddr::from))
+            .ok()
+            .map(|address| address.to_string()),
+        _ => None,
+    }
+}
+
 fn failed(error: impl ToString) -> Error {
     Error::Issue(error.to_string())
 }
@@ -261,7 +305,14 @@ fn issuer_params(root: &Certificate) -> CertificateParams {
 
 fn host_san(host: &str) -> Result<SanType, Error> {
     let host = host.trim_matches(['[', ']']);
-    if let Ok(address) = host.parse() {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        if address.is_unspecified() {
+            return Err(Error::invalid(
+                "host",
+                host,
+                "an address that callers dial, not a wildcard address",
+            ));
+        }
         return Ok(SanType::IpAddress(address));
     }
     server_name(host.strip_prefix("*.").unwrap_or(host))?;

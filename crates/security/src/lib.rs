@@ -17,6 +17,7 @@ mod identity;
 mod issue;
 mod limits;
 pub mod policy;
+mod requirement;
 mod stream;
 mod tls;
 
@@ -30,7 +31,7 @@ pub use error::Error;
 pub use gate::{Connection, Gate, Incoming};
 pub use identity::{Identity, Role};
 #[cfg(feature = "issue")]
-pub use issue::{Authority, CA_VALIDITY, CERT_VALIDITY, Issued};
+pub use issue::{Authority, CA_VALIDITY, CERT_VALIDITY, Coverage, Issued};
 pub use limits::Limits;
 pub use tls::{Mode, Tls};
 pub use tokio_rustls::{self, rustls};

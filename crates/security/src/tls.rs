@@ -9,12 +9,12 @@ use std::{
 };
 
 use tokio::sync::watch;
-use tokio_rustls::rustls::{client::verify_server_name, server::ParsedCertificate};
 
 use crate::{
     Error, Identity, Role, TlsFiles,
     credentials::{Contents, Credentials},
     handshake, lock,
+    requirement::Requirement,
 };
 
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
@@ -69,6 +69,7 @@ struct Shared {
     files: TlsFiles,
     mode: Mode,
     loaded: Mutex<Loaded>,
+    requirements: Mutex<Vec<Requirement>>,
     /// Held during a reload, so that a slow disk blocks only one thread.
     last_read: Mutex<Instant>,
     revoked: watch::Sender<BTreeSet<String>>,
@@ -77,6 +78,8 @@ struct Shared {
 struct Loaded {
     credentials: Arc<Credentials>,
     error: Option<Error>,
+    /// Consecutive reloads that ended with `error`.
+    failures: u64,
 }
 
 impl Tls {
@@ -100,7 +103,9 @@ impl Tls {
             loaded: Mutex::new(Loaded {
                 credentials,
                 error: None,
+                failures: 0,
             }),
+            requirements: Mutex::default(),
             last_read: Mutex::new(Instant::now()),
             revoked: watch::Sender::default(),
         })))
@@ -146,25 +151,36 @@ impl Tls {
     /// Reads the files now.
     ///
     /// # Errors
-    /// As for [`Self::load`], or the new certificate is outside its validity period.
+    /// As for [`Self::load`], or the new certificate is outside its validity period or does not
+    /// suit the listener.
     pub fn reload(&self) -> Result<(), Error> {
         self.reload_locked(&mut lock(&self.0.last_read))
     }
 
     /// Checks that the certificate suits a listener with one of `roles`, reached at `host`.
+    /// Reloads then apply the same checks, and a node must keep its name.
     ///
     /// # Errors
     /// It has another role, is outside its validity period or does not cover `host`.
     pub fn check_listener(&self, roles: &[Role], host: Option<&str>) -> Result<(), Error> {
         let current = self.current();
         let unusable = |problem| Error::file(&self.0.files.cert, problem);
-        handshake::check_role(&current.identity, roles).map_err(unusable)?;
-        current.certificate.check_dates().map_err(unusable)?;
-        let Some(host) = host else { return Ok(()) };
-        let name = handshake::server_name(host)?;
-        ParsedCertificate::try_from(&current.key.cert[0])
-            .and_then(|parsed| verify_server_name(&parsed, &name))
-            .map_err(|error| unusable(handshake::Failure::from(&error).message))
+        let mut requirements = vec![Requirement::Role(roles.to_vec())];
+        if let Some(host) = host {
+            requirements.push(Requirement::Host(handshake::server_name(host)?));
+        }
+        if current.identity.role() == Role::Node {
+            requirements.push(Requirement::Name(current.identity.name().to_owned()));
+        }
+        current.check(&requirements).map_err(unusable)?;
+        lock(&self.0.requirements).extend(requirements);
+        Ok(())
+    }
+
+    /// Adds a check to later reloads.
+    #[cfg(feature = "server")]
+    pub(crate) fn require(&self, requirement: Requirement) {
+        lock(&self.0.requirements).push(requirement);
     }
 
     /// Replaces the revoked identities, each written `ROLE/NAME`. Their connections are closed.
@@ -211,9 +227,18 @@ impl Tls {
     fn reload_locked(&self, last_read: &mut Instant) -> Result<(), Error> {
         let result = self.replace_if_changed();
         *last_read = Instant::now();
-        let previous = std::mem::replace(&mut lock(&self.0.loaded).error, result.clone().err());
+        let failures = {
+            let mut loaded = lock(&self.0.loaded);
+            let previous = std::mem::replace(&mut loaded.error, result.clone().err());
+            if previous != loaded.error {
+                loaded.failures = 0;
+            }
+            loaded.failures += u64::from(result.is_err());
+            loaded.failures
+        };
+        // The first failure may have read the files halfway through their replacement.
         if let Err(error) = &result
-            && previous.as_ref() != Some(error)
+            && failures == 2
         {
             tracing::error!(%error, "cannot reload the TLS files; keeping the previous ones");
         }
@@ -228,9 +253,16 @@ impl Tls {
             return Ok(());
         }
         let new = Credentials::new(files, contents, Some(&old))?;
-        new.certificate
-            .check_dates()
+        new.check(&lock(&self.0.requirements))
             .map_err(|error| Error::file(&files.cert, error))?;
+        // Peers may trust roots that this process does not, so this is not an error.
+        if !new.trusts_itself() {
+            tracing::warn!(
+                cert = %files.cert.display(),
+                ca = %files.ca.display(),
+                "the certificate does not verify against this process's CA file; peers may reject it"
+            );
+        }
         let expires = humantime::format_rfc3339_seconds(new.certificate.expires_at());
         tracing::info!(identity = %new.identity, %expires, "reloaded the TLS files");
         lock(&self.0.loaded).credentials = Arc::new(new);

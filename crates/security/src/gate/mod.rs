@@ -18,7 +18,7 @@ use tonic::service::Routes;
 
 pub use self::accept::Connection;
 use self::{connections::Connections, quota::Quotas, report::Report};
-use crate::{Limits, Tls};
+use crate::{Limits, Tls, requirement::Requirement};
 
 /// Connections for tonic's `serve_with_incoming`.
 pub type Incoming = BoxStream<'static, io::Result<Connection>>;
@@ -48,6 +48,9 @@ impl Gate {
     /// The gate of a data node of `ring`.
     #[must_use]
     pub fn for_ring(tls: Option<Tls>, limits: Limits, ring: &str) -> Self {
+        if let Some(tls) = &tls {
+            tls.require(Requirement::Ring(ring.to_owned()));
+        }
         Self::build(tls, limits, Some(ring.to_owned()))
     }
 

@@ -3,7 +3,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use annulus_security::{CERT_VALIDITY, Issued, Limits, Tls};
+use annulus_security::{CERT_VALIDITY, Gate, Issued, Limits, Role, Tls};
 
 use crate::support::*;
 
@@ -87,4 +87,31 @@ async fn expiry_closes_a_stream_and_the_channel_reconnects_with_the_new_certific
     install(&tls, &pki.issue("viewer/new"));
     assert!(bounded(stream.message()).await.is_err());
     until(async || call(&channel, WATCH).await == "viewer/new").await;
+}
+
+#[tokio::test]
+async fn a_reload_repeats_the_listeners_checks() {
+    let pki = Pki::new();
+    let tls = pki.tls("node/n");
+    tls.check_listener(&[Role::Node], Some("127.0.0.1"))
+        .unwrap();
+    let _gate = Gate::for_ring(Some(tls.clone()), Limits::default(), "a");
+    let hosts = ["a.test".to_owned(), "127.0.0.2".to_owned()];
+    let elsewhere = pki.ca.issue(&tls.identity(), &hosts, CERT_VALIDITY);
+    for (issued, problem) in [
+        (pki.issue("server/n"), "wrong role"),
+        (pki.issue("node/other"), "wrong name"),
+        (pki.issue("node/n?ring=b"), "does not cover ring a"),
+        (
+            elsewhere.unwrap(),
+            "covers a.test, 127.0.0.2, but not 127.0.0.1",
+        ),
+    ] {
+        install(&tls, &issued);
+        let error = tls.reload().unwrap_err().to_string();
+        assert!(error.contains(problem), "{error}");
+        assert_eq!(tls.identity().uri(), "annulus://node/n");
+    }
+    install(&tls, &pki.issue("node/n?ring=a"));
+    tls.reload().unwrap();
 }
