@@ -273,7 +273,7 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
         Ok(Err(status)) if nothing_happened(&status) => {
             Attempt::NotAppended(status.message().to_owned())
         }
-        Ok(Err(status)) => Attempt::Perhaps(status.to_string()),
+        Ok(Err(status)) => Attempt::Perhaps(status.message().to_owned()),
         Err(_elapsed) => Attempt::Perhaps("the leader did not respond in time".to_owned()),
     }
 }
@@ -347,7 +347,7 @@ async fn read_index_there(node: &Node, leader: &Leader, until: Instant) -> Resul
     let response = client
         .read_index(request)
         .await
-        .map_err(|status| status.to_string())?;
+        .map_err(|status| status.message().to_owned())?;
     let read = response.into_inner().read_log_id;
     read.map(wire::log_id_in)
         .ok_or_else(|| "the leader returned no read index".to_owned())
