@@ -88,7 +88,10 @@ impl<S: Subscriber> Layer<S> for RateLimit {
                 summary.replace(char::is_control, " ")
             );
         }
-        if *event.metadata().level() > Level::WARN {
+        // The access log limits itself, so that anonymous callers cannot hide known ones.
+        if *event.metadata().level() > Level::WARN
+            || event.metadata().target() == "annulus_security::gate::report"
+        {
             return true;
         }
         let (mut subject, mut message) = (String::new(), String::new());
