@@ -3,6 +3,8 @@
 from .client import Change, Client, NoSnapshot, Stale, Status
 from .placement import Placement, Token
 from .refused import REASONS, Refused
+from .route import Route
+from .router import EpochMismatch, OutcomeUnknown, Router, Sealed, Stamp, Target, Unavailable
 from .snapshot import EpochRef, Member
 from .table import Lookup, NoOwner, Table
 from .tls import Tls
@@ -10,4 +12,5 @@ from .tls import Tls
 __all__ = [
     "Change", "Client", "EpochRef", "Lookup", "Member", "NoOwner", "NoSnapshot", "REASONS",
     "Refused", "Stale", "Status", "Table", "Placement", "Token", "Tls",
+    "EpochMismatch", "OutcomeUnknown", "Route", "Router", "Sealed", "Stamp", "Target", "Unavailable",
 ]

@@ -1,16 +1,18 @@
 """The client: one thread that watches, one reference that lookups read."""
 
+import os
 import random
 import threading
 import time
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Sequence, Tuple
 
-from . import delta, keep, messages
+from . import delta, forking, keep, messages
 from .endpoints import Outage, parse_endpoints
 from .refused import Refused
+from .route import Key, Route
 from .servers import Servers
-from .snapshot import EpochRef, Expect, endpoint_is_good, name_is_good
+from .snapshot import EpochRef, Expect, Member, endpoint_is_good, name_is_good
 from .table import Lookup, Table
 from .tls import HANDSHAKE_SECONDS, Tls, open_channel
 from .wire import Malformed
@@ -26,6 +28,8 @@ _FOLLOWED_HINTS = 16
 # Two of five servers may be cut off while the others have a leader. Whoever met more in a row has met a
 # control plane that elects, and must not run from server to server meanwhile.
 _MOST_WITHOUT_LEADER = 2
+# Seconds that a refresh gives the open stream, and between two refreshes.
+_REFRESH_DELAY, _REFRESH_INTERVAL = 0.25, 1.0
 
 
 class NoSnapshot(RuntimeError):
@@ -90,12 +94,15 @@ def difference(before: Optional[Table], after: Table) -> Change:
     def names(table: Table, slot: int) -> List[str]:
         return [member.node_id for member in table.lists[slot * len(table.lists) // count]]
 
+    def altered(node: str) -> bool:
+        return new[node] != old[node] or before.services.get(node) != after.services.get(node)
+
     return Change(
         before.place,
         after.place,
         tuple(node for node in new if node not in old),
         tuple(node for node in old if node not in new),
-        tuple(node for node in new if node in old and new[node] != old[node]),
+        tuple(node for node in new if node in old and altered(node)),
         tuple(slot for slot in range(count) if names(before, slot) != names(after, slot)),
     )
 
@@ -158,6 +165,17 @@ class Client:
         self._told: Optional[EpochRef] = None
         self._keep = None if directory is None else keep.Keep(directory, ring)
         self._call: Any = None
+        # Ends the watch thread, on close and around a fork.
+        self._stop = threading.Event()
+        # The open stream has delivered its server's newest epoch.
+        self._synced = threading.Event()
+        self._switching, self._next_refresh, self._next_catch_up = False, 0.0, 0.0
+        # The process that runs the watch.
+        self._pid = os.getpid()
+        # Set in a forked child until gRPC has proved to work there.
+        self._resume_by: Optional[float] = None
+        # Nonzero while lookups can skip the checks in ``table``.
+        self._direct = forking.process_flag()
         if file is not None:
             self._offer(keep.read(Path(file)), "file", _written(Path(file)))
         if self._keep is not None:
@@ -165,6 +183,7 @@ class Client:
         self._thread = threading.Thread(target=self._watch, name="annulus", daemon=True)
         if endpoints:
             self._thread.start()
+            forking.register(self)
 
     def __enter__(self) -> "Client":
         return self
@@ -175,9 +194,11 @@ class Client:
     def close(self) -> None:
         """Ends the watch and every ``changes``; lookups go on."""
         self._closed.set()
-        call = self._call
-        if call is not None:
-            call.cancel()
+        if self._pid != os.getpid():
+            return
+        forking.unregister(self)
+        self._stop.set()
+        self._cancel()
         with self._changed:
             self._changed.notify_all()
         if self._thread.is_alive():
@@ -185,6 +206,9 @@ class Client:
 
     def table(self) -> Table:
         """What is held, for many lookups at one epoch; raises ``NoSnapshot`` or ``Stale``."""
+        if self._direct[0]:
+            return self._table
+        self._check_process()
         table = self._table
         if table is None:
             raise NoSnapshot("ring %s: %s" % (self._ring, self._last_error or "no answer yet"))
@@ -192,11 +216,43 @@ class Client:
             age = self._age()
             if age is not None and age > self._refuse_after:
                 raise Stale("epoch %d was confirmed %.1f s ago" % (table.place.epoch, age))
+        elif self._resume_by is None:
+            self._direct[0] = 1
         return table
 
-    def lookup(self, key: bytes) -> Lookup:
+    def lookup(self, key: Key) -> Lookup:
         """Where ``key`` lives: asks nobody, waits for nothing."""
-        return self.table().lookup(key)
+        return (self._table if self._direct[0] else self.table()).lookup(key)
+
+    def owner(self, key: Key) -> Member:
+        """A faster ``lookup(key).owner``."""
+        return (self._table if self._direct[0] else self.table()).owner(key)
+
+    def route(self, key: Key) -> Route:
+        """The read set, write set and service addresses of ``key``. No I/O."""
+        return self.table().route(key)
+
+    def refresh(self, newer_than: EpochRef, timeout: float = 0.0) -> bool:
+        """Asks for a later snapshot and waits up to ``timeout`` seconds; whether one is held.
+
+        If the open stream delivers none soon, the watch changes servers, at most once a second.
+        """
+
+        def arrived() -> bool:
+            return self._table is not None and self._table.place[:2] > newer_than[:2]
+
+        def switch_server() -> None:
+            if self._synced.is_set() and not arrived():
+                self._switching = True
+                self._cancel()
+
+        with self._changed:
+            if not arrived() and time.monotonic() >= self._next_refresh:
+                self._next_refresh = time.monotonic() + _REFRESH_INTERVAL
+                timer = threading.Timer(_REFRESH_DELAY, switch_server)
+                timer.daemon = True
+                timer.start()
+            return self._changed.wait_for(arrived, timeout)
 
     def status(self) -> Status:
         with self._changed:
@@ -214,6 +270,7 @@ class Client:
 
     def wait_for(self, epoch: int = 1, timeout: Optional[float] = None) -> bool:
         """Waits until this epoch or a newer one is held; whether it is."""
+        self._check_process()
         with self._changed:
             self._changed.wait_for(lambda: self._closed.is_set() or self._has(epoch), timeout)
             return self._has(epoch)
@@ -235,6 +292,40 @@ class Client:
                 return
             yield difference(before, after)
             before = after
+
+    def _cancel(self) -> None:
+        call = self._call
+        if call is not None:
+            call.cancel()
+
+    def _check_process(self) -> None:
+        late = self._resume_by is not None and time.monotonic() > self._resume_by
+        if (late or self._pid != os.getpid()) and self._endpoints and not self._closed.is_set():
+            raise Stale(
+                f"ring {self._ring}: the watch did not resume after a fork; "
+                "create the Client, and any other gRPC channel, after forking"
+            )
+
+    def _before_fork(self) -> None:
+        if time.monotonic() >= self._next_catch_up:
+            # Otherwise a process that forks all the time would never receive an update.
+            self._synced.wait(0.25)
+            self._next_catch_up = time.monotonic() + 1.0
+        self._stop.set()
+        self._cancel()
+        self._thread.join()
+
+    def _after_fork(self, child: bool) -> None:
+        if child:
+            # Threads that no longer exist may have held the old locks.
+            self._changed = threading.Condition()
+            self._pid, self._direct[0] = os.getpid(), 0
+            self._resume_by = time.monotonic() + self._silence
+        self._stop.clear()
+        # A child that is about to exec should not start gRPC.
+        delay = 0.05 if child else 0.0
+        self._thread = threading.Thread(target=self._watch, args=[delay], name="annulus", daemon=True)
+        self._thread.start()
 
     def _has(self, epoch: int) -> bool:
         return self._table is not None and self._table.place.epoch >= epoch
@@ -295,10 +386,11 @@ class Client:
         if self._confirmed is None or self._confirmed < moment:
             self._confirmed = moment
 
-    def _watch(self) -> None:
+    def _watch(self, delay: float = 0.0) -> None:
+        self._stop.wait(delay)
         ceiling, queue, hints = self._backoff[0], [], []  # type: ignore[var-annotated]
         sent_away = 0
-        while not self._closed.is_set():
+        while not self._stop.is_set():
             if not queue:
                 queue = self._servers.order()
             servers = self._servers.version
@@ -308,10 +400,18 @@ class Client:
             try:
                 given = self._follow(endpoint)
             except Exception as error:  # The thread that watches must outlive any surprise.
-                self._note(error, endpoint)
-                if not self._closed.is_set():
+                if not self._stop.is_set() and not self._switching:
+                    self._note(error, endpoint)
                     self._outage.fail(endpoint, error)
+                    if isinstance(error, ConnectionError):
+                        self._resume_by = None
             self._endpoint = None
+            self._synced.clear()
+            if self._switching:
+                self._switching = False
+                queue = [other for other in self._servers.order() if other != endpoint]
+                ceiling = self._backoff[0]
+                continue
             # Hints of a hinted server are not followed: two could name each other for ever.
             if not by_hint:
                 # Everybody is told the same, and must not go to the same place.
@@ -330,7 +430,7 @@ class Client:
                 self._patient = sent_away >= min(known, _MOST_WITHOUT_LEADER + 1)
             # Full jitter, so that a crowd that lost one server does not come back together.
             retry_after = min(given.retry_after, self._backoff[1])
-            self._closed.wait(max(random.uniform(0, ceiling), retry_after))
+            self._stop.wait(max(random.uniform(0, ceiling), retry_after))
             ceiling = min(ceiling * 2, self._backoff[1])
 
     def _follow(self, endpoint: str) -> _Farewell:
@@ -363,13 +463,14 @@ class Client:
             handshake = HANDSHAKE_SECONDS if self._tls else 0
             patience = _Patience(self._connect_timeout + handshake, call.cancel)
             try:
-                if self._closed.is_set():
+                if self._stop.is_set():
                     return _Farewell()
                 call.initial_metadata()
                 self._endpoint = endpoint
                 self._report(report, endpoint)
                 patience.extend(self._silence)
                 for raw in call:
+                    self._resume_by = None
                     patience.extend(self._silence)
                     farewell = self._take(raw, endpoint, report)
                     if farewell is not None:
@@ -414,6 +515,7 @@ class Client:
                 self._without_base = False
                 return None
             self._without_base = False
+            self._synced.set()
             self._report(report, endpoint)
             if self._keep is not None:
                 try:
@@ -426,6 +528,8 @@ class Client:
             table = self._table
             if table is not None:
                 place = (progress["generation"], progress["epoch"])
+                if table.place[:2] >= place:
+                    self._synced.set()
                 if self._assumed is not None or table.place[:2] == place:
                     self._confirm(time.monotonic() - self._behind)
                     self._assumed = None

@@ -288,10 +288,27 @@ NAMES: Dict[str, Hash] = {
 }
 
 
+def hash_tag(key: bytes) -> bytes:
+    """The bytes between the first ``{`` and the next ``}`` if there are any, else the whole key."""
+    tag, closed, _ = key.partition(b"{")[2].partition(b"}")
+    return tag if tag and closed else key
+
+
+def key_first(name: str) -> Callable[[bytes, int], int]:
+    """Like ``of``, but (key, seed) -> u64, so that the default hash needs no Python wrapper."""
+    if name == "xxh3-64" and _xxhash is not None:
+        return _fast
+    function = of(name)
+    return lambda key, seed: function(seed, key)
+
+
 def of(name: str) -> Hash:
     """The function of this name; ``UnknownHash`` for any other."""
     try:
-        return NAMES[name]
+        function = NAMES[name.removesuffix("+tags")]
     except KeyError:
         known = " ".join(NAMES)
         raise UnknownHash("unknown hash %r; known: %s" % (name, known)) from None
+    if name.endswith("+tags"):
+        return lambda seed, key: function(seed, hash_tag(key))
+    return function

@@ -31,6 +31,8 @@ STEPS = {
     # The way back from 7; 8 is the end, and no step.
     9: "flipping_back",
 }
+WRITING = 2
+COPYING = 3
 SWITCHED = 7
 
 SNAPSHOT_BYTES = Shape(
@@ -92,6 +94,7 @@ MEMBER_SECTION = Shape(
         6: Field("endpoint", "text"),
         7: Field("state", "enum"),
         8: Field("availability", "enum"),
+        11: Field("service", "text"),
     },
 )
 

@@ -4,9 +4,12 @@ from typing import Any, Dict, NamedTuple, Optional, Tuple
 
 from . import hashes
 from .placement import Placement, Token, decode_placement, next_token
+from .route import Key, Route, decode_services, key_bytes, locate
 from .snapshot import EpochRef, Expect, Member, Snapshot, open_snapshot, read_lists
 
 _M64 = (1 << 64) - 1
+# Skips the Python-level constructor of a NamedTuple.
+_new = tuple.__new__
 
 
 class NoOwner(LookupError):
@@ -47,9 +50,13 @@ class Table:
         self.message = message
         self.snapshot = snapshot
         self.place = EpochRef(snapshot.generation, snapshot.epoch, message["checksum"])
-        self._hash = hashes.of(snapshot.hash)
+        # Service addresses by node ID. Members without one are absent.
+        self.services = decode_services(message["sections"][1 : 1 + len(snapshot.members)])
+        self._hash, self._seed = hashes.key_first(snapshot.hash), snapshot.seed
+        self._generation, self._epoch = snapshot.generation, snapshot.epoch
+        self._slot_bits = snapshot.slot_bits
         self._shift = 64 - snapshot.slot_bits
-        by_handle = {member.handle: member for member in snapshot.members}
+        by_handle = self._by_handle = {member.handle: member for member in snapshot.members}
         made: Dict[Tuple[int, ...], Tuple[Member, ...]] = {}
         lists = []
         for handles in read_lists(snapshot):
@@ -58,6 +65,9 @@ class Table:
             lists.append(made[handles])
         self.lists = tuple(lists)
         self._placement: Optional[Placement] = None
+
+    def __reduce__(self) -> Tuple[Any, ...]:
+        return Table, (self.message, self.snapshot)
 
     @classmethod
     def open(cls, message: Dict[str, Any], expect: Expect) -> "Table":
@@ -72,20 +82,39 @@ class Table:
             self._placement = decode_placement(header, rest[: len(self.snapshot.members)])
         return self._placement
 
-    def token_of(self, key: bytes) -> Optional[Token]:
+    def token_of(self, key: Key) -> Optional[Token]:
         """The token at which the walk for ``key`` starts; None if the ring has no tokens.
 
         Raises as ``lookup`` and ``placement`` do. O(members x log tokens).
         """
         return next_token(self.placement, self.lookup(key).range[1])
 
-    def lookup(self, key: bytes) -> Lookup:
-        """Where ``key`` lives; raises ``NoOwner``. A key is bytes as they stand."""
-        if not isinstance(key, bytes):
-            if not isinstance(key, (bytearray, memoryview)):
-                raise TypeError("a key is bytes, not %s" % type(key).__name__)
-            key = bytes(key)
-        return self.lookup_hash(self._hash(self.snapshot.seed, key))
+    def lookup(self, key: Key) -> Lookup:
+        """Where ``key`` lives; raises ``NoOwner``. A string is hashed as UTF-8."""
+        # The hot path: the common cases make no further Python call.
+        if type(key) is str:
+            key = key.encode()
+        elif type(key) is not bytes:
+            key = key_bytes(key)
+        hashed = self._hash(key, self._seed)
+        slot = hashed >> self._shift
+        nodes = self.lists[slot]
+        if not nodes:
+            return self.lookup_hash(hashed)
+        return _new(Lookup, (nodes, self._epoch, self._generation, hashed, slot, self._slot_bits))
+
+    def owner(self, key: Key) -> Member:
+        """A faster ``lookup(key).owner``."""
+        if type(key) is str:
+            key = key.encode()
+        elif type(key) is not bytes:
+            key = key_bytes(key)
+        nodes = self.lists[self._hash(key, self._seed) >> self._shift]
+        return nodes[0] if nodes else self.lookup(key).owner
+
+    def route(self, key: Key) -> Route:
+        """The read and write sets of ``key``; raises ``NoOwner``. O(log moving slots)."""
+        return locate(self.snapshot, self._by_handle, self.services, self.lookup(key))
 
     def lookup_hash(self, hashed: int) -> Lookup:
         """Where keys of this hash live; raises ``NoOwner``."""

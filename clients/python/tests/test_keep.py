@@ -62,7 +62,7 @@ class Kept(unittest.TestCase):
         self.keep.store(self.first)
         client = Client([], "orders", file=str(self.keep.newest))
         self.assertEqual(client.lookup(b"a"), opened(self.first).lookup(b"a"))
-        self.assertRaises(TypeError, client.lookup, "a")
+        self.assertRaises(TypeError, client.lookup, 1)
         client.close()
 
     def test_a_file_beside_a_folder_that_has_the_same_epoch_harms_nothing(self):

@@ -1,0 +1,130 @@
+"""The cache against real Redis servers. The test writes the fences in place of agents."""
+
+import importlib.util
+import shutil
+import socket
+import subprocess
+import tempfile
+import unittest
+
+from .common import NOBODY, opened
+from .rings import Lagging, ring
+from .test_live import free_ports, until
+
+if not (shutil.which("redis-server") and importlib.util.find_spec("redis")):
+    raise unittest.SkipTest("needs redis-server and redis-py")
+
+import redis
+from annulus.redis import RedisCache
+
+
+def listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class Cache(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.addresses, cls.servers = free_ports(3), []
+        folder = tempfile.TemporaryDirectory()
+        cls.addClassCleanup(folder.cleanup)
+        for address in cls.addresses:
+            host, port = address.split(":")
+            words = ["redis-server", "--bind", host, "--port", port, "--save", ""]
+            process = subprocess.Popen(
+                words, cwd=folder.name, stdout=subprocess.DEVNULL
+            )
+            cls.addClassCleanup(process.wait)
+            cls.addClassCleanup(process.kill)
+            until(lambda port=port: listening(int(port)))
+            cls.servers.append(redis.Redis(host, int(port)))
+
+    def setUp(self):
+        for at, server in enumerate(self.servers):
+            server.flushall()
+            server.script_flush()
+            self.fence(at, 10)
+
+    def fence(self, at, epoch):
+        fields = {
+            "run": self.servers[at].info()["run_id"],
+            "generation": 1,
+            "epoch": epoch,
+        }
+        fields.update({"down": 0, "converting": 0, 0: f"{epoch} 1", 1: f"{epoch} 1"})
+        self.servers[at].hset("annulus:fence", mapping=fields)
+
+    def ring(self, *args, **options):
+        return ring(*args, services=self.addresses, **options)
+
+    def cache(self, *snapshots, **options):
+        cache = RedisCache(Lagging(*snapshots), socket_timeout=30, **options)
+        self.addCleanup(cache.close)
+        return cache
+
+    def copies(self):
+        return [server.get("a") for server in self.servers]
+
+    def test_get_many_keeps_order_across_batches(self):
+        cache = self.cache(self.ring(10, [0]))
+        cache.set("é", b"\xff", ttl=600)
+        cache.set(b"\0", "")
+        found = cache.get_many(["é", *map(str, range(1200)), b"\0", "é".encode()])
+        self.assertEqual(found, [b"\xff", *[None] * 1200, b"", b"\xff"])
+        self.assertIn(self.servers[0].ttl("é"), range(300, 601))
+        self.assertEqual(cache.get_many([]), [])
+
+    def test_a_lagging_writer_reaches_both_sides_of_a_move(self):
+        self.fence(0, 20)
+        cache = self.cache(self.ring(10, [0]), self.ring(20, [0], [1]))
+        cache.set("a", "1")
+        self.assertEqual(self.copies(), [b"1", b"1", None])
+        cache.delete("a")
+        self.assertEqual(self.copies(), [None] * 3)
+
+    def test_a_lagging_reader_never_sees_the_old_owners_value(self):
+        self.servers[0].set("a", "old")
+        self.servers[1].set("a", "new")
+        self.fence(0, 20)
+        before, after = self.ring(10, [0]), self.ring(20, [1])
+        self.assertEqual(self.cache(before, after).get("a"), b"new")
+        self.assertRaises(redis.TimeoutError, self.cache(before, timeout=0.1).get, "a")
+
+    def test_an_unfenced_server_misses_and_fails_writes(self):
+        self.servers[1].set("a", "old")
+        self.servers[1].delete("annulus:fence")
+        self.assertIsNone(self.cache(self.ring(10, [1])).get("a"))
+        moving = self.cache(self.ring(10, [0], [1]), timeout=0.1)
+        self.assertRaisesRegex(redis.TimeoutError, "n1", moving.delete, "a")
+
+    def test_reads_fail_over_only_to_replicas_that_are_up(self):
+        snapshot = self.ring(10, [0, 1, 2], down=[1])
+        self.cache(snapshot).set("a", "1")
+        self.assertEqual(self.copies(), [b"1", None, b"1"])
+        self.assertEqual(
+            self.cache(snapshot, addresses={"n0": NOBODY[0]}).get("a"), b"1"
+        )
+        cut_off = self.cache(snapshot, addresses={"n0": NOBODY[0], "n2": NOBODY[0]})
+        self.assertRaises(redis.ConnectionError, cut_off.get, "a")
+
+    def test_hits_probe_the_incoming_server(self):
+        snapshot = self.ring(10, [0], [1])
+        self.servers[0].set("a", "1")
+        self.servers[1].hset("annulus:copy", opened(snapshot).route("a").slot, 1)
+        self.cache(snapshot).get_many(["a", "absent"])
+        self.assertEqual(self.servers[1].hget("annulus:copy", "misses"), b"1")
+
+    def test_bad_input_is_not_retried(self):
+        snapshot = self.ring(10, [0])
+        cache = self.cache(snapshot)
+        self.assertRaises(ValueError, cache.delete, "annulus:fence")
+        self.assertRaises(ValueError, cache.set, "a", "1", ttl=0)
+        self.assertRaises(TypeError, cache.get_many, "abc")
+        self.assertRaises(ValueError, self.cache, snapshot, retry_on_timeout=True)
+        self.servers[0].lpush("list", 1)
+        self.assertRaises(redis.ResponseError, cache.get, "list")
+        denied = self.cache(snapshot, username="nobody", password="wrong")
+        self.assertRaises(redis.AuthenticationError, denied.delete, "a")
+        with self.assertRaisesRegex(redis.ConnectionError, "n0 has no service address"):
+            self.cache(ring(10, [0])).get("a")
