@@ -351,11 +351,11 @@ async fn status_names_what_blocks_a_join_and_what_it_skipped() {
     three.run("ACL SETUSER default -restore");
     three.run("CONFIG SET maxmemory 8mb proto-max-bulk-len 1mb");
     fleet.join("n3", three).await;
-    assert_eq!(fleet.problem("RESTORE").await, Some(1));
-
     super::wait_for("the transition", || {
         client.current().unwrap().snapshot().transition.is_some()
     });
+    assert_eq!(fleet.problem("RESTORE").await, Some(1));
+
     let lookup = client.current().unwrap();
     let moves_from = |node: &'static str| {
         let lookup = &lookup;
