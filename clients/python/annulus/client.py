@@ -197,12 +197,9 @@ class Client:
         if self._pid != os.getpid():
             return
         forking.unregister(self)
-        self._stop.set()
-        self._cancel()
         with self._changed:
             self._changed.notify_all()
-        if self._thread.is_alive():
-            self._thread.join()
+        self._stop_watch()
 
     def table(self) -> Table:
         """What is held, for many lookups at one epoch; raises ``NoSnapshot`` or ``Stale``."""
@@ -306,20 +303,26 @@ class Client:
                 "create the Client, and any other gRPC channel, after forking"
             )
 
-    def _before_fork(self) -> None:
+    def _stop_watch(self) -> bool:
+        """Ends the watch thread; False if it is stuck in gRPC since a fork."""
+        self._stop.set()
+        self._cancel()
+        if self._thread.is_alive():
+            self._thread.join(None if self._resume_by is None else self._silence)
+        return not self._thread.is_alive()
+
+    def _before_fork(self) -> bool:
         if time.monotonic() >= self._next_catch_up:
             # Otherwise a process that forks all the time would never receive an update.
             self._synced.wait(0.25)
-            self._next_catch_up = time.monotonic() + 1.0
-        self._stop.set()
-        self._cancel()
-        self._thread.join()
+            self._next_catch_up = time.monotonic() + 2.0
+        return self._stop_watch()
 
     def _after_fork(self, child: bool) -> None:
         if child:
             # Threads that no longer exist may have held the old locks.
             self._changed = threading.Condition()
-            self._pid, self._direct[0] = os.getpid(), 0
+            self._pid = os.getpid()
             self._resume_by = time.monotonic() + self._silence
         self._stop.clear()
         # A child that is about to exec should not start gRPC.
@@ -578,6 +581,7 @@ class Client:
         # What was lost is said again after the server's next sign of life.
         if done.cancelled() or done.exception() is not None:
             return
+        self._resume_by = None
         if endpoint == self._endpoint:
             self._told = place
         try:

@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from .client import Client
 from .deadline import Deadline
-from .route import Key
+from .route import Key, key_bytes
 from .snapshot import Member
 from .table import Table
 
@@ -26,6 +26,13 @@ class Stamp(NamedTuple):
     epoch: int
     # 1 if routed by the snapshot, 2 if by another node's hint.
     hops: int
+
+    def metadata(self, key: Key) -> list[tuple[str, str | bytes]]:
+        """The gRPC metadata that a service behind ``annulus_agent::grpc`` checks."""
+        fields = [
+            (f"annulus-{name}", str(value)) for name, value in self._asdict().items()
+        ]
+        return [*fields, ("annulus-key-bin", key_bytes(key))]
 
 
 class Target(NamedTuple):

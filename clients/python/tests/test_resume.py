@@ -58,6 +58,15 @@ class Resuming(unittest.TestCase):
     def test_both_processes_keep_watching_after_a_fork(self):
         self.assertEqual(self.output(PYTHON_FORK), "20\n20\n")
 
+    @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="1")
+    def test_grpcs_own_fork_hooks_do_not_block_the_fork(self):
+        self.assertEqual(self.output(PYTHON_FORK), "20\n20\n")
+
+    @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0")
+    def test_a_child_raises_without_grpcs_fork_support(self):
+        script = C_FORK.replace("ctypes.PyDLL(None)", "os")
+        self.assertIn("did not resume after a fork", self.output(script))
+
     @unittest.skipUnless(sys.platform == "linux", "needs MADV_WIPEONFORK")
     # gRPC's own fork handler can hang on an open stream.
     @patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0")

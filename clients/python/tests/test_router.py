@@ -25,6 +25,17 @@ class Routing(unittest.TestCase):
             self.call(EpochMismatch(20, "n2")), [("n0", 10, 1), ("n1", 20, 1)]
         )
 
+    def test_the_stamp_converts_to_grpc_metadata(self):
+        metadata = self.router.call("a", lambda target: target.stamp.metadata("a"))
+        expected = {
+            "ring": "orders",
+            "generation": "1",
+            "epoch": "10",
+            "hops": "1",
+            "key-bin": b"a",
+        }
+        self.assertEqual(metadata, [(f"annulus-{k}", v) for k, v in expected.items()])
+
     def test_one_hint_is_followed_if_no_snapshot_arrives(self):
         sent = self.call(EpochMismatch(20, "n2"), EpochMismatch(20, "n1"))
         self.assertEqual(sent, [("n0", 10, 1), ("n2", 10, 2), ("n0", 10, 1)])
