@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
-use annulus_proto::v1::{self, ChangeState};
+use annulus_proto::v1::{self, ChangeState, MemberState};
 use annulus_ring::{Incarnation, NodeId, RingName};
 use annulus_security::policy;
 use annulus_util::Backoff;
@@ -127,7 +127,9 @@ impl<'a> Membership<'a> {
         };
         let change_id = match (open("drain"), open("join")) {
             (Some(drain), _) => drain.id,
-            (None, None) if !node.member => return Ok(true),
+            (None, None) if !node.member || node.state() == MemberState::Draining => {
+                return self.removed().await;
+            }
             (None, Some(join)) if !node.member => {
                 let request = v1::AbortChangeRequest {
                     ring: self.ring.to_string(),
@@ -136,7 +138,7 @@ impl<'a> Membership<'a> {
                 };
                 self.admin.abort_change(request).await?;
                 self.admin.wait_change(self.ring, join.id).await?;
-                return Ok(true);
+                return self.removed().await;
             }
             (None, _) => {
                 let request = v1::DrainNodeRequest {
@@ -154,6 +156,19 @@ impl<'a> Membership<'a> {
                 "start the agent again, because the node is still a member",
             ));
         }
-        Ok(true)
+        self.removed().await
+    }
+
+    /// A drained node stays a member until its agent has released the retained replicas.
+    async fn removed(&self) -> Result<bool> {
+        let is_member = |node: &v1::NodeStatus| node.member && node.node_id == self.node.as_str();
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+        loop {
+            let status = self.admin.ring(self.ring, Read::Linearizable).await?;
+            if !status.nodes.iter().any(is_member) {
+                return Ok(true);
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
     }
 }
