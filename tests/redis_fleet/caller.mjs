@@ -24,7 +24,7 @@ const cache = new RedisCache(
       return client.refresh(table, waitMs);
     },
   },
-  { timeoutMs },
+  { timeoutMs, attemptTimeoutMs: timeoutMs },
 );
 
 for await (const line of createInterface({ input: process.stdin })) {

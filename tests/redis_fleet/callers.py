@@ -54,7 +54,9 @@ class PythonCaller:
 
     def __init__(self, client: Client) -> None:
         self._client = LaggingClient(client)
-        self._cache = RedisCache(cast(Client, self._client), timeout=TIMEOUT)
+        self._cache = RedisCache(
+            cast(Client, self._client), timeout=TIMEOUT, socket_timeout=TIMEOUT
+        )
 
     def call(self, request: Request) -> Reply:
         self._client.rewind(request.lag)

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import redis
 from annulus.redis import RedisCache
-from fleet import HOST, Processes, free_port, running_fleet
+from fleet import HOST, TIMEOUT, Processes, free_port, running_fleet
 from workload import repeating
 
 KEYS = [f"user:{index}" for index in range(100_000)]
@@ -65,7 +65,12 @@ class Application:
 
 
 def measure_annulus() -> bool:
-    with running_fleet() as fleet, closing(RedisCache(fleet.client)) as cache:
+    with (
+        running_fleet() as fleet,
+        closing(
+            RedisCache(fleet.client, timeout=TIMEOUT, socket_timeout=TIMEOUT)
+        ) as cache,
+    ):
         nodes = fleet.add("redis-server", 12)
         fleet.bootstrap(nodes[:8], dict.fromkeys(KEYS, value(0)))
         application = Application("Annulus", cache.get, cache.set)

@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import closing
 
 from annulus.redis import RedisCache
-from fleet import RING, running_fleet, wait_until
+from fleet import RING, TIMEOUT, running_fleet, wait_until
 from workload import Writer, repeating
 
 REDIS, VALKEY = "redis-server", "valkey-server"
@@ -43,7 +43,9 @@ class FleetTest(unittest.TestCase):
 
             fleet.run(f"node abort {RING} {change}")
             fleet.wait_for_adoption()
-            with closing(RedisCache(fleet.client)) as cache:
+            with closing(
+                RedisCache(fleet.client, timeout=TIMEOUT, socket_timeout=TIMEOUT)
+            ) as cache:
                 found = cache.get_many(list(stored))
             self.assertEqual(found, [value.encode() for value in stored.values()])
 
@@ -60,7 +62,6 @@ class FleetTest(unittest.TestCase):
                 closing(Writer(fleet, shares[1])) as second,
             ):
                 for verb in verbs:
-                    self.read_all(first, second)
                     with repeating([first.step, second.step]):
                         fleet.change(verb, nodes[small:])
                     size = large if verb == "join" else small
@@ -68,7 +69,7 @@ class FleetTest(unittest.TestCase):
                     counts = first.counts + second.counts
                     print(f"\n{verb}: {dict(sorted(counts.items()))}", flush=True)
                     self.assert_exercised(counts)
-                self.read_all(first, second)
+                    self.read_all(first, second)
 
     def read_all(self, *writers: Writer) -> None:
         """An empty cache is never stale, so this also requires 99% hits."""

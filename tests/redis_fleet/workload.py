@@ -50,16 +50,19 @@ class Writer:
             caller.close()
 
     def step(self) -> None:
+        # A copy is short, so most of its traffic is writes that race with it.
+        keys = list(filter(self._is_copying, random.sample(self._keys, 30)))
         key = random.choice(random.choice((self._keys, self._recent)))
-        self._recent.append(key)
-        self._version += 1
-        for operation, keys in (
-            (random.choice(("set", "set", "delete")), [key]),
+        keys.append(key)
+        self._recent.extend(keys)
+        for operation, batch in (
+            *((random.choice(("set", "delete")), [written]) for written in keys),
             ("get", [key]),
             ("get_many", [random.choice(self._recent), *random.sample(self._keys, 2)]),
         ):
             lag = random.choice((0, 0, 0, 0, 1, 1, random.randint(2, 10)))
-            request = Request(operation, keys, f"{key}={self._version}", lag)
+            self._version += 1
+            request = Request(operation, batch, f"{batch[0]}={self._version}", lag)
             self._call(random.choice(self._callers), request)
 
     def read_all(self) -> None:
