@@ -6,7 +6,7 @@ use std::{
 };
 
 use annulus_agent::{Health, NodeView};
-use annulus_ring::{Slot, Step};
+use annulus_ring::{Availability, Slot, Step};
 use tracing::{info, warn};
 
 /// How long skipped entries are reported, unless another transition starts.
@@ -37,6 +37,7 @@ pub(crate) struct Problems {
     down: Option<String>,
     step: Option<Step>,
     receives: bool,
+    marked_down: bool,
     /// Slots whose last dump or restore the server rejected.
     failing: BTreeMap<Slot, String>,
     skipped: BTreeMap<Skip, (u64, Instant)>,
@@ -55,6 +56,8 @@ impl Problems {
                 .gainers()
                 .any(|node| Some(node) == view.own)
         });
+        let member = view.own.and_then(|own| view.lookup.as_ref()?.member(own));
+        self.marked_down = member.is_some_and(|member| member.availability == Availability::Down);
         if self.step != Some(Step::Copying) {
             self.failing.clear();
         }
@@ -99,6 +102,10 @@ impl Problems {
         }
         if let Some(error) = self.failing.values().next() {
             return Health::Blocked(error.clone());
+        }
+        // The fence enables restores only in this step, and only on a node that is up.
+        if copies && self.receives && self.marked_down && self.step == Some(Step::Prepared) {
+            return Health::Blocked("the copy starts when this node is marked up again".to_owned());
         }
         let mut warnings = Vec::new();
         if let Some((command, error)) = self.forbidden.as_ref().filter(|_| copies) {

@@ -3,10 +3,13 @@
 use std::{fs, path::Path};
 
 use annulus_agent::{Health, RangeStore as _};
-use annulus_ring::Availability::{Down, Up};
+use annulus_ring::{
+    Availability::{Down, Up},
+    Step,
+};
 
 use super::node::{A, B, Node, Ring, copying};
-use crate::request::Rejected;
+use crate::{problems::Problems, request::Rejected};
 
 #[test]
 fn the_clients_ship_the_same_script() {
@@ -105,6 +108,42 @@ fn a_failover_is_warm_and_the_skipped_replica_returns_empty() {
         b.write(&failed_over, "k", "", "only"),
         Err(Rejected::Stale)
     ));
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_move_to_a_recovering_node_waits_and_then_copies() {
+    let health = |ring: &Ring, node, copies| {
+        let mut problems = Problems::default();
+        problems.adopt(&ring.view(node));
+        problems.health(copies)
+    };
+    let (a, b, down) = (
+        Node::start(A),
+        Node::start(B),
+        Ring::new(&[A]).mark(B, Down),
+    );
+    let prepared = down.prepare(B);
+    a.adopt(&prepared);
+    b.adopt(&prepared);
+    a.write(&prepared, "k", "v", "only").unwrap();
+    assert!(matches!(health(&prepared, B, true), Health::Blocked(_)));
+    // Waiting gains nothing without a warm-up, after the first step, or on the source.
+    assert_eq!(health(&prepared, B, false), Health::Healthy);
+    assert_eq!(
+        health(&prepared.step(Step::Writing), B, true),
+        Health::Healthy
+    );
+    assert_eq!(health(&prepared.mark(A, Down), A, true), Health::Healthy);
+
+    let up = prepared.mark(B, Up);
+    b.adopt(&up);
+    assert_eq!(health(&up, B, true), Health::Healthy);
+    let ring = up.step(Step::Writing).step(Step::Copying);
+    a.adopt(&ring);
+    b.adopt(&ring);
+    b.restore(&ring, a.dump(&ring, "k").unwrap()).unwrap();
+    assert_eq!(b.get(&ring, "k"), "v");
 }
 
 #[test]
