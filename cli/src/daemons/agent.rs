@@ -218,7 +218,7 @@ async fn serve(
     }
     eprintln!("{why}: draining; send the signal again to stop at once");
     let left = tokio::select! {
-        drained = membership.drain(sidecar.status().incarnation) => drained?,
+        drained = membership.drain(sidecar) => drained?,
         _ = closing.wait(false) => return Err(Failure::unknown(
             "stopped before the drain finished",
             "start the agent again, and check `annulus status RING`",

@@ -4,8 +4,9 @@ use std::{path::PathBuf, time::Duration};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_proto::v1::{self, ChangeState, MemberState};
-use annulus_ring::{Incarnation, NodeId, RingName};
+use annulus_ring::{NodeId, RingName};
 use annulus_security::policy;
+use annulus_sidecar::Sidecar;
 use annulus_util::Backoff;
 use clap::Args;
 use tracing::{info, warn};
@@ -105,13 +106,21 @@ impl<'a> Membership<'a> {
         Ok(())
     }
 
-    /// Drains `incarnation`, but never another process with the same name. Returns false if this
-    /// cluster knows nothing about it, in which case its identity must be kept.
-    pub async fn drain(&self, incarnation: Incarnation) -> Result<bool> {
+    /// Drains `sidecar`, but never another process with the same name. Returns false if this
+    /// cluster does not know or accept it, in which case its identity must be kept.
+    pub async fn drain(&self, sidecar: &Sidecar) -> Result<bool> {
+        let incarnation = sidecar.status().incarnation;
         let status = self.admin.ring(self.ring, Read::Linearizable).await?;
         let is_own = |node: &&v1::NodeStatus| {
             node.node_id == self.node.as_str() && node.incarnation == incarnation.0
         };
+        let is_other_member = |node: &v1::NodeStatus| {
+            node.member && node.node_id == self.node.as_str() && !is_own(&node)
+        };
+        if status.nodes.iter().any(is_other_member) {
+            warn!("not draining: the member with this name has another identity");
+            return Ok(false);
+        }
         let Some(node) = status.nodes.iter().find(is_own) else {
             return Ok(status.changes.iter().any(|change| {
                 change.kind == "drain"
@@ -125,6 +134,18 @@ impl<'a> Membership<'a> {
                 is_open && change.kind == kind && change.node == node.node_id
             })
         };
+        // A process with a copy of the directory has the same incarnation.
+        if (node.member || open("join").is_some())
+            && let Some(reason) = refusal(sidecar).await
+        {
+            return Err(Failure::refused(
+                format!(
+                    "did not drain {}, because the control plane refused this process: {reason}",
+                    self.node
+                ),
+                "check the node with `annulus status RING`",
+            ));
+        }
         let change_id = match (open("drain"), open("join")) {
             (Some(drain), _) => drain.id,
             (None, None) if !node.member || node.state() == MemberState::Draining => {
@@ -170,5 +191,16 @@ impl<'a> Membership<'a> {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
+    }
+}
+
+/// Waits until the leader has accepted or refused this process, and returns the reason for a refusal.
+async fn refusal(sidecar: &Sidecar) -> Option<String> {
+    loop {
+        let status = sidecar.status();
+        if status.linked_to.is_some() || status.refused.is_some() {
+            return status.refused;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
