@@ -7,6 +7,7 @@ import hashlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -121,9 +122,11 @@ class RedisCache:
         return [values.get(name) for name in names]
 
     def set(
-        self, key: Key, value: str | bytes | float, ttl: float | None = None
+        self, key: Key, value: str | bytes | float, ttl: float | timedelta | None = None
     ) -> None:
-        """Stores a value, which expires after ``ttl`` seconds if given."""
+        """Stores a value, which expires after ``ttl`` (seconds or a timedelta) if given."""
+        if isinstance(ttl, timedelta):
+            ttl = ttl.total_seconds()
         ttl_ms = 0 if ttl is None else math.ceil(check_seconds("ttl", ttl) * 1000)
         self._write("set", _cache_key(key), value, ttl_ms)
 

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import tempfile
 import unittest
+from datetime import timedelta
 
 from .common import NOBODY, opened
 from .rings import Lagging, ring
@@ -74,6 +75,12 @@ class Cache(unittest.TestCase):
         self.assertEqual(found, [b"\xff", *[None] * 1200, b"", b"\xff"])
         self.assertIn(self.servers[0].ttl("é"), range(300, 601))
         self.assertEqual(cache.get_many([]), [])
+
+    def test_ttl_can_be_a_timedelta(self):
+        cache = self.cache(self.ring(10, [0]))
+        cache.set("a", "1", ttl=timedelta(days=1))
+        self.assertIn(self.servers[0].ttl("a"), range(86_000, 86_401))
+        self.assertRaises(ValueError, cache.set, "a", "1", ttl=timedelta(0))
 
     def test_a_lagging_writer_reaches_both_sides_of_a_move(self):
         self.fence(0, 20)
