@@ -14,21 +14,29 @@ counters: dict[str, tuple[int, int]] = {}  # key -> (top 32 bits of its hash, co
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.reply("ok" if self.path == "/health" else self.count(0))
+        if self.path == "/health":
+            self.reply("ok")
+        else:
+            self.count(0)
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.reply(
-            self.hook(body) if self.path.startswith("/annulus/") else self.count(1)
-        )
+        if self.path.startswith("/annulus/"):
+            self.reply(self.hook(body))
+        else:
+            self.count(1)
 
-    def count(self, step: int) -> object:
-        key, token = self.headers["X-Key"], int(self.headers["X-Annulus-Hash"])
+    def count(self, step: int) -> None:
+        key, digits = self.headers["X-Key"], self.headers.get("X-Annulus-Hash", "")
+        if key is None or not digits.isdecimal():
+            self.reply("send X-Key through HAProxy, which adds X-Annulus-Hash", 400)
+            return
+        token = int(digits)
         with lock:
             count = counters.get(key, (token, 0))[1] + step
             if step:
                 counters[key] = (token, count)
-        return {"count": count, "port": int(sys.argv[1])}
+        self.reply({"count": count, "port": int(sys.argv[1])})
 
     def hook(self, body: bytes) -> object:
         name, batch, copied = self.path.removeprefix("/annulus/"), json.loads(body), {}
@@ -50,9 +58,9 @@ class Handler(BaseHTTPRequestHandler):
                 counters.update(copied)
         return held if name == "export" else None
 
-    def reply(self, value: object) -> None:
+    def reply(self, value: object, status: int = 200) -> None:
         body = json.dumps(value).encode() + b"\n"
-        self.send_response(200)
+        self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Annulus-Instance", INSTANCE)
         self.end_headers()
