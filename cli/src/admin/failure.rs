@@ -101,7 +101,7 @@ fn next_step(reason: &str, message: &str) -> String {
         }
         "EndpointTaken" => "restart the node with a different --advertise",
         "NotRegistered" => {
-            "`annulus kv serve --help` shows how to start a node; `annulus node list RING` lists \
+            "start the node first; `annulus node list RING` lists \
              the registered nodes"
         }
         "ShortensLists" | "EmptiesZone" => {
