@@ -780,7 +780,8 @@ fn c07_vectors_are_what_this_build_makes() {
 }
 
 /// Those of snapshots, which the tests of `annulus-proto` make and compare.
-const MADE_BY_PROTO: [&str; 4] = [
+const MADE_BY_PROTO: [&str; 5] = [
+    "services.json",
     "snapshots.json",
     "strategies.json",
     "deltas.json",
