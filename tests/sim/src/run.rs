@@ -35,8 +35,8 @@ struct Enough {
 }
 /// Trouble lasts at least, and at most.
 const TROUBLE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(40));
-/// Where disks lie.
-const LIES: Duration = Duration::from_secs(10);
+/// The length of each phase around a blackout.
+const BLACKOUT_PHASE: Duration = Duration::from_secs(5);
 const FOUNDED_WITHIN: Duration = Duration::from_secs(20);
 /// Once nothing is wrong any more: a leader, every watcher current, every change done.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
@@ -117,17 +117,26 @@ impl fmt::Display for Run {
 /// Runs one seed on this thread.
 #[must_use]
 pub fn run(seed: u64, record: Record) -> Run {
-    run_with(seed, record, false)
+    run_with(seed, record, None)
 }
 
-/// The same; where disks lie, promises may be broken, or nothing proves that they could be.
+/// What the nodes' disks keep through a power cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disks {
+    /// Everything that was synced.
+    Honest,
+    /// All but the last few syncs.
+    Lying,
+}
+
+/// As [`run`]. With `blackout`, the run ends with a power cut on all nodes at once.
 #[must_use]
-pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
+pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     let began = cpu();
     let mut random = fastrand::Rng::with_seed(seed);
     let mut world = World::new(seed, record);
     let servers = if random.u8(..5) == 0 { 5 } else { 3 };
-    let layouts = if disks_lie {
+    let layouts = if blackout.is_some() {
         Layouts::default()
     } else {
         Layouts::of(seed)
@@ -143,7 +152,7 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
     for _ in 0..nodes {
         world.add_node();
     }
-    if disks_lie {
+    if blackout == Some(Disks::Lying) {
         world.nodes.iter().for_each(|node| node.disk.lie());
     }
     world.add_operator(founders, layouts);
@@ -159,11 +168,11 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
     let mut finished = BTreeSet::new();
     // A panic of the product's own is a finding like others, and its record the more wanted.
     let lived = catch_unwind(AssertUnwindSafe(|| {
-        let most = if disks_lie { LIES } else { TROUBLE.1 };
+        let most = blackout.map_or(TROUBLE.1, |_| BLACKOUT_PHASE);
         trouble(&mut world, &mut schedule, &mut finished, most)?;
-        // Nothing is promised of disks that lie, so nothing is waited for.
-        if disks_lie {
-            return Ok(());
+        if blackout.is_some() {
+            schedule.heal(&mut world);
+            return cut_all_nodes(&mut world, &mut random).map_err(|error| error.to_string());
         }
         recover(&mut world, &mut schedule)
     }));
@@ -211,6 +220,14 @@ pub fn run_with(seed: u64, record: Record, disks_lie: bool) -> Run {
         record: world.record.all(),
         history,
     }
+}
+
+fn cut_all_nodes(world: &mut World<'_>, random: &mut fastrand::Rng) -> turmoil::Result {
+    world.run_for(BLACKOUT_PHASE)?;
+    let cuts = Vec::from_iter(world.node_hosts().into_iter().map(Fault::PowerCut));
+    cuts.iter().for_each(|cut| world.begin(cut, random));
+    cuts.iter().for_each(|cut| world.end(cut, random));
+    world.run_for(BLACKOUT_PHASE)
 }
 
 /// A run in which nothing happened proves nothing, whatever it did not find.

@@ -17,7 +17,7 @@ use std::{
 
 use annulus_sim::{
     record::Record,
-    run::{Run, run, run_with},
+    run::{Disks, Run, run, run_with},
 };
 
 /// Simulations at once: each has one thread.
@@ -184,27 +184,18 @@ fn an_hour_without_servers_fails_no_lookup() {
     );
 }
 
-/// Disks that forget what was synced are found out in one of so many clusters at least: each seldom loses power.
-const SEEDS_OF_LIES: u64 = 30;
-
-/// What this cannot see nobody needs to run. On disks that keep what they synced the same clusters break no promise,
-/// so that any broken one tells: a write that is lost, or a version that an owner gave twice since it forgot the first.
+/// The checker must detect lost writes, and must not report any for the same run on honest disks.
 #[test]
 #[ignore = "slow"]
 fn disks_that_lie_are_found_out() {
-    let found = (1..=SEEDS_OF_LIES).find_map(|seed| {
-        let run = std::thread::spawn(move || run_with(seed, Record::default(), true));
-        let run = run.join().unwrap();
-        let mut broken = run.verdict.violations.into_iter();
-        broken
-            .next()
-            .map(|finding| format!("seed {seed}: {finding}"))
-    });
-    println!("{found:?}");
-    assert!(
-        found.is_some(),
-        "{SEEDS_OF_LIES} clusters kept every promise on disks that forget"
-    );
+    let violations = |seed, disks| {
+        let run = std::thread::spawn(move || run_with(seed, Record::default(), Some(disks)));
+        run.join().unwrap().verdict.violations
+    };
+    let seed = (1..=10).find(|seed| !violations(*seed, Disks::Lying).is_empty());
+    let seed = seed.expect("a blackout on lying disks violates an invariant");
+    let honest = violations(seed, Disks::Honest);
+    assert!(honest.is_empty(), "seed {seed}: {honest:?}");
 }
 
 #[test]
