@@ -8,7 +8,7 @@ use annulus_client::Dial;
 use annulus_ring::{Handle, Snapshot, Step, Strategy};
 use annulus_tests::{
     admin::{Admin, Wish},
-    cluster::{CHANGE, Cluster, NodePlan},
+    cluster::{CHANGE, Cluster, NodePlan, wide},
     history::servers_agree,
     layout::TOKENS,
     load::{Load, Plan},
@@ -238,7 +238,12 @@ impl Scene {
             if snapshot.transition.is_some() && stands_still {
                 let show = self.cluster.show(RING).await;
                 let waits = show["transition"]["waiting_for"].to_string();
-                assert!(waits.contains(name), "stuck without naming {name}: {show}");
+                // The failover may commit while the status is fetched.
+                let advanced = wide(&show["epoch"]) > snapshot.epoch.0;
+                assert!(
+                    advanced || waits.contains(name),
+                    "stuck without naming {name}: {show}"
+                );
             }
         }
     }
