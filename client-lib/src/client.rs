@@ -32,6 +32,10 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
+// Released API. Only the dialer's closure lacks these, and the client never mutates it.
+impl std::panic::UnwindSafe for Shared {}
+impl std::panic::RefUnwindSafe for Shared {}
+
 #[derive(Debug)]
 struct Shared {
     current: Arc<Current>,

@@ -196,11 +196,11 @@ impl Node {
         let mut highest = Vec::with_capacity(slots.len());
         for slots in slots.chunks(MESSAGE_SLOTS) {
             let request = pb::HowFarRequest {
-                cluster_id: crate::wire::cluster_id(view),
                 ring: view.ring.to_string(),
                 receiver: peer.node_id.to_string(),
                 slots: slots.iter().map(|slot| slot.0).collect(),
             };
+            let request = crate::wire::with_cluster(view, request);
             let answer = tokio::time::timeout(patience, client.how_far(request)).await;
             let results = match answer.map_err(|_| format!("no response within {patience:?}"))? {
                 Ok(response) => response.into_inner().results,

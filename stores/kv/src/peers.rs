@@ -302,7 +302,6 @@ impl Node {
         }
         let count = items.len() as u64;
         let request = pb::ReplicateRequest {
-            cluster_id: crate::wire::cluster_id(&view),
             ring: view.ring.to_string(),
             generation: view.generation().0,
             sender: view.node.to_string(),
@@ -310,6 +309,7 @@ impl Node {
             sender_endpoint: self.own_endpoint(),
             items,
         };
+        let request = crate::wire::with_cluster(&view, request);
         let back = |sent: Vec<(Arc<Write>, _)>| sent.into_iter().map(|(write, _)| write).collect();
         let channel = match self.channels.to(&endpoint) {
             Ok(channel) => channel,
@@ -396,7 +396,6 @@ impl Node {
         items.sort_unstable();
         items.dedup();
         let request = pb::ConfirmReignRequest {
-            cluster_id: crate::wire::cluster_id(&view),
             ring: view.ring.to_string(),
             generation: view.generation().0,
             sender: view.node.to_string(),
@@ -411,6 +410,7 @@ impl Node {
                 })
                 .collect(),
         };
+        let request = crate::wire::with_cluster(&view, request);
         self.metrics.confirm_rounds.inc();
         let channel = self
             .channels

@@ -209,6 +209,7 @@ impl Replica for ReplicaService {
         request: Request<pb::ReplicateRequest>,
     ) -> Result<Response<pb::ReplicateResponse>, Status> {
         let caller = Caller::of(&request);
+        let cluster = crate::wire::sender_cluster(&request);
         let request = request.into_inner();
         caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
@@ -221,11 +222,9 @@ impl Replica for ReplicaService {
         let mut set = |place: usize, refused: Refused| {
             results[place].refused = Some(refused.into());
         };
-        if let Err(refused) = node.check_addressee(
-            request.cluster_id.as_ref(),
-            &request.ring,
-            &request.receiver,
-        ) {
+        if let Err(refused) =
+            node.check_addressee(cluster.as_ref(), &request.ring, &request.receiver)
+        {
             (0..count).for_each(|place| set(place, refused.clone()));
             return Ok(Response::new(pb::ReplicateResponse { results }));
         }
@@ -267,15 +266,12 @@ impl Replica for ReplicaService {
         request: Request<pb::ConfirmReignRequest>,
     ) -> Result<Response<pb::ConfirmReignResponse>, Status> {
         let caller = Caller::of(&request);
+        let cluster = crate::wire::sender_cluster(&request);
         let request = request.into_inner();
         caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
         let astray = node
-            .check_addressee(
-                request.cluster_id.as_ref(),
-                &request.ring,
-                &request.receiver,
-            )
+            .check_addressee(cluster.as_ref(), &request.ring, &request.receiver)
             .err();
         let sender = &Sender {
             name: &request.sender,
@@ -308,13 +304,12 @@ impl Replica for ReplicaService {
         &self,
         request: Request<pb::HowFarRequest>,
     ) -> Result<Response<pb::HowFarResponse>, Status> {
+        let cluster = crate::wire::sender_cluster(&request);
         let request = request.into_inner();
         let node = &self.0;
-        if let Err(refused) = node.check_addressee(
-            request.cluster_id.as_ref(),
-            &request.ring,
-            &request.receiver,
-        ) {
+        if let Err(refused) =
+            node.check_addressee(cluster.as_ref(), &request.ring, &request.receiver)
+        {
             return Err(Status::failed_precondition(refused.to_string()));
         }
         let results = request.slots.into_iter().map(|slot| pb::HowFarResult {

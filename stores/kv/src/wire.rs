@@ -3,8 +3,12 @@
 use annulus_agent::guard::Stamp;
 use annulus_ring::{Epoch, Generation, Position, admission::NodeView};
 use bytes::Bytes;
+use tonic::{Request, metadata::MetadataValue};
 
 use crate::pb;
+
+/// A header, because a new field would change the public structs in [`pb`].
+pub(crate) const CLUSTER_HEADER: &str = "annulus-cluster-bin";
 
 impl From<Position> for pb::Version {
     fn from(at: Position) -> Self {
@@ -33,4 +37,21 @@ pub(crate) fn stamp(stamp: &pb::Stamp) -> Stamp {
 pub(crate) fn cluster_id(view: &NodeView) -> Option<Bytes> {
     let id = view.lookup.as_ref()?.snapshot().cluster_id;
     Some(Bytes::copy_from_slice(&id.0.to_be_bytes()))
+}
+
+/// A request to another node that names the cluster of `view`.
+pub(crate) fn with_cluster<T>(view: &NodeView, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(id) = cluster_id(view) {
+        request
+            .metadata_mut()
+            .insert_bin(CLUSTER_HEADER, MetadataValue::from_bytes(&id));
+    }
+    request
+}
+
+/// The cluster that a request names. A malformed header matches no cluster.
+pub(crate) fn sender_cluster<T>(request: &Request<T>) -> Option<Bytes> {
+    let header = request.metadata().get_bin(CLUSTER_HEADER)?;
+    Some(header.to_bytes().unwrap_or_default())
 }

@@ -74,10 +74,13 @@ async fn requests_from_the_new_generation_wait_for_nodes_in_the_old_one() {
 async fn a_write_from_another_cluster_is_not_stored() {
     let cluster = Cluster::start(3, 3).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
-    let mut request = replicated(&cluster, &key, "n1");
-    request.cluster_id = Some(vec![9; 16].into());
+    let mut request = Request::new(replicated(&cluster, &key, "n1"));
+    let other = tonic::metadata::MetadataValue::from_bytes(&[9; 16]);
+    request
+        .metadata_mut()
+        .insert_bin(crate::wire::CLUSTER_HEADER, other);
     let response = ReplicaService(cluster.node(1).node.clone())
-        .replicate(Request::new(request))
+        .replicate(request)
         .await;
     let text = format!("{response:?}");
     assert!(text.contains("WrongCluster"), "{text}");

@@ -390,7 +390,6 @@ pub(super) fn replicated(cluster: &Cluster, key: &[u8], receiver: &str) -> pb::R
         ..pb::ReplicateItem::default()
     };
     pb::ReplicateRequest {
-        cluster_id: None,
         ring: cluster.snapshot.ring.to_string(),
         generation: 1,
         sender: "n0".to_owned(),
@@ -448,7 +447,6 @@ async fn nobody_answers_in_the_place_of_another_member() {
     assert!(!cluster.has(1, &key, b"v"), "it was stored all the same");
 
     let confirm = |receiver: &str| pb::ConfirmReignRequest {
-        cluster_id: None,
         ring: cluster.snapshot.ring.to_string(),
         generation: 1,
         sender: "n0".to_owned(),
