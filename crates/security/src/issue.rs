@@ -46,7 +46,7 @@ impl Authority {
     /// `valid_for` is under a second or over 100 years.
     pub fn generate(valid_for: Duration) -> Result<Self, Error> {
         let (from, until) = period(valid_for)?;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = generate_key()?;
         // Distinct subjects let every TLS library tell two roots apart during a rotation.
         let suffix = key.public_key_raw()[1..5]
             .iter()
@@ -164,7 +164,7 @@ impl Authority {
             .subject_alt_names
             .push(SanType::URI(identity.uri().try_into().map_err(failed)?));
 
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = generate_key()?;
         let signed = params.signed_by(&key, &self.issuer).map_err(failed)?;
         let certificate = Certificate::parse(signed.der()).map_err(failed)?;
         if certificate.0.issuer != self.certificate.0.subject {
@@ -260,6 +260,11 @@ fn host_of(name: &GeneralName) -> Option<String> {
             .map(|address| address.to_string()),
         _ => None,
     }
+}
+
+/// P-256, because a handshake with rcgen's default, P-384, takes several milliseconds of CPU.
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 fn failed(error: impl ToString) -> Error {
