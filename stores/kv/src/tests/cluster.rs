@@ -136,7 +136,13 @@ impl Cluster {
             self.snapshot.ring.clone(),
             node_id(handle),
         ));
-        let store = Store::open(dir.path()).unwrap();
+        // A killed node's handlers and writer thread may hold the file a moment longer.
+        let store = std::sync::OnceLock::new();
+        until("the store opens", || {
+            Store::open(dir.path()).is_ok_and(|opened| store.set(opened).is_ok())
+        })
+        .await;
+        let store = store.into_inner().unwrap();
         let settings = Settings {
             endpoint: Some(endpoint.clone()),
             ..settings
