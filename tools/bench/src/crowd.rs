@@ -147,7 +147,14 @@ pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
             let (doors, tally) = (Arc::clone(&doors), Arc::clone(&tally));
             tokio::spawn(async move {
                 let door = doors.acquire().await.expect("it stays open");
-                let lengths = kind.call().lengths(channel).await;
+                // etcd drops some new TLS connections under load. Connecting is not timed.
+                let lengths = loop {
+                    match kind.call().lengths(channel.clone()).await {
+                        Ok(lengths) => break lengths,
+                        Err(error) => eprintln!("reconnecting a watcher: {error}"),
+                    }
+                    tokio::time::sleep(REST).await;
+                };
                 drop(door);
                 // Each gets all: as many messages as there were epochs.
                 let mut lengths = pin!(lengths.zip(stream::iter(1..)));

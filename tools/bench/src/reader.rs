@@ -45,7 +45,10 @@ impl Call {
     }
 
     /// The bytes of each message, when it is whole. Ends with the connection.
-    pub async fn lengths(self, mut channel: Channel) -> impl Stream<Item = usize> {
+    pub async fn lengths(
+        self,
+        mut channel: Channel,
+    ) -> Result<impl Stream<Item = usize>, tonic::transport::Error> {
         let said = stream::iter([Ok::<_, Status>(Frame::data(self.request))]);
         let said = match self.stays_open {
             true => said.chain(stream::pending()).boxed(),
@@ -61,12 +64,12 @@ impl Call {
             .header(header::TE, HeaderValue::from_static("trailers"))
             .body(Body::new(StreamBody::new(said)))
             .expect("a request");
-        let channel = channel.ready().await.expect("the server listens");
-        let answer = channel.call(request).await.expect("a stream");
+        let channel = channel.ready().await?;
+        let answer = channel.call(request).await?;
         let refused = answer.headers().get("grpc-status");
         assert!(refused.is_none(), "refused: {:?}", answer.headers());
         let meter = (answer.into_body(), Meter::default());
-        stream::unfold(meter, |(mut body, mut meter)| async move {
+        Ok(stream::unfold(meter, |(mut body, mut meter)| async move {
             loop {
                 if let Some(length) = meter.whole() {
                     return Some((length, (body, meter)));
@@ -75,7 +78,7 @@ impl Call {
                 meter.take(data);
             }
         })
-        .filter(|length| std::future::ready(*length >= LEAST_BYTES))
+        .filter(|length| std::future::ready(*length >= LEAST_BYTES)))
     }
 }
 
