@@ -1,6 +1,6 @@
 //! `cargo run --release -p annulus-bench -- ring`: every figure that the ring promises; `-- moving`:
 //! what clients feel of a hand-over and of a join, on real processes; `-- watch`: from a commit to
-//! everybody who watches; `-- fleet`: join, drain and failover at 6, 120 and 1,000 nodes.
+//! all watchers; `-- fleet`: join, drain and failover at 6, 120 and 1,000 nodes.
 //!
 //! One table: what was measured, the goal, their ratio, and MET or MISSED. Times are compared
 //! within one run, by interleaved repetitions and their medians, as machines are noisy.

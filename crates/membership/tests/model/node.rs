@@ -172,7 +172,7 @@ impl Node {
         })
     }
 
-    /// The disk is emptied; somebody kept the directory with the `living` incarnation, or the last one.
+    /// Empties the disk, and keeps a copy of the registered directory or else of the last one.
     pub fn empty_disk(&mut self, birth: Birth, living: Option<(Birth, Incarnation)>) {
         let mut old = self.clone();
         let older = old.aside.take();
