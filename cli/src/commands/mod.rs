@@ -8,6 +8,7 @@ pub mod change;
 pub mod cluster;
 pub mod explain;
 pub mod follow;
+pub mod generate;
 pub mod kv;
 pub mod lookup;
 pub mod node;
@@ -138,11 +139,14 @@ pub enum Command {
     /// Compare placement algorithms or hash functions on the same keys
     #[command(after_help = "Example:\n  annulus compare --nodes 12")]
     Compare(Box<simulate::CompareArgs>),
+    /// Generate shell completions and man pages
+    #[command(subcommand)]
+    Generate(generate::GenerateCommand),
 }
 
 /// The headings of `annulus --help`, with their commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Get started", &["dev"]),
+    ("Get started", &["dev", "generate"]),
     (
         "Run servers and data nodes",
         &["serve", "relay", "kv", "redis", "agent", "haproxy"],
@@ -214,6 +218,7 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Haproxy(command) => haproxy::run(global, &command).await,
         Command::Simulate(args) => simulate::run(global, &args),
         Command::Compare(args) => simulate::compare(global, &args),
+        Command::Generate(command) => generate::run(&command),
     }
 }
 
