@@ -1,5 +1,6 @@
 //! `cargo x`: what a contributor runs, with no tool to install. CI runs the same.
 
+mod dist;
 mod mutants;
 mod night;
 mod run;
@@ -9,7 +10,7 @@ use clap::{Parser, Subcommand};
 
 use crate::run::{Cargo, step};
 
-/// Checks, fixes, golden files, mutants and long runs.
+/// Checks, fixes, golden files, mutants, long runs and packages.
 #[derive(Debug, Parser)]
 #[command(name = "cargo x")]
 struct Args {
@@ -68,6 +69,8 @@ enum Task {
     },
     /// Run the long forms of all tests, continuing past failures
     Nightly(night::Night),
+    /// Build the installable packages
+    Dist(dist::Dist),
 }
 
 fn main() -> Result<()> {
@@ -83,6 +86,7 @@ fn main() -> Result<()> {
         Task::Vectors => vectors(),
         Task::Mutants { name, check } => mutants::run(name.as_deref(), check),
         Task::Nightly(night) => night::run(&night),
+        Task::Dist(dist) => dist::run(&dist),
     }
 }
 

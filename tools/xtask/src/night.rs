@@ -47,6 +47,8 @@ enum Part {
     Api,
     /// cargo-deny
     Dependencies,
+    /// Release packages, `cargo package` and `cargo install --git`
+    Install,
     /// The snapshot decoder's fuzz target
     Fuzz,
     /// The model of the state machine
@@ -170,6 +172,7 @@ impl Part {
             Self::Upgrade => "rolling upgrade",
             Self::Api => "library APIs",
             Self::Dependencies => "dependencies",
+            Self::Install => "installation",
             Self::Fuzz => "fuzzing",
             Self::Model => "model",
             Self::Seeds => "simulated clusters",
@@ -188,6 +191,7 @@ impl Part {
             Self::Upgrade => check("upgrade"),
             Self::Api => check("api"),
             Self::Dependencies => check("dependencies"),
+            Self::Install => check("install"),
             Self::Fuzz => check("fuzz"),
             Self::Model => {
                 let seed = night.model_seed.map_or_else(days, Ok)?;

@@ -51,6 +51,13 @@ impl Cargo {
         self
     }
 
+    /// One more argument that is a path.
+    pub fn path(mut self, path: &Path) -> Self {
+        self.command.arg(path);
+        self.shown.push(path.display().to_string());
+        self
+    }
+
     /// More arguments.
     pub fn args<const N: usize>(self, args: [&str; N]) -> Self {
         args.into_iter().fold(self, Self::arg)
@@ -79,6 +86,14 @@ impl Cargo {
             .with_context(|| format!("{shown}: cannot start"))?;
         ensure!(status.success(), "{shown}: ended with {status}");
         Ok(())
+    }
+
+    /// Runs it and returns its standard output; an exit code other than 0 is an error.
+    pub fn read(self) -> Result<String> {
+        let shown = self.shown.join(" ");
+        let output = self.output()?;
+        ensure!(output.success, "{shown} failed:\n{}", output.stderr);
+        Ok(output.stdout)
     }
 
     /// Runs it and keeps what it printed.
