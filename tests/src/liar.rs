@@ -81,7 +81,11 @@ impl Claim {
 async fn renew(to_leader: mpsc::Sender<v1::FromAgent>, said: Arc<AtomicU64>) {
     let renewal = || {
         let seq = said.load(Ordering::SeqCst);
-        from_agent(from_agent::Message::Renew(v1::Renew { seq, tls: None }))
+        from_agent(from_agent::Message::Renew(v1::Renew {
+            seq,
+            tls: None,
+            load: None,
+        }))
     };
     while to_leader.send(renewal()).await.is_ok() {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -191,7 +195,11 @@ impl Liar {
         // Not before the report is on its way: other renewals repeat this number.
         let seq = self.said.fetch_add(1, Ordering::SeqCst) + 1;
         if !self
-            .send(from_agent::Message::Renew(v1::Renew { seq, tls: None }))
+            .send(from_agent::Message::Renew(v1::Renew {
+                seq,
+                tls: None,
+                load: None,
+            }))
             .await
         {
             return false;

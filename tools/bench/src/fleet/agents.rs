@@ -135,7 +135,7 @@ impl Agent {
                             _ = self.inbox.recv_many(&mut digests, usize::MAX) => {}
                             _ = heartbeat.tick() => {
                                 seq += 1;
-                                send(Out::Renew(v1::Renew { seq, tls: None }))?;
+                                send(Out::Renew(v1::Renew { seq, tls: None, load: None }))?;
                                 // An owner may have answered before it adopted the epoch.
                                 self.ask_owners();
                                 continue;
