@@ -4,24 +4,30 @@ use std::time::Duration;
 
 use axum::{
     Router,
-    http::{StatusCode, header::CONTENT_TYPE},
+    http::{HeaderMap, StatusCode, header::CONTENT_TYPE},
     routing::get,
 };
 use tokio::{net::TcpListener, task::JoinHandle};
 
-use crate::health::{Health, Probe, State};
+use crate::{
+    exposition,
+    health::{Health, Probe, State},
+};
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// How long open requests may delay a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves the probes and the OpenMetrics text from `metrics` until the daemon stops.
+/// Serves the probes and the OpenMetrics text from `metrics` until the daemon stops. Clients that
+/// do not ask for OpenMetrics get the same samples in the Prometheus text format.
 pub fn serve(
     listener: TcpListener,
     health: &Health,
     metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> JoinHandle<()> {
-    let page = move || async move { ([(CONTENT_TYPE, OPEN_METRICS)], metrics()) };
+    let page = move |request: HeaderMap| async move {
+        let (format, body) = exposition::negotiate(&request, metrics());
+        ([(CONTENT_TYPE, format)], body)
+    };
     serve_with_probes(listener, health, Router::new().route("/metrics", get(page)))
 }
 

@@ -1,6 +1,7 @@
 //! Health checks, task supervision and listeners shared by the server, the relay and the data nodes.
 
 mod accept;
+mod exposition;
 mod grpc;
 mod health;
 pub mod http;
