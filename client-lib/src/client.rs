@@ -17,6 +17,7 @@ use crate::{
     endpoints::Endpoints,
     error::{ConfigError, Error, LookupError},
     file::Followed,
+    metrics::Counters,
     placement::PlacedTable,
     route::{Reader, Route},
     stale,
@@ -32,7 +33,8 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
-// Released API. Only the dialer's closure lacks these, and the client never mutates it.
+// Released API. Only the dialer's closure and the histograms lack these, and a panic cannot leave
+// either inconsistent.
 impl std::panic::UnwindSafe for Shared {}
 impl std::panic::RefUnwindSafe for Shared {}
 
@@ -43,6 +45,8 @@ struct Shared {
     chance: Arc<Chance>,
     endpoints: Endpoints,
     dial: Dial,
+    /// Boxed, so that counting does not write to a cache line that lookups read.
+    counters: Box<Counters>,
     /// The newest epoch that a data node was seen at and that somebody wants here.
     wanted: watch::Sender<Epoch>,
     _stop: DropGuard,
@@ -113,6 +117,7 @@ impl Client {
             chance,
             endpoints,
             dial,
+            counters: Box::default(),
             wanted,
             _stop: stop.drop_guard(),
         };
@@ -289,6 +294,10 @@ impl Client {
 
     pub(crate) fn board(&self) -> &Board {
         &self.shared.board
+    }
+
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.shared.counters
     }
 
     pub(crate) fn chance(&self) -> &Arc<Chance> {

@@ -66,6 +66,7 @@ mod endpoints;
 mod error;
 pub mod explain;
 mod file;
+mod metrics;
 mod placement;
 mod published;
 mod route;
@@ -84,6 +85,7 @@ pub use deadline::Deadline;
 pub use dial::{Dial, DialError, DialSettings};
 pub use error::{BoxError, ConfigError, Error, LookupError};
 pub use heat::{Heat, HeatConfig};
+pub use metrics::Metrics;
 pub use placement::PlacedTable;
 pub use route::{Reader, Route};
 pub use router::{

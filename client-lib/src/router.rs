@@ -18,6 +18,7 @@ use crate::{
     deadline::Deadline,
     error::{BoxError, Error},
     heat::{Heat, Warmth},
+    metrics,
 };
 
 mod budget;
@@ -295,14 +296,21 @@ impl Router {
         F: FnMut(Target) -> Fut,
         Fut: Future<Output = Result<T, CallError>>,
     {
-        if let Some(heat) = &self.heat
-            && let Warmth::TooHot(requests) = heat.touch(key)
-        {
+        let counters = self.client.counters();
+        let warmth = self
+            .heat
+            .as_ref()
+            .map_or(Warmth::Cool, |heat| heat.touch(key));
+        if warmth != Warmth::Cool {
+            counters.hot_key_requests.inc();
+        }
+        if let Warmth::TooHot(requests) = warmth {
             return Err(Error::TooHot { requests });
         }
         let deadline = deadline.into();
         let mut trip = Trip::new(self, kind, deadline);
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
+        metrics::count_request(&self.client, key);
         self.purse.deposit();
         loop {
             let target = trip.target(key).await?;
@@ -310,6 +318,9 @@ impl Router {
             self.counts.tries.fetch_add(1, Ordering::Relaxed);
             if trip.tries == 2 {
                 self.counts.retried.fetch_add(1, Ordering::Relaxed);
+            }
+            if trip.tries > 1 {
+                counters.retries.inc();
             }
             let _in_flight = self.weighs().then(|| self.loads.begin(&target.node_id));
             let made = timeout_at(target.deadline, attempt(target.clone())).await;
@@ -321,6 +332,11 @@ impl Router {
                 Ok(Err(error)) => error,
                 Err(_) => CallError::Unknown("the attempt timed out".into()),
             };
+            if let CallError::Stale { epoch } | CallError::NotOwner { epoch, .. } = &error
+                && *epoch > target.stamp.epoch
+            {
+                counters.stale_responses.inc();
+            }
             trip.go_on(target, error).await?;
         }
     }

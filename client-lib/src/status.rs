@@ -76,6 +76,8 @@ pub struct Status {
     pub last_error: Option<String>,
     /// Set once, and for good: somebody must look.
     pub fork: Option<Fork>,
+    /// A server reported that the ring does not exist, and no watch stream has opened since.
+    pub ring_unknown: bool,
 }
 
 /// The writable side of [`Status`]; cold paths only.
@@ -185,6 +187,7 @@ impl Board {
         let mut inner = self.inner();
         inner.status.endpoint = Some(endpoint.clone());
         inner.status.connect_count += 1;
+        inner.status.ring_unknown = false;
         inner.status.server_behind = Duration::ZERO;
         inner.has_spoken = false;
         // The server before this one did not contradict.

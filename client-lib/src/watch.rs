@@ -248,6 +248,11 @@ impl Watcher {
         self.endpoints.note_bad(endpoint);
         self.board.update(|status| {
             status.endpoint = None;
+            status.ring_unknown |= match end {
+                End::Bye { reason, .. } => *reason == v1::bye::Reason::UnknownRing,
+                End::Broken(answer) => answer.code() == tonic::Code::NotFound,
+                _ => false,
+            };
             if matches!(end, End::Silent(_)) {
                 status.silent_count += 1;
             }

@@ -10,6 +10,7 @@ mod alone;
 mod changes;
 mod damage;
 mod disk;
+mod metrics;
 mod own_ring;
 mod panics;
 mod rings;

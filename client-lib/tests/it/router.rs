@@ -27,7 +27,7 @@ const ANY: CallKind = CallKind {
 };
 
 /// A client at epoch 2 whose control plane is gone; C42, step 6, for every test that uses it.
-fn cut_off() -> Client {
+pub fn cut_off() -> Client {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cache.snapshot"), bytes(2).encode_to_vec()).unwrap();
     let client = builder([NOBODY])
@@ -39,7 +39,7 @@ fn cut_off() -> Client {
 }
 
 /// Short waits: the ring cannot be refreshed anyway.
-fn router(client: Client) -> Router {
+pub fn router(client: Client) -> Router {
     let config = RouterConfig {
         pause: (Duration::from_millis(2), Duration::from_millis(20)),
         refresh_wait: Duration::from_millis(30),

@@ -120,6 +120,7 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct Relay {
     local_addr: SocketAddr,
+    metrics_addr: Option<SocketAddr>,
     inner: Arc<Inner>,
     serving: JoinHandle<()>,
 }
@@ -133,7 +134,6 @@ struct Inner {
     health: Health,
     publisher: Publisher,
     rings: Mutex<BTreeMap<RingName, Ring>>,
-    registry: Registry,
 }
 
 /// A ring that is watched upstream.
@@ -184,9 +184,6 @@ impl Relay {
         let local_addr = listener.local_addr().map_err(listen)?;
         let incoming = annulus_publish::incoming(listener).map_err(listen)?;
         let publisher = Publisher::new(config.streams, CancellationToken::new());
-        let mut registry = Registry::with_prefix("annulus");
-        publisher.metrics.register(&mut registry);
-        gate.register(&mut registry);
         let inner = Arc::new(Inner {
             config,
             dial: Dial::from(gate.tls().cloned()),
@@ -194,14 +191,15 @@ impl Relay {
             health: Health::new(publisher.stop.clone()),
             publisher,
             rings: Mutex::default(),
-            registry,
         });
         for ring in &inner.config.rings {
             let _client = inner.take_up(ring)?;
         }
+        let mut metrics_addr = None;
         if let Some(address) = inner.config.metrics_listen {
             let listener = TcpListener::bind(address).await;
             let listener = listener.map_err(|source| StartError::Listen { address, source })?;
+            metrics_addr = listener.local_addr().ok();
             let read = Arc::clone(&inner);
             annulus_daemon::http::serve(listener, &inner.health, move || read.metrics());
         }
@@ -236,6 +234,7 @@ impl Relay {
         tracing::info!(listen = %local_addr, "relay started");
         Ok(Self {
             local_addr,
+            metrics_addr,
             inner,
             serving,
         })
@@ -245,6 +244,12 @@ impl Relay {
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
+    }
+
+    /// The address of `/metrics`, if it is served.
+    #[must_use]
+    pub fn metrics_addr(&self) -> Option<SocketAddr> {
+        self.metrics_addr
     }
 
     /// Comes back if it serves no more, which nobody asked for.
@@ -285,11 +290,32 @@ impl Inner {
             .ok_or("a configured ring has no snapshot yet")
     }
 
+    /// Omits deleted rings and names that never existed, unless they are configured. Their
+    /// snapshot age would otherwise raise alerts forever.
+    fn monitored_clients(&self) -> Vec<Client> {
+        let is_monitored = |client: &&Client| {
+            let exists = client.held().is_some() && !client.status().ring_unknown;
+            exists || self.config.rings.contains(client.ring())
+        };
+        let rings = self.rings();
+        rings
+            .values()
+            .map(|ring| &ring.client)
+            .filter(is_monitored)
+            .cloned()
+            .collect()
+    }
+
     /// Its counters, in the OpenMetrics text form.
     fn metrics(&self) -> String {
+        let clients = self.monitored_clients();
+        let mut registry = Registry::with_prefix("annulus");
+        self.publisher.metrics.register(&mut registry);
+        self.gate.register(&mut registry);
+        annulus_client::Metrics::new(move || clients.clone()).register(&mut registry);
         let mut out = String::new();
         // Writing to a string cannot fail.
-        let _ = text::encode(&mut out, &self.registry);
+        let _ = text::encode(&mut out, &registry);
         out
     }
 

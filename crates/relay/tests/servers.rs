@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use annulus_client::Client;
 use annulus_proto::v1;
@@ -13,6 +13,10 @@ use annulus_ring::{
 };
 use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Mode, Tls};
 use shop::Shop;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 mod shop;
 
@@ -141,4 +145,42 @@ async fn a_revocation_and_its_reversal_reach_the_end_of_a_chain() {
     announce(3, Vec::new());
     source.offer(&ring("a", 5));
     client.wait_newer_than(Epoch(1), TIMEOUT).await.unwrap();
+}
+
+async fn scrape(address: SocketAddr) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream
+        .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test]
+async fn a_relay_exports_snapshot_age_until_the_ring_is_deleted() {
+    const AGE: &str = "annulus_client_snapshot_age_seconds{ring=\"a\"}";
+    let shop = Shop::open(&ring("a", 1)).await;
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let mut config = Config::new(vec![shop.endpoint.parse().unwrap()], any_port);
+    config.metrics_listen = Some(any_port);
+    let relay = Relay::start(config).await.unwrap();
+    let metrics = relay.metrics_addr().unwrap();
+    let builder = Client::builder("a").endpoints([relay.local_addr()]);
+    builder
+        .connect_lazy()
+        .unwrap()
+        .ready(TIMEOUT)
+        .await
+        .unwrap();
+    assert!(scrape(metrics).await.contains(AGE));
+
+    shop.publisher().hub.retain(|_| false);
+    let removed = async {
+        while scrape(metrics).await.contains(AGE) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, removed).await.unwrap();
 }
