@@ -41,6 +41,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     admin::upgrade::check_agent,
     lineage::{self, Claim, Screened},
+    load,
     pass_on::{Call, explain},
     reports,
     status::ApiError,
@@ -698,6 +699,9 @@ impl Session {
                 self.await_round(renew.seq);
                 if let Some(tls) = renew.tls {
                     self.entered.set_tls(security::sanitized(tls));
+                }
+                if let Some(reported) = renew.load {
+                    self.entered.set_load(load::sanitized(reported));
                 }
                 self.entered.renew(now_ms)
             }

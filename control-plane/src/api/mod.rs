@@ -5,16 +5,20 @@
 
 pub(crate) mod admin;
 pub(crate) mod agent;
+mod availability;
 mod changes;
 mod hints;
 mod layout;
 mod lineage;
+mod load;
 pub(crate) mod pass_on;
 mod reports;
 mod show;
 pub(crate) mod status;
 
-pub(crate) use show::{adopted, kind, progress};
+pub(crate) use availability::AffectedSlots;
+pub(crate) use load::RingLoad;
+pub(crate) use show::{Progress, adopted, kind, liveness, progress};
 
 use self::status::ApiError;
 use crate::raft;

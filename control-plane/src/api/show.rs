@@ -7,9 +7,9 @@ use annulus_membership::{
     TransitionState, waiting_for,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{NodeId, RingName, Slot, Step};
+use annulus_ring::{Member, NodeId, RingName, Slot, Step};
 
-use super::{changes::span_messages, hints, layout, pass_on::Trouble};
+use super::{AffectedSlots, RingLoad, changes::span_messages, hints, layout, pass_on::Trouble};
 use crate::{
     leader::recovery,
     server::{clock::whole_ms, context::Context},
@@ -25,6 +25,8 @@ pub(super) fn ring(
 ) -> v1::RingStatus {
     let now_ms = context.clock.now_ms();
     let recovery = recovery::reason(context, state, name);
+    let load = RingLoad::of(context, name, ring);
+    let affected = AffectedSlots::of(ring);
     let mut status = context.links.while_leading(name, |reports| {
         // Before it is founded nothing is missing: no list was ever made.
         let shortfall = if ring.founded {
@@ -127,8 +129,24 @@ pub(super) fn ring(
             layout: ring.config.strategy.name().to_owned(),
             tokens: layout::tokens(ring.config.strategy),
             transitions_left: layout::transitions_left(ring),
+            node_load: load
+                .nodes
+                .into_iter()
+                .map(|(node, load)| (node.into(), load))
+                .collect(),
+            keys_skew: load.keys,
+            bytes_skew: load.bytes,
+            requests_skew: load.requests,
+            unavailable_ranges: Some(affected.unavailable),
+            degraded_ranges: Some(affected.degraded),
         }
     });
+    if let Some(running) = &mut status.transition
+        && let Some(activity) = context.links.migration(name, now_ms)
+    {
+        running.bytes_per_second = Some(activity.bytes_per_second);
+        running.idle_ms = Some(activity.idle_ms);
+    }
     for node in &mut status.nodes {
         node.tls = NodeId::new(&node.node_id)
             .ok()
@@ -274,14 +292,24 @@ fn nodes(
             let member = id.as_ref().and_then(|id| ring.members.get(id));
             node.recovering_left_ms =
                 member.and_then(|member| reports.recovering_ms(&member.node_id, now_ms));
-            node.word = member.map(|member| {
-                let word = reports.word(member, now_ms).as_str();
-                let maintained = ring.maintenance.contains_key(&member.node_id);
-                if maintained { "maintenance" } else { word }.to_owned()
-            });
+            node.word = member.map(|member| liveness(ring, reports, member, now_ms).to_owned());
         }
     }
     nodes
+}
+
+/// A member's liveness as operators see it.
+pub(crate) fn liveness(
+    ring: &RingState,
+    reports: &Reports,
+    member: &Member,
+    now_ms: u64,
+) -> &'static str {
+    if ring.maintenance.contains_key(&member.node_id) {
+        "maintenance"
+    } else {
+        reports.word(member, now_ms).as_str()
+    }
 }
 
 pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
@@ -323,6 +351,8 @@ pub(super) fn transition(
         copied_bytes: progress.copied_bytes,
         waiting_for,
         changes: running.changes.iter().map(|change| change.0).collect(),
+        bytes_per_second: None,
+        idle_ms: None,
     }
 }
 

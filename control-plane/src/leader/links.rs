@@ -8,11 +8,13 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use annulus_membership::{Boot, Report, Reports, reports::Problem};
-use annulus_proto::v1::{Build, TlsStatus};
+use annulus_membership::{Boot, Report, Reports, RingState, reports::Problem};
+use annulus_proto::v1::{Build, Load, TlsStatus};
 use annulus_ring::{Endpoint, Epoch, Incarnation, NodeId, RingName};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+
+use super::migration::{Activity, Migration};
 
 /// One server's links. Empty unless it leads.
 #[derive(Debug)]
@@ -37,6 +39,7 @@ struct Inner {
 #[derive(Debug, Default)]
 struct RingLinks {
     reports: Reports,
+    migration: Migration,
     links: BTreeMap<NodeId, Entry>,
 }
 
@@ -48,6 +51,9 @@ struct Entry {
     heard_ms: u64,
     build: Option<Build>,
     tls: Option<TlsStatus>,
+    load: Option<Load>,
+    /// The total in the last report on this stream.
+    copied_bytes: Option<u64>,
     cut: CancellationToken,
 }
 
@@ -168,6 +174,8 @@ impl Links {
             heard_ms: now_ms,
             build: None,
             tls: None,
+            load: None,
+            copied_bytes: None,
             cut: cut.clone(),
         };
         links.insert(node.clone(), entry);
@@ -219,6 +227,42 @@ impl Links {
     /// The TLS status that a connected agent last reported.
     pub(crate) fn tls(&self, ring: &RingName, node: &NodeId) -> Option<TlsStatus> {
         self.lock().rings.get(ring)?.links.get(node)?.tls.clone()
+    }
+
+    /// The load of connected nodes that have sent a heartbeat since `heard_since_ms`.
+    pub(crate) fn loads(&self, ring: &RingName, heard_since_ms: u64) -> BTreeMap<NodeId, Load> {
+        let inner = self.lock();
+        let Some(ring) = inner.rings.get(ring) else {
+            return BTreeMap::new();
+        };
+        // Agents of version 0.1.0 report their size, but no load.
+        let size = |node| {
+            let held = ring.reports.node(node)?.held?;
+            Some(Load {
+                keys: Some(held.keys),
+                bytes: Some(held.bytes),
+                ..Load::default()
+            })
+        };
+        ring.links
+            .iter()
+            .filter(|(_, entry)| entry.heard_ms >= heard_since_ms)
+            .filter_map(|(node, entry)| {
+                Some((node.clone(), entry.load.clone().or_else(|| size(node))?))
+            })
+            .collect()
+    }
+
+    /// See [`Migration::sample`].
+    pub(super) fn sample_migration(&self, name: &RingName, ring: &RingState, now_ms: u64) {
+        if let Some(links) = self.lock().rings.get_mut(name) {
+            links.migration.sample(ring, &links.reports, now_ms);
+        }
+    }
+
+    /// `None` unless this server leads and a transition runs.
+    pub(crate) fn migration(&self, ring: &RingName, now_ms: u64) -> Option<Activity> {
+        self.lock().rings.get(ring)?.migration.activity(now_ms)
     }
 
     /// Links open, over all rings.
@@ -287,6 +331,23 @@ impl Link {
         self.update(|entry| entry.tls = Some(tls));
     }
 
+    /// Records the node's load.
+    pub(crate) fn set_load(&self, load: Load) {
+        self.update(|entry| entry.load = Some(load));
+    }
+
+    /// A stream's first total is only a baseline, because it includes bytes copied long ago.
+    fn count_copied(&self, total: u64, now_ms: u64) {
+        let mut before = None;
+        self.update(|entry| before = entry.copied_bytes.replace(total));
+        if let Some(before) = before
+            && let Some(ring) = self.links.lock().rings.get_mut(&self.ring)
+        {
+            ring.migration
+                .add_copied(total.saturating_sub(before), now_ms);
+        }
+    }
+
     fn update(&self, change: impl FnOnce(&mut Entry)) {
         let mut inner = self.links.lock();
         let entry = inner
@@ -307,6 +368,7 @@ impl Link {
     /// The node reported. `false`: the link has ended.
     #[must_use]
     pub(crate) fn report(&self, report: Report, now_ms: u64) -> bool {
+        self.count_copied(report.copied_bytes, now_ms);
         let done = self.work(now_ms, |reports| reports.take(&self.node, report, now_ms));
         self.links.heard.notify_one();
         done

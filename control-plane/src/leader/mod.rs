@@ -7,6 +7,7 @@ pub(crate) mod drive;
 pub(crate) mod greeting;
 pub(crate) mod links;
 pub(crate) mod manifests;
+mod migration;
 pub(crate) mod recovery;
 
 /// A timer that fires this late shows that this server was stalled.

@@ -96,7 +96,7 @@ async fn a_stored_entry_of_a_newer_version_stops_the_start_and_is_not_called_dam
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_directory(dir.path(), 1).unwrap();
-        let writer = Writer::spawn(store, FatalBell::new()).unwrap();
+        let writer = Writer::spawn(store, FatalBell::new(), Default::default()).unwrap();
         let payload = Bytes::from(format!("\x01{{\"wall_ms\":0,\"command\":{command}}}"));
         let put = Change::Put {
             log_id: log_id(1, 0),

@@ -21,6 +21,7 @@ use super::fatal::FatalBell;
 use super::log_snapshot::{self, LogSnapshots};
 use super::log_store::{Loaded, LogStore, Writer, open_directory};
 use super::machine::Machine;
+use super::metrics::{Elections, Metrics};
 use super::network::{Network, Peers};
 use super::service::RaftService;
 use super::standing::{Role, Voter};
@@ -137,6 +138,7 @@ struct Inner {
     standing: watch::Sender<Standing>,
     bell: FatalBell,
     stopping: AtomicBool,
+    metrics: Metrics,
 }
 
 /// Its futures are boxed: with a bare one, every program that awaits it would compile all of raft again.
@@ -160,7 +162,9 @@ impl Node {
             timing,
         } = config;
         let bell = FatalBell::new();
-        let (loaded, writer, snapshots) = open(server_id, storage, bell.clone()).await?;
+        let metrics = Metrics::default();
+        let (loaded, writer, snapshots) =
+            open(server_id, storage, bell.clone(), metrics.clone()).await?;
         let attestation = loaded.attestation.clone();
         let log = LogStore::new(loaded, writer);
         let shared = Arc::new(Shared::new());
@@ -196,6 +200,7 @@ impl Node {
                 standing: watch::Sender::new(Standing::default()),
                 bell,
                 stopping: AtomicBool::new(false),
+                metrics,
             }),
         };
         if let Err(reason) = node.inner.reported().await {
@@ -269,6 +274,10 @@ impl Node {
 
     pub(super) fn reconfiguring(&self) -> &tokio::sync::Mutex<()> {
         &self.inner.reconfiguring
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.inner.metrics
     }
 
     pub(super) fn log(&self) -> &LogStore {
@@ -571,7 +580,12 @@ impl Inner {
 
 type Opened = (Loaded, Writer, LogSnapshots);
 
-async fn open(server_id: u64, storage: Storage, bell: FatalBell) -> Result<Opened, StartError> {
+async fn open(
+    server_id: u64,
+    storage: Storage,
+    bell: FatalBell,
+    metrics: Metrics,
+) -> Result<Opened, StartError> {
     match storage {
         Storage::Memory(memory) => {
             let loaded = memory.load().map_err(|error| StartError::Damaged {
@@ -582,7 +596,8 @@ async fn open(server_id: u64, storage: Storage, bell: FatalBell) -> Result<Opene
             Ok((loaded, Writer::inline(memory), snapshots))
         }
         Storage::Directory(dir) => {
-            let opening = tokio::task::spawn_blocking(move || open_here(server_id, &dir, bell));
+            let opening =
+                tokio::task::spawn_blocking(move || open_here(server_id, &dir, bell, metrics));
             opening.await.unwrap_or_else(|panic| {
                 Err(StartError::Raft {
                     reason: panic.to_string(),
@@ -592,7 +607,12 @@ async fn open(server_id: u64, storage: Storage, bell: FatalBell) -> Result<Opene
     }
 }
 
-fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, StartError> {
+fn open_here(
+    server_id: u64,
+    dir: &Path,
+    bell: FatalBell,
+    metrics: Metrics,
+) -> Result<Opened, StartError> {
     let (store, loaded) = open_directory(dir, server_id)?;
     let snapshots = LogSnapshots::directory(dir.join("snapshots"))?;
     let newest = snapshots.newest()?;
@@ -625,7 +645,7 @@ fn open_here(server_id: u64, dir: &Path, bell: FatalBell) -> Result<Opened, Star
             ),
         });
     }
-    let writer = Writer::spawn(store, bell).map_err(|error| StartError::Io {
+    let writer = Writer::spawn(store, bell, metrics).map_err(|error| StartError::Io {
         path: dir.to_owned(),
         reason: error.to_string(),
     })?;
@@ -672,10 +692,12 @@ async fn observe(node: Weak<Inner>) {
     let Some(mut metrics) = node.upgrade().map(|inner| inner.raft.metrics()) else {
         return;
     };
+    let mut elections = Elections::default();
     loop {
         {
             let Some(inner) = node.upgrade() else { return };
             let standing = inner.stand();
+            elections.observe(&standing, &inner.metrics);
             inner.peers.set_addresses(&standing.servers);
             inner.standing.send_if_modified(|known| {
                 let changed = *known != standing;

@@ -167,8 +167,13 @@ pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Atte
         Ok(Err(attempt)) => return attempt,
         Err(error) => return Attempt::NotAppended(error.to_string()),
     };
-    let write = raft.client_write(entry);
-    match tokio::time::timeout(left(until), write).await {
+    let start = Instant::now();
+    let written = tokio::time::timeout(left(until), raft.client_write(entry)).await;
+    // Timeouts count too, or the slowest commits would be invisible.
+    if matches!(written, Ok(Ok(_)) | Err(_)) {
+        node.metrics().commit.observe(start.elapsed().as_secs_f64());
+    }
+    match written {
         Ok(Ok(written)) => Attempt::Done(written.data),
         Ok(Err(RaftError::APIError(error))) => match error {
             ClientWriteError::ForwardToLeader(_) => Attempt::NotAppended(error.to_string()),

@@ -89,9 +89,11 @@ impl Log {
     pub fn open(dir: &Path, server_id: u64) -> Result<Self, StartError> {
         let (store, loaded) = open_directory(dir, server_id)?;
         let bell = FatalBell::new();
-        let writer = Writer::spawn(store, bell.clone()).map_err(|error| StartError::Io {
-            path: dir.to_owned(),
-            reason: error.to_string(),
+        let writer = Writer::spawn(store, bell.clone(), Default::default()).map_err(|error| {
+            StartError::Io {
+                path: dir.to_owned(),
+                reason: error.to_string(),
+            }
         })?;
         Ok(Self {
             store: LogStore::new(loaded, writer),

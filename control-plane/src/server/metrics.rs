@@ -1,5 +1,7 @@
 //! One server's counters, in a registry of its own: several servers may live in one process.
 
+mod rings;
+
 use std::sync::{Arc, Mutex, PoisonError, atomic::AtomicU64};
 
 use annulus_membership::Outcome;
@@ -11,7 +13,12 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::{api, raft::ProposeError, server::context::Context};
+use self::rings::RingGauges;
+use crate::{
+    api,
+    raft::{self, ProposeError},
+    server::context::Context,
+};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct RingLabel {
@@ -72,11 +79,15 @@ struct Read {
     retained: Numbers<RingLabel>,
     step: Numbers<RingLabel>,
     recovering: Numbers<RingLabel>,
+    has_leader: Gauge<u64, AtomicU64>,
+    voters: Gauge<u64, AtomicU64>,
+    contact_age: Gauge<f64, AtomicU64>,
+    rings: RingGauges,
 }
 
 impl Metrics {
     /// Those of watch streams are theirs.
-    pub(crate) fn new(watch: &annulus_publish::Metrics, gate: &Gate) -> Self {
+    pub(crate) fn new(watch: &annulus_publish::Metrics, raft: &raft::Metrics, gate: &Gate) -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("annulus")),
             reports: Counter::default(),
@@ -84,15 +95,21 @@ impl Metrics {
             proposals: Family::default(),
             read: Read::default(),
         };
-        metrics.register(watch, gate);
+        metrics.register(watch, raft, gate);
         metrics
     }
 
-    fn register(&self, watch: &annulus_publish::Metrics, gate: &Gate) {
+    fn register(&self, watch: &annulus_publish::Metrics, raft: &raft::Metrics, gate: &Gate) {
         let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         watch.register(&mut registry);
         gate.register(&mut registry);
+        raft.register(&mut registry);
         let read = &self.read;
+        read.rings.register(&mut registry);
+        let build = Numbers::default();
+        build
+            .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
+            .set(1);
         macro_rules! register {
             ($($name:literal, $help:literal, $metric:expr;)*) => {
                 $(registry.register($name, $help, $metric.clone());)*
@@ -104,6 +121,10 @@ impl Metrics {
             "proposals", "Commands proposed by this server, by kind and outcome", self.proposals;
             "leader", "1 for the endpoint of the leader known to this server", read.leader;
             "leads", "1 if this server is the leader", read.leads;
+            "has_leader", "1 if this server is in contact with a leader or, as leader, with a majority", read.has_leader;
+            "leader_contact_age_seconds", "Time since this server last had contact with a leader", read.contact_age;
+            "voters", "Voting servers in the cluster", read.voters;
+            "build_info", "1 for the version of this binary", build;
             "diverged", "1 if this server's state cannot be trusted and is not served", read.diverged;
             "feature_level", "The committed feature level", read.level;
             "max_feature_level", "The highest feature level that this binary supports", read.max_level;
@@ -187,6 +208,10 @@ impl Read {
                 .set(1);
         }
         self.leads.set(u64::from(standing.is_leader()));
+        self.has_leader.set(standing.leader.is_some().into());
+        self.contact_age.set(context.behind().as_secs_f64());
+        let voters = standing.servers.values().filter(|server| server.voter);
+        self.voters.set(voters.count() as u64);
         let shared = context.node.shared();
         self.diverged.set(shared.divergence().is_some().into());
         self.level.set(shared.level().0.into());
@@ -198,6 +223,7 @@ impl Read {
         // What ended must not go on being shown.
         self.watchers.clear();
         self.nodes.clear();
+        self.rings.clear();
         for family in [
             &self.epoch,
             &self.to_copy,
@@ -212,6 +238,10 @@ impl Read {
             family.clear();
         }
         context.node.shared().read(|state, _| {
+            context
+                .publisher
+                .metrics
+                .retain(|ring| state.rings.contains_key(ring));
             for (name, ring) in &state.rings {
                 let ring_label = label(name);
                 let set = |family: &Numbers<RingLabel>, value: u64| {
@@ -255,6 +285,7 @@ impl Read {
                 set(&self.copied, progress.copied.into());
                 set(&self.verified, progress.verified.into());
                 set(&self.moved_bytes, progress.copied_bytes);
+                self.rings.add(context, name, ring, progress);
             }
         });
     }

@@ -227,6 +227,7 @@ impl Server {
         }
         let stop = CancellationToken::new();
         let publisher = Publisher::new(config.publishing(), stop.clone());
+        let metrics = Metrics::new(&publisher.metrics, node.metrics(), &gate);
         let context = Arc::new(Context {
             endpoint,
             node,
@@ -236,7 +237,7 @@ impl Server {
             manifests: Manifests::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
-            metrics: Metrics::new(&publisher.metrics, &gate),
+            metrics,
             gate,
             publisher,
             stop,

@@ -17,6 +17,7 @@ mod deltas;
 mod divergence;
 mod health;
 mod lineage;
+mod monitoring;
 mod plans;
 mod reconfigure;
 mod renewals;

@@ -175,7 +175,11 @@ async fn the_control_stream_carries_tls_status_and_revocations() {
         reload_error: Some("bad key\n".to_owned()),
         ..Default::default()
     });
-    let renew = from_agent::Message::Renew(v1::Renew { seq: 1, tls });
+    let renew = from_agent::Message::Renew(v1::Renew {
+        seq: 1,
+        tls,
+        load: None,
+    });
     assert_eq!(revoked_after(renew).await, ["client/x", "client/y"]);
     let reported = until("the node's TLS status", || async {
         let request = v1::GetRingRequest {

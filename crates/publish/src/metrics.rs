@@ -1,6 +1,10 @@
 //! Counters of watch streams, by ring.
 
-use std::{sync::atomic::AtomicU64, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    time::Duration,
+};
 
 use annulus_ring::RingName;
 use prometheus_client::{
@@ -39,6 +43,8 @@ pub struct Metrics {
     epochs_skipped: Family<RingLabel, Counter>,
     adopted: Family<AdoptionLabel, Gauge<f64, AtomicU64>>,
     news_ages: Ages,
+    /// The rings that have series. A `Family` cannot list its labels.
+    rings: Mutex<BTreeSet<RingName>>,
 }
 
 impl Default for Metrics {
@@ -52,6 +58,7 @@ impl Default for Metrics {
             epochs_skipped: Family::default(),
             adopted: Family::default(),
             news_ages: Family::new_with_constructor(|| Histogram::new(NEWS_AGES)),
+            rings: Mutex::default(),
         }
     }
 }
@@ -124,11 +131,52 @@ impl Metrics {
         registry.register_with_unit("watch_sent", help, Unit::Bytes, sent);
     }
 
+    /// Removes the series of all rings for which `keep` returns false.
+    pub fn retain(&self, keep: impl Fn(&RingName) -> bool) {
+        self.rings().retain(|ring| {
+            let kept = keep(ring);
+            if !kept {
+                self.remove(ring);
+            }
+            kept
+        });
+    }
+
+    fn remove(&self, ring: &RingName) {
+        let label = label(ring);
+        self.streams.remove(&label);
+        self.news_ages.remove(&label);
+        for family in [
+            &self.snapshots_sent,
+            &self.deltas_sent,
+            &self.sent_bytes,
+            &self.epochs_skipped,
+        ] {
+            family.remove(&label);
+        }
+        for percent in SHARES {
+            let ring = ring.to_string();
+            self.adopted.remove(&AdoptionLabel { ring, percent });
+        }
+    }
+
+    fn rings(&self) -> MutexGuard<'_, BTreeSet<RingName>> {
+        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Hold the guard while creating the ring's series, so that `retain` cannot miss one.
+    fn track(&self, ring: &RingName) -> MutexGuard<'_, BTreeSet<RingName>> {
+        let mut rings = self.rings();
+        rings.insert(ring.clone());
+        rings
+    }
+
     pub(crate) fn forked(&self) {
         self.forks.inc();
     }
 
     pub(crate) fn stream_opened(&self, ring: &RingName) -> OpenStream {
+        let _tracked = self.track(ring);
         let ring = label(ring);
         let counter = |family: &Family<RingLabel, Counter>| family.get_or_create(&ring).clone();
         let open = self.streams.get_or_create(&ring).clone();
@@ -143,11 +191,13 @@ impl Metrics {
     }
 
     pub(crate) fn news_is(&self, ring: &RingName, age: Duration) {
+        let _tracked = self.track(ring);
         let ages = self.news_ages.get_or_create(&label(ring));
         ages.observe(age.as_secs_f64());
     }
 
     pub(crate) fn adopted(&self, ring: &RingName, adoption: &Adoption) {
+        let _tracked = self.track(ring);
         for (percent, after) in SHARES.into_iter().zip(adoption.after) {
             let label = AdoptionLabel {
                 ring: ring.to_string(),

@@ -22,7 +22,10 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for InDirect
     ) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (store, loaded) = open_directory(&dir.path().join("data"), 1).unwrap();
-        let log = LogStore::new(loaded, Writer::spawn(store, FatalBell::new()).unwrap());
+        let log = LogStore::new(
+            loaded,
+            Writer::spawn(store, FatalBell::new(), Default::default()).unwrap(),
+        );
         let snapshots = LogSnapshots::directory(dir.path().join("snapshots")).unwrap();
         Ok((
             dir,

@@ -3,6 +3,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Instant;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
@@ -11,6 +12,7 @@ use super::MemoryStorage;
 use super::in_place::InPlace;
 use super::store::{Change, Store, StoreError};
 use super::watchdog::Watchdog;
+use crate::raft::Metrics;
 use crate::raft::fatal::FatalBell;
 use crate::raft::types::TypeConfig;
 
@@ -68,7 +70,11 @@ fn closed() -> io::Error {
 
 impl Writer {
     /// Starts the thread. A store that fails rings `bell`, once, and is never asked again.
-    pub(in crate::raft) fn spawn(store: impl Store, bell: FatalBell) -> io::Result<Self> {
+    pub(in crate::raft) fn spawn(
+        store: impl Store,
+        bell: FatalBell,
+        metrics: Metrics,
+    ) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let watchdog = Watchdog::spawn(|waited| {
             tracing::warn!(
@@ -79,8 +85,9 @@ impl Writer {
         std::thread::Builder::new()
             .name("annulus-log".into())
             .spawn(move || {
-                let died =
-                    catch_unwind(AssertUnwindSafe(|| run(store, receiver, &bell, &watchdog)));
+                let died = catch_unwind(AssertUnwindSafe(|| {
+                    run(store, receiver, &bell, &watchdog, &metrics)
+                }));
                 if let Err(panic) = died {
                     bell.ring(format!("the log store panicked: {}", bell_text(&*panic)));
                 }
@@ -148,6 +155,7 @@ fn run(
     mut queue: mpsc::Receiver<Op_>,
     bell: &FatalBell,
     watchdog: &Watchdog,
+    metrics: &Metrics,
 ) {
     // Left-overs of a purge before the last stop are swept too.
     let mut sweeping = true;
@@ -165,7 +173,7 @@ fn run(
             }
         };
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
-        let result = watchdog.watch(|| commit(&mut store, group.changes, group.done));
+        let result = watchdog.watch(|| commit(&mut store, group.changes, group.done, metrics));
         if let Err(error) = result {
             bell.ring(format!("the log could not be written: {error}"));
             return;
@@ -231,7 +239,12 @@ fn gather(first: Op_, queue: &mut mpsc::Receiver<Op_>) -> Group {
     group
 }
 
-fn commit(store: &mut impl Store, changes: Vec<Change>, done: Vec<Done>) -> Result<(), StoreError> {
+fn commit(
+    store: &mut impl Store,
+    changes: Vec<Change>,
+    done: Vec<Done>,
+    metrics: &Metrics,
+) -> Result<(), StoreError> {
     if changes.is_empty() {
         return Ok(());
     }
@@ -240,9 +253,14 @@ fn commit(store: &mut impl Store, changes: Vec<Change>, done: Vec<Done>) -> Resu
         .iter()
         .any(|change| matches!(change, Change::Purged(_)))
         || done.iter().any(|done| !matches!(done, Done::Lazy));
-    let result = store
-        .write(&changes)
-        .and_then(|()| if sync { store.sync() } else { Ok(()) });
+    let result = store.write(&changes).and_then(|()| {
+        if sync {
+            let start = Instant::now();
+            store.sync()?;
+            metrics.fsync.observe(start.elapsed().as_secs_f64());
+        }
+        Ok(())
+    });
     let told = result.as_ref().copied().map_err(ToString::to_string);
     for done in done {
         done.tell(told.as_ref().copied().map_err(String::as_str));

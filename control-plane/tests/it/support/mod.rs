@@ -341,12 +341,14 @@ pub struct Heard {
     /// The last renewal on this link, and the newest that was confirmed.
     pub renewed: u64,
     pub confirmed: u64,
+    /// Sent with every renewal.
+    pub load: Option<v1::Load>,
 }
 
 /// A data node without data: it adopts every view at once, reports at once what is wanted,
 /// follows the leader, and renews.
 pub struct Agent {
-    heard: watch::Receiver<Heard>,
+    heard: watch::Sender<Heard>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -363,16 +365,20 @@ impl Agent {
     }
 
     pub fn start_at(endpoint: String, hello: v1::Hello) -> Self {
-        let (tell, heard) = watch::channel(Heard::default());
+        let tell = watch::Sender::new(Heard::default());
         Self {
-            heard,
+            heard: tell.clone(),
             task: tokio::spawn(link(endpoint, hello, tell)),
         }
     }
 
+    pub fn report_load(&self, load: v1::Load) {
+        self.heard.send_modify(|heard| heard.load = Some(load));
+    }
+
     /// Waits until `ready` is so.
     pub async fn wait(&self, what: &str, ready: impl Fn(&Heard) -> bool) -> Heard {
-        let mut heard = self.heard.clone();
+        let mut heard = self.heard.subscribe();
         let found = within(what, heard.wait_for(|heard| ready(heard))).await;
         found.expect("the agent runs").clone()
     }
@@ -443,7 +449,8 @@ async fn one_link(
             _ = renew.tick() => {
                 seq += 1;
                 tell.send_modify(|heard| heard.renewed = seq);
-                say.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None }))).await.ok()?;
+                let load = tell.borrow().load.clone();
+                say.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None, load }))).await.ok()?;
                 continue;
             }
         };

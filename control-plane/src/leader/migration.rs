@@ -1,0 +1,124 @@
+//! The copy rate of a ring's running transition, and how long it has made no progress.
+
+use std::collections::VecDeque;
+
+use annulus_membership::{Reports, RingState, WaveId};
+use annulus_ring::{SessionId, Slot, Step};
+
+const SAMPLE_MS: u64 = 1_000;
+const WINDOW_MS: u64 = 10_000;
+
+/// Empty while no transition runs.
+#[derive(Debug, Default)]
+pub(super) struct Migration {
+    copied_bytes: u64,
+    /// `(time in ms, copied_bytes)`, oldest first.
+    samples: VecDeque<(u64, u64)>,
+    checkpoint: Option<Checkpoint>,
+    progressed_ms: u64,
+}
+
+/// Changes when a transition makes progress other than by copying bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Checkpoint {
+    session: SessionId,
+    step: Step,
+    last_batch: WaveId,
+    /// Finished copies plus computed digests.
+    completed: usize,
+}
+
+/// What the leader has measured of a running transition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Activity {
+    pub(crate) bytes_per_second: u64,
+    /// Counts from this leader's election at the earliest.
+    pub(crate) idle_ms: u64,
+}
+
+impl Migration {
+    pub(super) fn add_copied(&mut self, bytes: u64, now_ms: u64) {
+        if bytes > 0 {
+            self.copied_bytes = self.copied_bytes.saturating_add(bytes);
+            self.progressed_ms = now_ms;
+        }
+    }
+
+    /// Scans the reported slots, at most once a second.
+    pub(super) fn sample(&mut self, ring: &RingState, reports: &Reports, now_ms: u64) {
+        let Some(running) = &ring.transition else {
+            *self = Self::default();
+            return;
+        };
+        if self
+            .samples
+            .back()
+            .is_some_and(|(at_ms, _)| now_ms < at_ms + SAMPLE_MS)
+        {
+            return;
+        }
+        let session = running.session();
+        let nodes = ring.members.keys().filter_map(|node| reports.node(node));
+        let completed = nodes
+            .flat_map(|report| report.slots.range((session, Slot(0))..))
+            .map(|(_, slot)| {
+                usize::from(slot.copied.is_some()) + usize::from(slot.digest.is_some())
+            });
+        let checkpoint = Checkpoint {
+            session,
+            step: running.step,
+            last_batch: ring.last_wave,
+            completed: completed.sum(),
+        };
+        self.record(checkpoint, now_ms);
+    }
+
+    fn record(&mut self, checkpoint: Checkpoint, now_ms: u64) {
+        if self.checkpoint.replace(checkpoint) != Some(checkpoint) {
+            self.progressed_ms = now_ms;
+        }
+        self.samples
+            .retain(|(at_ms, _)| at_ms + WINDOW_MS >= now_ms);
+        self.samples.push_back((now_ms, self.copied_bytes));
+    }
+
+    pub(super) fn activity(&self, now_ms: u64) -> Option<Activity> {
+        let (since_ms, before) = *self.samples.front()?;
+        let elapsed_ms = now_ms.saturating_sub(since_ms).max(SAMPLE_MS);
+        Some(Activity {
+            bytes_per_second: (self.copied_bytes - before).saturating_mul(1_000) / elapsed_ms,
+            idle_ms: now_ms.saturating_sub(self.progressed_ms),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_decays_and_idle_time_grows_when_copying_stops() {
+        let mut checkpoint = Checkpoint {
+            session: SessionId(1),
+            step: Step::Copying,
+            last_batch: WaveId(0),
+            completed: 0,
+        };
+        let mut migration = Migration::default();
+        assert_eq!(migration.activity(0), None);
+        let mut seen = Vec::new();
+        for second in 0..=31 {
+            let now_ms = second * 1_000;
+            migration.add_copied(if second <= 20 { 500 } else { 0 }, now_ms);
+            checkpoint.completed += usize::from(second == 31);
+            migration.record(checkpoint, now_ms);
+            let activity = migration.activity(now_ms).unwrap();
+            seen.push((activity.bytes_per_second, activity.idle_ms));
+        }
+        assert_eq!(
+            [2, 20, 25, 30, 31].map(|second| seen[second]),
+            [(500, 0), (500, 0), (250, 5_000), (0, 10_000), (0, 0)]
+        );
+        assert_eq!(migration.samples.len(), 11);
+    }
+}

@@ -1,0 +1,200 @@
+//! Health, load and migration gauges of rings and their members.
+
+use std::{collections::BTreeMap, sync::atomic::AtomicU64};
+
+use annulus_membership::{ChangePhase, Reports, RingState};
+use annulus_ring::{Availability, Member, RingName};
+use prometheus_client::{
+    metrics::{family::Family, gauge::Gauge},
+    registry::Registry,
+};
+
+use crate::{
+    api::{self, AffectedSlots, Progress, RingLoad},
+    server::context::Context,
+};
+
+type Labels = Vec<(&'static str, String)>;
+type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
+
+macro_rules! ring_gauges {
+    ($($name:ident: $help:literal,)*) => {
+        /// Rebuilt at every scrape, so no series outlives its ring, member or leader.
+        #[derive(Debug, Default)]
+        pub(super) struct RingGauges {
+            $($name: Gauges,)*
+        }
+
+        impl RingGauges {
+            pub(super) fn register(&self, registry: &mut Registry) {
+                $(registry.register(stringify!($name), $help, self.$name.clone());)*
+            }
+
+            pub(super) fn clear(&self) {
+                $(self.$name.clear();)*
+            }
+        }
+    };
+}
+
+ring_gauges! {
+    ranges: "Slots in the ring",
+    unavailable_ranges: "Slots without a live owner or without a write quorum",
+    degraded_ranges: "Slots with a replica that is down",
+    queued_changes: "Changes waiting to start",
+    ring_paused: "1 if data movement is paused",
+    lagging_watchers: "Watchers of this server that last reported an older epoch",
+    members: "Members by liveness (leader only)",
+    member_up: "0 if the member is marked down, including while it recovers (leader only)",
+    member_maintenance: "1 if the member is in maintenance (leader only)",
+    member_epoch_lag: "Epochs that a connected member has yet to adopt (leader only)",
+    member_keys: "Keys in the member's replicas (leader only)",
+    member_stored_bytes: "Bytes in the member's replicas (leader only)",
+    member_requests_per_second: "Recent client request rate of the member (leader only)",
+    member_hottest_range_requests_per_second: "Recent request rate of the member's busiest slot (leader only)",
+    load_max_over_mean: "Highest load divided by the mean load of active members (leader only)",
+    load_coefficient_of_variation: "Standard deviation divided by the mean load of active members (leader only)",
+    migration_backlog_ranges: "Slot replicas that the running transition has yet to copy (leader only)",
+    migration_bytes_per_second: "Copy rate of the running transition over the last 10 s (leader only)",
+    migration_idle_seconds: "Time since the running transition last made progress (leader only)",
+}
+
+fn set(gauges: &Gauges, labels: &Labels, value: impl Into<f64>) {
+    gauges.get_or_create(labels).set(value.into());
+}
+
+fn labels(ring: &RingName, more: &[(&'static str, &str)]) -> Labels {
+    let ring = [("ring", ring.as_str())];
+    let all = ring.iter().chain(more);
+    all.map(|&(name, value)| (name, value.to_owned())).collect()
+}
+
+fn member_labels(ring: &RingName, member: &Member) -> Labels {
+    labels(
+        ring,
+        &[
+            ("node", member.node_id.as_str()),
+            ("zone", member.zone.as_str()),
+        ],
+    )
+}
+
+impl RingGauges {
+    pub(super) fn add(
+        &self,
+        context: &Context,
+        name: &RingName,
+        ring: &RingState,
+        progress: Progress,
+    ) {
+        let labels = &labels(name, &[]);
+        let affected = AffectedSlots::of(ring);
+        set(&self.ranges, labels, ring.slots.slot_count() as f64);
+        set(&self.unavailable_ranges, labels, affected.unavailable);
+        set(&self.degraded_ranges, labels, affected.degraded);
+        set(&self.ring_paused, labels, ring.paused.is_some());
+        let changes = ring.changes.values();
+        let queued = changes.filter(|change| matches!(change.phase, ChangePhase::Queued));
+        set(&self.queued_changes, labels, queued.count() as f64);
+        let watchers = context.publisher.watchers.by_epoch(name).into_iter();
+        let lagging = watchers.filter(|(epoch, _)| (1..ring.epoch.0).contains(&epoch.0));
+        let lagging: u64 = lagging.map(|(_, count)| u64::from(count)).sum();
+        set(&self.lagging_watchers, labels, lagging as f64);
+
+        self.add_load(name, ring, RingLoad::of(context, name, ring));
+        let now_ms = context.clock.now_ms();
+        let activity = context.links.migration(name, now_ms).unwrap_or_default();
+        context.links.while_leading(name, |reports| {
+            let Some(reports) = reports else { return };
+            self.add_members(name, ring, reports, now_ms);
+            for (gauges, value) in [
+                (
+                    &self.migration_backlog_ranges,
+                    f64::from(progress.copies - progress.copied),
+                ),
+                (
+                    &self.migration_bytes_per_second,
+                    activity.bytes_per_second as f64,
+                ),
+                (&self.migration_idle_seconds, activity.idle_ms as f64 / 1e3),
+            ] {
+                set(gauges, labels, value);
+            }
+        });
+    }
+
+    fn add_members(&self, name: &RingName, ring: &RingState, reports: &Reports, now_ms: u64) {
+        let states = ["up", "suspect", "down", "recovering", "maintenance"];
+        let mut counts = BTreeMap::from(states.map(|liveness| (liveness, 0_u32)));
+        for (node, member) in &ring.members {
+            *counts
+                .entry(api::liveness(ring, reports, member, now_ms))
+                .or_default() += 1;
+            let labels = &member_labels(name, member);
+            set(
+                &self.member_up,
+                labels,
+                member.availability == Availability::Up,
+            );
+            set(
+                &self.member_maintenance,
+                labels,
+                ring.maintenance.contains_key(node),
+            );
+            if let Some(report) = reports.node(node)
+                && report.linked
+                && report.incarnation == member.incarnation
+            {
+                let lag = ring.epoch.0.saturating_sub(report.adopted.0);
+                set(&self.member_epoch_lag, labels, lag as f64);
+            }
+        }
+        for (liveness, count) in counts {
+            set(
+                &self.members,
+                &labels(name, &[("liveness", liveness)]),
+                count,
+            );
+        }
+    }
+
+    fn add_load(&self, name: &RingName, ring: &RingState, load: RingLoad) {
+        for (node, load) in &load.nodes {
+            let Some(member) = ring.members.get(node) else {
+                continue;
+            };
+            let labels = &member_labels(name, member);
+            let hottest = load
+                .hot_ranges
+                .first()
+                .map(|range| range.requests_per_second);
+            let idle = load.requests_per_second.filter(|rate| *rate == 0.0);
+            for (gauges, value) in [
+                (&self.member_keys, load.keys.map(|keys| keys as f64)),
+                (
+                    &self.member_stored_bytes,
+                    load.bytes.map(|bytes| bytes as f64),
+                ),
+                (&self.member_requests_per_second, load.requests_per_second),
+                (
+                    &self.member_hottest_range_requests_per_second,
+                    hottest.or(idle),
+                ),
+            ] {
+                if let Some(value) = value {
+                    set(gauges, labels, value);
+                }
+            }
+        }
+        for (resource, skew) in [
+            ("keys", load.keys),
+            ("bytes", load.bytes),
+            ("requests", load.requests),
+        ] {
+            let Some(skew) = skew else { continue };
+            let labels = &labels(name, &[("resource", resource)]);
+            set(&self.load_max_over_mean, labels, skew.max_over_mean);
+            set(&self.load_coefficient_of_variation, labels, skew.cv);
+        }
+    }
+}
