@@ -1,0 +1,7 @@
+apiVersion: v2
+name: annulus
+description: The Annulus control plane, which decides which node owns each key of a sharded cache or store
+type: application
+version: 0.1.1
+appVersion: "0.1.1"
+kubeVersion: ">=1.27.0-0"

@@ -1,0 +1,64 @@
+image:
+  # Required. No public image exists: build deploy/container/Dockerfile and push it to your registry.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# One pod per entry: pod 0 has the first ID. Never reorder the list or reuse an ID.
+# Changing it does not change Raft membership; see docs/operations/deploy.md.
+serverIds: [1, 2, 3]
+
+tls:
+  # A Secret with ca.crt, tls.crt and tls.key for the `server` role. Required unless `insecure` is true.
+  secretName: ""
+  # accept and prefer also admit plaintext, for moving a running cluster to TLS.
+  mode: require
+# Run without TLS. Every pod that can reach the servers then has full access.
+insecure: false
+
+# Tables of the server's configuration file, such as `raft: {election_timeout_ms: 1000}`.
+config: {}
+
+log:
+  # The value of ANNULUS_LOG. Empty selects `info` for the server.
+  filter: ""
+  # text or json.
+  format: json
+
+# Kubernetes does not allow changing these after installation.
+persistence:
+  size: 8Gi
+  # Empty selects the default class.
+  storageClass: ""
+
+# A CPU limit would delay Raft heartbeats.
+resources:
+  requests:
+    cpu: 250m
+    memory: 512Mi
+
+# required: one server per Kubernetes node. preferred: servers may share a node.
+antiAffinity: required
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+clusterDomain: cluster.local
+# Use "[::]" on an IPv6 cluster.
+listenAddress: 0.0.0.0
+
+# Needs the Prometheus Operator.
+podMonitor:
+  enabled: false
+  labels: {}

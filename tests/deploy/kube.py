@@ -1,0 +1,157 @@
+"""A real Kubernetes control plane, and a stand-in for the kubelet and cluster DNS."""
+
+import base64
+import json
+import os
+import re
+import secrets
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from sandbox import GID, IMAGE, UID, Network, Sandbox, run, spawn, until
+
+
+def kubectl(command: str, *args: str, stdin: str = "") -> str:
+    return run("kubectl", *command.split(), *args, stdin=stdin)
+
+
+def get(resource: str) -> Any:
+    return json.loads(kubectl(f"get {resource} -o json"))
+
+
+def start_control_plane(network: Network) -> None:
+    """Points kubectl and Helm at the `annulus` namespace of a new cluster."""
+    home, token = network.directory, secrets.token_hex()
+    config = Path.home() / ".kube/config"
+
+    def start(program: str, *args: str) -> None:
+        # Only errors are shown: these programs log thousands of lines.
+        script = 'exec "$@" 2> >(grep -E "^(Error|F[0-9]{4})| C [|] " >&2)'
+        spawn(network.test, "bash", "-c", script, "-", program, *args)
+
+    (home / "tokens").write_text(f"{token},admin,admin,system:masters\n")
+    run("openssl", "genrsa", "-out", home / "accounts.key")
+    start("etcd", f"--data-dir={home}/etcd")
+    start(
+        "kube-apiserver",
+        "--etcd-servers=http://127.0.0.1:2379",
+        "--bind-address=127.0.0.1",
+        "--advertise-address=127.0.0.1",
+        "--endpoint-reconciler-type=none",
+        "--service-cluster-ip-range=198.51.100.0/24",
+        "--service-account-issuer=test",
+        f"--service-account-key-file={home}/accounts.key",
+        f"--service-account-signing-key-file={home}/accounts.key",
+        f"--token-auth-file={home}/tokens",
+        f"--cert-dir={home}",
+    )
+    kubectl(
+        "config set-cluster test --server=https://127.0.0.1:6443",
+        f"--certificate-authority={home}/apiserver.crt",
+    )
+    kubectl(f"config set-credentials test --token={token}")
+    kubectl("config set-context test --cluster=test --user=test --namespace=annulus")
+    kubectl("config use-context test")
+    until("kube-apiserver", lambda: kubectl("get --raw /readyz"))
+    common = (f"--kubeconfig={config}", "--leader-elect=false", "--secure-port=0")
+    controllers = "statefulset,disruption,endpointslice,serviceaccount,pvc-protection"
+    start("kube-controller-manager", *common, f"--controllers={controllers}")
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node"}}
+    kubectl("create -f -", stdin=json.dumps(node))
+    kubectl("create namespace annulus")
+    kubectl("label namespace annulus pod-security.kubernetes.io/enforce=restricted")
+    until("the service account", lambda: get("serviceaccount/default"))
+
+
+class Pod(Sandbox):
+    """Runs a pod that the StatefulSet controller created."""
+
+    def __init__(self, network: Network, name: str) -> None:
+        super().__init__(network)
+        self.name = name
+        self.launch()
+
+    def launch(self) -> None:
+        until(self.name, partial(get, f"pod/{self.name}"))
+        self.spec = get(f"pod/{self.name}")["spec"]
+        (self.container,) = self.spec["containers"]
+        user = self.spec["securityContext"]
+        self.test.assertEqual((user["runAsUser"], user["runAsGroup"]), (UID, GID))
+        binding = {"metadata": {"name": self.name}, "target": {"name": "node"}}
+        self._post("binding", {"apiVersion": "v1", "kind": "Binding", **binding})
+
+        fields = {"metadata.name": self.name}
+        for variable in self.container["env"]:
+            source = variable.get("valueFrom")
+            self.env[variable["name"]] = (
+                fields[source["fieldRef"]["fieldPath"]]
+                if source
+                else self._expand(variable.get("value", ""))
+            )
+        self._mount_volumes()
+        self.start(*map(self._expand, self.container["args"]))
+        until(f"{self.name} to start", lambda: self.probe("startup"))
+        self._report(ready=False)
+
+    def probe(self, kind: str) -> bool:
+        request = self.container[f"{kind}Probe"]["httpGet"]
+        ports = {p["name"]: p["containerPort"] for p in self.container["ports"]}
+        return self.responds(ports[request["port"]], request["path"])
+
+    def wait_ready(self) -> None:
+        until(f"{self.name} to be ready", lambda: self.probe("readiness"))
+        self._report(ready=True)
+
+    def evict(self) -> str:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction"}
+        return self._post("eviction", {**eviction, "metadata": {"name": self.name}})
+
+    def delete(self) -> None:
+        self.stop()
+        run("ip", "link", "delete", self.namespace)
+        kubectl(f"delete pod {self.name} --force --wait=false")
+
+    def _expand(self, text: str) -> str:
+        return re.sub(r"\$\((\w+)\)", lambda match: self.env[match[1]], text)
+
+    def _post(self, subresource: str, body: object) -> str:
+        path = f"/api/v1/namespaces/annulus/pods/{self.name}/{subresource}"
+        return kubectl(f"create --raw {path} -f -", stdin=json.dumps(body))
+
+    def _report(self, ready: bool) -> None:
+        conditions = [{"type": "Ready", "status": str(ready)}]
+        status = {"phase": "Running", "podIP": self.ip, "conditions": conditions}
+        patch = json.dumps({"status": status})
+        kubectl(f"patch pod {self.name} --subresource=status --patch", patch)
+
+    def _mount_volumes(self) -> None:
+        volumes = {volume["name"]: volume for volume in self.spec["volumes"]}
+        for mount in self.container["volumeMounts"]:
+            volume = volumes[mount["name"]]
+            if source := volume.get("secret"):
+                data = get(f"secret/{source['secretName']}")["data"]
+                files = {k: base64.b64decode(v).decode() for k, v in data.items()}
+            elif source := volume.get("configMap"):
+                files = get(f"configmap/{source['name']}")["data"]
+            else:
+                self.test.assertIn("persistentVolumeClaim", volume)
+                self.test.assertEqual(mount["mountPath"], IMAGE["WORKDIR"])
+                continue
+            for name, text in files.items():
+                path = self.path(f"{mount['mountPath']}/{name}")
+                path.write_text(text)
+                path.chmod(source["defaultMode"])
+                os.chown(path, 0, self.spec["securityContext"]["fsGroup"])
+
+
+def dns_records() -> dict[str, str]:
+    """The pod names that cluster DNS would serve, with their addresses."""
+    records = {}
+    for item in get("endpointslices")["items"]:
+        service = item["metadata"]["labels"]["kubernetes.io/service-name"]
+        for endpoint in item["endpoints"] or []:
+            if endpoint["conditions"]["ready"]:
+                name = f"{endpoint['hostname']}.{service}.annulus.svc.cluster.local"
+                records[name] = endpoint["addresses"][0]
+    return records
