@@ -1,4 +1,10 @@
 import js from '@eslint/js';
 import globals from 'globals';
 
-export default [js.configs.recommended, { languageOptions: { globals: globals.node } }];
+const page = 'cli/src/ui/assets/**';
+
+export default [
+  js.configs.recommended,
+  { ignores: [page], languageOptions: { globals: globals.node } },
+  { files: [page, 'tests/browser/**'], languageOptions: { globals: globals.browser } },
+];
