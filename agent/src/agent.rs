@@ -5,11 +5,12 @@ use std::sync::Arc;
 use annulus_ring::Slot;
 use annulus_security::Gate;
 use futures::FutureExt;
+use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
     context::Shared,
-    control::{adopt::Adopter, monitor, stream::Link, tasks::Tasks},
+    control::{adopt::Adopter, load, monitor, stream::Link, tasks::Tasks},
     guard::{EpochGuard, NodeView},
     identity::{IdentityError, IdentityFile},
     peer::{
@@ -90,6 +91,7 @@ impl Agent {
         tasks.spawn("repair", transfer::tend(shared.clone()).boxed());
         tasks.spawn("cleanup", transfer::release(shared.clone()).boxed());
         tasks.spawn("disk usage", transfer::weigh(shared.clone()).boxed());
+        tasks.spawn("load", load::sample(shared.clone()).boxed());
         tasks.spawn("throttle", shared.clone().ease_off().boxed());
         tasks.spawn(
             "isolation",
@@ -171,7 +173,15 @@ impl Agent {
         running && informed && status.refused.is_none()
     }
 
-    /// Its counters; register them in the process's registry.
+    /// Registers [`Self::metrics`] and the load and timing metrics under the prefix `annulus_agent`.
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        self.shared.metrics.register(registry);
+        registry
+            .sub_registry_with_prefix("annulus_agent")
+            .register_collector(Box::new(self.shared.telemetry.clone()));
+    }
+
+    /// Its counters. Use [`Self::register_metrics`] to export them.
     #[must_use]
     pub fn metrics(&self) -> Arc<Metrics> {
         self.shared.metrics.clone()

@@ -66,6 +66,6 @@ pub use peer::{PeerService, detour::PeerServer, shadow::Shadow};
 pub use store::conformance;
 pub use store::{
     Copy, Cut, DigestAt, Health, Holding, RangeStore, Record, Records, SlotOf, StoreError, Stray,
-    Versions, WarmUp, Watermark, digest,
+    Usage, Versions, WarmUp, Watermark, digest,
 };
 pub use types::{config, metrics, simulated, status::AgentStatus};

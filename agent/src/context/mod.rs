@@ -14,7 +14,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::{
-    context::{board::Board, reachability::Detours, suspect::Doubts, throttle::Throttles},
+    context::{
+        board::Board, reachability::Detours, suspect::Doubts, telemetry::Telemetry,
+        throttle::Throttles,
+    },
     guard::EpochGuard,
     identity::{IdentityFile, view_log::ViewLog},
     store::{Finish, RangeStore, Record, StoreError},
@@ -26,6 +29,7 @@ use crate::{
 pub(crate) mod board;
 mod reachability;
 mod suspect;
+pub(crate) mod telemetry;
 pub(crate) mod throttle;
 
 /// Read transactions that this node keeps open for others at once.
@@ -53,6 +57,7 @@ pub(crate) struct Shared {
     pub guard: EpochGuard,
     pub board: Board,
     pub metrics: Arc<Metrics>,
+    pub telemetry: Telemetry,
     pub throttles: Throttles,
     channels: Mutex<BTreeMap<Endpoint, Channel>>,
     pub serving: Arc<Semaphore>,
@@ -102,6 +107,7 @@ impl Shared {
             guard,
             board,
             metrics,
+            telemetry: Telemetry::default(),
             channels: Mutex::default(),
             serving: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             scans: Semaphore::new(SCANS_AT_ONCE),

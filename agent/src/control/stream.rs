@@ -583,6 +583,7 @@ impl Link {
         renew.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut seq = 0;
         let mut sent_tls = None;
+        let mut sent_load = None;
         let mut probes = FuturesUnordered::new();
         let mut renewals = Renewals::default();
         let mut heard = Instant::now();
@@ -601,6 +602,7 @@ impl Link {
                 message = incoming.message() => {
                     heard = Instant::now();
                     let message = message?.ok_or(LinkError::Ended)?;
+                    shared.telemetry.leader_contact.send_replace(Some(heard));
                     if message.origin.is_some() {
                         self.check_origin(message.origin.as_ref()).await?;
                     }
@@ -622,7 +624,9 @@ impl Link {
                     renewals.sent(seq, Moment::now());
                     let tls = tls::status(&shared.config.dial, &self.gate)
                         .filter(|now| sent_tls.replace(now.clone()).as_ref() != Some(now));
-                    send(out, from_agent::Message::Renew(v1::Renew { seq, tls })).await?;
+                    let load = Some(shared.telemetry.sample.borrow().load.clone())
+                        .filter(|now| sent_load.replace(now.clone()).as_ref() != Some(now));
+                    send(out, from_agent::Message::Renew(v1::Renew { seq, tls, load })).await?;
                     if problem::current(&shared) != self.problem {
                         self.report(out, false).await?;
                     }

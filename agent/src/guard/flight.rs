@@ -6,7 +6,7 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -34,16 +34,23 @@ pub(super) struct Tag {
 
 /// Per slot: how many requests run, by view and by kind.
 #[derive(Debug)]
-struct Table(Box<[Mutex<Counts>]>);
+struct Table {
+    running: Box<[Mutex<Counts>]>,
+    /// Client requests since [`Flight::take_slot_requests`].
+    admitted: Box<[AtomicU32]>,
+}
 
 impl Table {
     fn of(slots: usize) -> Arc<Self> {
-        Arc::new(Self((0..slots).map(|_| Mutex::default()).collect()))
+        Arc::new(Self {
+            running: (0..slots).map(|_| Mutex::default()).collect(),
+            admitted: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+        })
     }
 
     fn lock(&self, slot: Slot) -> Option<MutexGuard<'_, Counts>> {
         Some(
-            self.0
+            self.running
                 .get(slot.index())?
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner),
@@ -76,6 +83,15 @@ pub(super) struct Token {
     slot: Slot,
     tag: Tag,
     entered: Instant,
+}
+
+impl Token {
+    /// Adds this request to its slot's load.
+    pub(super) fn count_request(&self) {
+        if let Some(count) = self.table.admitted.get(self.slot.index()) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 impl Drop for Token {
@@ -118,6 +134,15 @@ impl Flight {
         }
     }
 
+    pub(super) fn take_slot_requests(&self) -> Vec<(Slot, u64)> {
+        let table = self.table.load();
+        (0..)
+            .zip(&table.admitted)
+            .filter(|(_, count)| count.load(Ordering::Relaxed) > 0)
+            .map(|(slot, count)| (Slot(slot), count.swap(0, Ordering::Relaxed).into()))
+            .collect()
+    }
+
     /// The ring has another number of slots: a table of its own.
     pub(super) fn resize(&self, slots: usize) {
         self.table.store(Table::of(slots));
@@ -135,7 +160,7 @@ impl Flight {
             let table = self.table.load_full();
             let counts = table.lock(slot);
             let view = load();
-            if view.slot_count() != table.0.len() {
+            if view.slot_count() != table.running.len() {
                 continue; // The table was replaced in between; the view and it go together.
             }
             let tag = Tag {

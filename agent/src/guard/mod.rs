@@ -21,6 +21,7 @@ use std::{
 
 use annulus_ring::{Epoch, Generation, Handle, Slot, admission::Verdict};
 use arc_swap::ArcSwap;
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
 use crate::{
@@ -74,7 +75,7 @@ pub struct Admission {
     /// w of the list that is read.
     pub confirmations: usize,
     guard: EpochGuard,
-    _token: Token,
+    token: Token,
 }
 
 impl Admission {
@@ -165,6 +166,8 @@ struct Inner {
     /// Nothing was heard of the control plane for the link's silence.
     isolated: AtomicBool,
     window: Window,
+    requests: Counter,
+    stale_requests: Counter,
 }
 
 impl EpochGuard {
@@ -185,6 +188,8 @@ impl EpochGuard {
             terms: ArcSwap::from_pointee(Terms::default()),
             isolated: AtomicBool::new(false),
             window: Window::default(),
+            requests: Counter::default(),
+            stale_requests: Counter::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -332,6 +337,34 @@ impl EpochGuard {
         stamp: Stamp,
         intent: Intent,
     ) -> Result<Admission, Refusal> {
+        let result = self.admit_internal(place, stamp, intent).await;
+        let current = match &result {
+            Ok(admission) => {
+                admission.token.count_request();
+                self.inner.requests.inc();
+                (admission.generation, admission.epoch)
+            }
+            // The store retries these, which would count a request twice.
+            Err(Refusal::Sealed { .. } | Refusal::Converted { .. }) => return result,
+            Err(refusal) => (self.view().generation(), refusal.epoch()),
+        };
+        // Epoch 0 marks a caller that has no snapshot.
+        if stamp.epoch > Epoch(0) && (stamp.generation, stamp.epoch) < current {
+            self.inner.stale_requests.inc();
+        }
+        result
+    }
+
+    /// As [`Self::admit`], for the store's own background work, which does not count as load.
+    ///
+    /// # Errors
+    /// [`Refusal`].
+    pub async fn admit_internal(
+        &self,
+        place: Place,
+        stamp: Stamp,
+        intent: Intent,
+    ) -> Result<Admission, Refusal> {
         let slot = place.slot;
         let owned = intent != Intent::ReadAny;
         self.in_touch(slot)
@@ -434,6 +467,16 @@ impl EpochGuard {
         self.inner.flight.take_served()
     }
 
+    /// Client requests since startup: those admitted, and those with an outdated epoch.
+    pub(crate) fn request_totals(&self) -> (u64, u64) {
+        (self.inner.requests.get(), self.inner.stale_requests.get())
+    }
+
+    /// Client requests admitted since the last call, for each slot that had any. O(slots).
+    pub(crate) fn take_slot_requests(&self) -> Vec<(Slot, u64)> {
+        self.inner.flight.take_slot_requests()
+    }
+
     /// Counts a request that the store forwarded to the owner.
     pub fn count_forwarded(&self) {
         self.inner.metrics.forwarded.inc();
@@ -497,7 +540,7 @@ impl EpochGuard {
             groups: view.groups(slot),
             confirmations: view.confirmations(slot),
             guard: self.clone(),
-            _token: token,
+            token,
         })
     }
 }

@@ -22,8 +22,10 @@ pub mod conformance;
 pub mod digest;
 mod health;
 pub(crate) mod tree;
+mod usage;
 
 pub use health::Health;
+pub use usage::Usage;
 
 /// One key at one version. A record without a value is a tombstone: kept, copied and digested
 /// like any other, or a deleted key could come back.
@@ -433,6 +435,12 @@ pub trait RangeStore: Send + Sync + 'static {
     /// What live copies hold, all together, for reports; none = the store cannot say. Plans estimate
     /// by it what a range weighs. Asked every few seconds: it must be cheap.
     fn held(&self) -> Option<Held> {
+        None
+    }
+
+    /// The load of a store whose clients bypass the guard. With `None`, the agent reports
+    /// [`RangeStore::held`] and the requests that the guard admits. Called every 2 s.
+    fn usage(&self) -> Option<Usage> {
         None
     }
 

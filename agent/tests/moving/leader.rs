@@ -23,6 +23,7 @@ pub const CLUSTER: u128 = 0xc0ffee;
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
     pub adopted: u64,
+    pub load: v1::Load,
     pub slots: BTreeMap<(u64, u32), v1::SlotReport>,
     pub source: BTreeMap<(u64, u32, String), v1::SlotDigest>,
     pub sealed: Option<v1::WaveReport>,
@@ -508,7 +509,11 @@ impl link_server::Link for Service {
                             Some(from_agent::Message::Report(report)) => leader.take(&node, report),
                             Some(from_agent::Message::Renew(renew)) => {
                                 leader.reports.send_modify(|all| {
-                                    all.entry(node.clone()).or_default().renewals += 1;
+                                    let reported = all.entry(node.clone()).or_default();
+                                    reported.renewals += 1;
+                                    if let Some(load) = &renew.load {
+                                        reported.load = load.clone();
+                                    }
                                 });
                                 let confirms = leader.script().confirms;
                                 let confirmed_seq = if confirms { renew.seq } else { 0 };

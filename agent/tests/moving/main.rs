@@ -20,6 +20,7 @@ mod hand_over;
 mod hooks;
 mod layers;
 mod leader;
+mod load;
 mod memory;
 mod node;
 mod outage;

@@ -109,6 +109,8 @@ pub(crate) struct Adopter {
     reconciled: Option<(Option<SessionId>, Option<Step>, Option<Handle>)>,
     /// Replicas with a new term since the last acknowledgment. `None` if more than owners changed.
     new_terms: Option<BTreeSet<Slot>>,
+    /// When the oldest unacknowledged epoch arrived.
+    pending_since: Option<tokio::time::Instant>,
 }
 
 #[derive(Clone)]
@@ -136,6 +138,7 @@ impl Adopter {
             renamed: false,
             reconciled: None,
             new_terms: None,
+            pending_since: None,
         }
     }
 
@@ -290,6 +293,10 @@ impl Adopter {
         if place < (known.generation, known.adopted) || held.is_some_and(|held| place < held) {
             warn!(epoch = %view.epoch(), adopted = %known.adopted, "ignored an outdated view");
             return Ok(());
+        }
+        if place > (known.generation, known.adopted) {
+            self.pending_since
+                .get_or_insert_with(tokio::time::Instant::now);
         }
         let shared = self.shared.clone();
         if let Err(error) = simulated::blocking(move || shared.view_log.sync()).await? {
@@ -539,6 +546,10 @@ impl Adopter {
             .epoch
             .set(i64::try_from(epoch.0).unwrap_or(i64::MAX));
         self.shared.metrics.adoptions.inc();
+        if let Some(since) = self.pending_since.take() {
+            let seconds = since.elapsed().as_secs_f64();
+            self.shared.telemetry.adoption_seconds.observe(seconds);
+        }
         self.shared.status.send_modify(|status| {
             status.adopted = epoch;
             status.member = own.is_some();

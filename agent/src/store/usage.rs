@@ -1,0 +1,25 @@
+//! Load figures of a store whose clients bypass the guard.
+
+/// What a store measures itself. `None` means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Stored keys.
+    pub keys: Option<u64>,
+    /// Their size, including values.
+    pub bytes: Option<u64>,
+    /// A running total of requests. A decrease is treated as a restart.
+    pub requests: Option<u64>,
+}
+
+impl Usage {
+    /// Sets the fields of the same names.
+    #[must_use]
+    pub fn new(keys: Option<u64>, bytes: Option<u64>, requests: Option<u64>) -> Self {
+        Self {
+            keys,
+            bytes,
+            requests,
+        }
+    }
+}

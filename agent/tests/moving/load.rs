@@ -1,0 +1,56 @@
+//! Load in heartbeats and metrics.
+
+use annulus_agent::Intent;
+use prometheus_client::{encoding::text, registry::Registry};
+
+use crate::{
+    OTHER, SLOT, placed,
+    ring::{Ring, stamp},
+    until,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_admitted_client_requests_count_as_load() {
+    let ring = Ring::founded(&["a", "b"]).await;
+    let (leader, node) = (&ring.leader, ring.node("a"));
+    let old = stamp(node);
+    leader.adopted(&["a"], leader.publish(|_| {})).await;
+    let (guard, now) = (&node.guard, stamp(node));
+    for stamp in [old, now, now] {
+        guard
+            .admit(placed(SLOT), stamp, Intent::Write)
+            .await
+            .unwrap();
+    }
+    guard
+        .admit(placed(OTHER), old, Intent::Write)
+        .await
+        .unwrap_err();
+    guard
+        .admit_internal(placed(OTHER), old, Intent::ReadAny)
+        .await
+        .unwrap();
+
+    leader
+        .until("a", "a hot range", |one| !one.load.hot_ranges.is_empty())
+        .await;
+    let load = leader.reported("a").load;
+    assert_eq!(
+        Vec::from_iter(load.hot_ranges.iter().map(|hot| hot.slot)),
+        [SLOT.0]
+    );
+
+    let mut registry = Registry::default();
+    node.agent.register_metrics(&mut registry);
+    let has = |series: &str| {
+        let mut page = String::new();
+        text::encode(&mut page, &registry).unwrap();
+        page.contains(&format!("\nannulus_agent_{series}"))
+    };
+    until("the counters", async || {
+        has("requests_total 3\n") && has("stale_epoch_requests_total 2\n")
+    })
+    .await;
+    assert!(has("snapshot_age_seconds "));
+    assert!(has("adoption_duration_seconds_count ") && !has("adoption_duration_seconds_count 0"));
+}
