@@ -3,10 +3,10 @@
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
+    registry::{Registry, Unit},
 };
 
-use crate::store::StoreStats;
+use crate::store::Store;
 
 /// Which request, and what came of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -35,7 +35,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn register(&self, store: &StoreStats, registry: &mut Registry) {
+    pub(crate) fn register(&self, store: &Store, registry: &mut Registry) {
         let of = registry.sub_registry_with_prefix("annulus_kv");
         of.register(
             "requests",
@@ -70,12 +70,18 @@ impl Metrics {
         of.register(
             "commits",
             "Synced commits of the store",
-            store.commits.clone(),
+            store.stats().commits,
         );
         of.register(
             "commit_jobs",
             "Jobs included in synced commits",
-            store.jobs.clone(),
+            store.stats().jobs,
+        );
+        of.register_with_unit(
+            "commit_duration",
+            "Time to commit a transaction, including fsync",
+            Unit::Seconds,
+            store.commit_seconds(),
         );
     }
 

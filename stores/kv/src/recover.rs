@@ -172,7 +172,7 @@ impl Node {
             }
             match self
                 .guard
-                .admit(view.place(slot), stamp, Intent::Write)
+                .admit_internal(view.place(slot), stamp, Intent::Write)
                 .await
             {
                 Ok(admission) => {

@@ -210,8 +210,8 @@ impl Server {
         };
         let node = Node::start(agent.guard(), store, settings);
         let mut registry = Registry::default();
-        agent.metrics().register(&mut registry);
-        node.metrics.register(&node.store.stats(), &mut registry);
+        agent.register_metrics(&mut registry);
+        node.metrics.register(&node.store, &mut registry);
         gate.register(registry.sub_registry_with_prefix("annulus"));
         let registry = Arc::new(Mutex::new(registry));
 

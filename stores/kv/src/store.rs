@@ -35,6 +35,7 @@ use std::{
 
 use annulus_agent::store::{Copy, Record, StoreError};
 use annulus_ring::{Epoch, Position, Slot};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use redb::{Database, ReadableDatabase, ReadableTable};
 use tokio::sync::watch;
 
@@ -158,6 +159,7 @@ struct Shared {
     broken: OnceLock<StoreFault>,
     fault: watch::Sender<Option<StoreFault>>,
     stats: StoreStats,
+    commit_seconds: Histogram,
     /// For tests: how much later repairs are taken in.
     repairs_late: OnceLock<Duration>,
 }
@@ -313,6 +315,7 @@ impl Store {
             broken: OnceLock::new(),
             fault: watch::Sender::new(None),
             stats: StoreStats::default(),
+            commit_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
             repairs_late: OnceLock::new(),
         });
         Ok((Arc::new(database), catalog, shared))
@@ -355,6 +358,10 @@ impl Store {
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         self.inner.shared.stats.clone()
+    }
+
+    pub(crate) fn commit_seconds(&self) -> Histogram {
+        self.inner.shared.commit_seconds.clone()
     }
 
     /// Done when the engine failed: the process should end, and recover when started again.

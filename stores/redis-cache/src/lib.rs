@@ -33,6 +33,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod usage;
 
 pub use annulus_agent::CopyLimits;
 pub use client::{CacheClient, CacheError};

@@ -63,6 +63,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Annulus-Instance", INSTANCE)
+        self.send_header("Annulus-Keys", str(len(counters)))
         self.end_headers()
         self.wfile.write(body)
 

@@ -1,4 +1,4 @@
-//! Makes a service a member of a cache ring, through the five methods of [`Service`].
+//! Makes a service a member of a cache ring, through the methods of [`Service`].
 //!
 //! This gives key affinity and a warm handover, but no fencing: updates between
 //! [`Service::prepare`] and the switch may be lost. [`Remote`] implements the trait for another
@@ -37,7 +37,7 @@ mod service;
 mod shared;
 mod store;
 
-pub use annulus_agent::AgentConfig;
+pub use annulus_agent::{AgentConfig, Usage};
 pub use node::{Sidecar, StartError};
 pub use remote::{Check, Remote, RemoteError};
 pub use service::{Batch, Error, Service, Source};

@@ -23,6 +23,8 @@ pub(crate) async fn run(service: Arc<impl Service>, shared: Arc<Shared>) {
             warn!("{error}");
         }
         let found = result.ok();
+        let usage = found.as_ref().map(|_| service.usage());
+        shared.usage.send_replace(usage.unwrap_or_default());
         if found != instance {
             instance = found;
             let healthy = instance.is_some();

@@ -143,7 +143,7 @@ impl Sidecar {
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
     pub fn serve_metrics(&self, listener: TcpListener) {
         let mut registry = Registry::default();
-        self.agent.metrics().register(&mut registry);
+        self.agent.register_metrics(&mut registry);
         self.gate
             .register(registry.sub_registry_with_prefix("annulus"));
         let registry = Arc::new(registry);

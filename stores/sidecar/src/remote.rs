@@ -11,12 +11,12 @@ use hyper_util::{
     rt::TokioExecutor,
 };
 use serde_json::json;
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::watch};
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::{Batch, Error, Service, Source};
+use crate::{Batch, Error, Service, Source, Usage};
 
 /// The response header with which a service identifies its running instance.
 const INSTANCE: &str = "annulus-instance";
@@ -72,6 +72,8 @@ pub struct Remote {
     check: Check,
     hooks: Option<(String, Duration)>,
     http: Client<HttpConnector, Full<Bytes>>,
+    /// From the headers of the last successful check.
+    usage: watch::Sender<Usage>,
 }
 
 impl Remote {
@@ -92,6 +94,7 @@ impl Remote {
             check,
             hooks: None,
             http,
+            usage: watch::Sender::default(),
         })
     }
 
@@ -193,9 +196,16 @@ impl Service for Remote {
             }
             Check::Grpc(service) => self.check_grpc(service.clone()).await?,
         };
+        let [keys, bytes, requests] = ["annulus-keys", "annulus-bytes", "annulus-requests"]
+            .map(|name| headers.get(name)?.to_str().ok()?.parse().ok());
+        self.usage.send_replace(Usage::new(keys, bytes, requests));
         Ok(headers
             .get(INSTANCE)
             .map(|id| id.as_bytes().escape_ascii().to_string()))
+    }
+
+    fn usage(&self) -> Usage {
+        *self.usage.borrow()
     }
 
     async fn prepare(&self, batch: &Batch, source: Option<&Source>) -> Result<(), Error> {
@@ -241,7 +251,10 @@ fn explain(context: &str, mut error: &dyn std::error::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::{
+        io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+        net::TcpListener,
+    };
     use tonic::transport::{Server, server::TcpIncoming};
 
     use super::*;
@@ -261,6 +274,22 @@ mod tests {
         ] {
             assert!(url(&service, target).is_err(), "{target}");
         }
+    }
+
+    #[tokio::test]
+    async fn usage_comes_from_the_check_and_a_malformed_value_is_unknown() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Endpoint::new(listener.local_addr().unwrap().to_string()).unwrap();
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            let response = b"HTTP/1.0 200 OK\r\nAnnulus-Keys: 7\r\nAnnulus-Bytes: -1\r\n\
+                Annulus-Requests: 90\r\n\r\n";
+            lines.get_mut().write_all(response).await.unwrap();
+        });
+        let remote = Remote::new(address, Check::Http("/".into())).unwrap();
+        remote.check().await.unwrap();
+        assert_eq!(remote.usage(), Usage::new(Some(7), None, Some(90)));
     }
 
     #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use annulus_agent::Usage;
 use annulus_ring::{Endpoint, Epoch, NodeId, Slot, Snapshot};
 use serde::Serialize;
 
@@ -21,6 +22,11 @@ pub trait Service: Send + Sync + 'static {
     /// changes, and whenever the service recovers.
     fn check(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send {
         async { Ok(None) }
+    }
+
+    /// The service's load, unknown by default. Called after each successful check. Must not block.
+    fn usage(&self) -> Usage {
+        Usage::default()
     }
 
     /// Replaces the state of incoming slots with a copy from `source`, which is `None` if no

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use annulus_agent::NodeView;
+use annulus_agent::{NodeView, Usage};
 use annulus_ring::{SessionId, Slot, Step};
 use tokio::sync::watch::Sender;
 
@@ -12,6 +12,7 @@ pub(crate) struct Shared {
     /// Incoming slots whose `prepare` has succeeded.
     pub prepared: Sender<BTreeSet<(SessionId, Slot)>>,
     pub check_error: Sender<Option<String>>,
+    pub usage: Sender<Usage>,
     pub hook_error: Sender<Option<String>>,
     /// The node has left the ring, and the service has acknowledged the loss of every slot.
     pub released: Sender<bool>,

@@ -8,7 +8,7 @@ use std::{
 
 use annulus_agent::{
     Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
-    StoreError, Stray, Versions, WarmUp, Watermark,
+    StoreError, Stray, Usage, Versions, WarmUp, Watermark,
 };
 use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot};
 
@@ -66,6 +66,10 @@ fn no_records<T>() -> Result<T> {
 impl RangeStore for Store {
     fn service(&self) -> Option<Endpoint> {
         Some(self.address.clone())
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        Some(*self.shared.usage.borrow())
     }
 
     fn health(&self) -> Health {

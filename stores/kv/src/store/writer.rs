@@ -15,6 +15,7 @@ use std::{
         mpsc::{Receiver, SyncSender, TryRecvError, TrySendError},
     },
     thread::JoinHandle,
+    time::Instant,
 };
 
 use annulus_agent::store::StoreError;
@@ -343,7 +344,13 @@ fn commit(
             .noted
             .drain(..)
             .for_each(|noted| shared.undo.note(noted));
+        let started = Instant::now();
         txn.commit()?;
+        if synced {
+            shared
+                .commit_seconds
+                .observe(started.elapsed().as_secs_f64());
+        }
         Ok((outcome, more))
     })();
     match result {

@@ -14,7 +14,7 @@ use std::{
 
 use annulus_agent::{
     Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
-    StoreError, Stray, Versions, Watermark,
+    StoreError, Stray, Usage, Versions, Watermark,
 };
 use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot, Step};
 use bytes::Bytes;
@@ -277,6 +277,11 @@ impl RangeStore for RedisStore {
         self.problems().adopt(view);
         let preflight = matches!(view.step(), Some(Step::Prepared | Step::Writing));
         self.update_fence(preflight, |fence, server| fence.adopt(server, view))
+    }
+
+    fn usage(&self) -> Option<Usage> {
+        // `health` reports an unreachable server.
+        Some(self.inner.server.usage().unwrap_or_default())
     }
 
     fn health(&self) -> Health {

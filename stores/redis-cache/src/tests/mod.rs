@@ -8,6 +8,7 @@ mod interleavings;
 mod node;
 mod ring;
 mod tls;
+mod usage;
 
 use std::{
     net::TcpListener,

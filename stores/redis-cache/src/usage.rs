@@ -1,0 +1,43 @@
+//! Load figures from `INFO`. There are none per slot: counting in the fence would make every
+//! read a write.
+
+use annulus_agent::Usage;
+use redis::{ConnectionLike as _, InfoDict, cmd};
+
+use crate::{
+    fence::{COPY_KEY, FENCE_KEY},
+    server::{Server, ServerError},
+};
+
+impl Server {
+    pub(crate) fn usage(&self) -> Result<Usage, ServerError> {
+        self.with("read its load", |connection| {
+            let info: InfoDict = cmd("INFO").arg("all").query(connection)?;
+            let reserved: u64 = cmd("EXISTS").arg((FENCE_KEY, COPY_KEY)).query(connection)?;
+            let database = format!("db{}", connection.get_db());
+            // Memory and command counts cover the whole server.
+            let is_dedicated = info
+                .keys()
+                .all(|name| *name == database || !is_database(name));
+            Ok(Usage::new(
+                count(&info, &database, "keys=").map(|keys| keys.saturating_sub(reserved)),
+                info.get("used_memory_dataset").filter(|_| is_dedicated),
+                count(&info, "cmdstat_evalsha", "calls=").filter(|_| is_dedicated),
+            ))
+        })
+    }
+}
+
+fn is_database(name: &str) -> bool {
+    name.strip_prefix("db")
+        .is_some_and(|index| index.parse::<u32>().is_ok())
+}
+
+/// Reads a line such as `db0:keys=3,expires=1`. Redis omits the line when the count is zero.
+fn count(info: &InfoDict, name: &str, prefix: &str) -> Option<u64> {
+    let Some(line) = info.get::<String>(name) else {
+        return Some(0);
+    };
+    line.split(',')
+        .find_map(|field| field.strip_prefix(prefix)?.parse().ok())
+}
