@@ -1,0 +1,215 @@
+# Needs Prometheus 2.42 or later. Each cluster is one job whose name starts with "annulus".
+# Ring alerts use only the leader's series and drop its instance label, so that a new leader continues the same alert.
+groups:
+  - name: annulus-control-plane
+    rules:
+      - alert: AnnulusNoLeader
+        # The range keeps the alert active when every server is down.
+        expr: group by (job) (last_over_time(annulus_leads[1d])) unless on (job) annulus_leader
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} has no leader
+          runbook: docs/operations/alerts.md#annulusnoleader
+
+      - alert: AnnulusServerMissing
+        expr: sum by (job) (annulus_has_leader) > 0 < max by (job) (annulus_voters and annulus_has_leader == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} has fewer working servers than voters
+          runbook: docs/operations/alerts.md#annulusservermissing
+
+      - alert: AnnulusFrequentElections
+        expr: max by (job) (increase(annulus_elections_total[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.job }} had more than 5 elections in 15 minutes
+          runbook: docs/operations/alerts.md#annulusfrequentelections
+
+      - alert: AnnulusSlowCommits
+        expr: histogram_quantile(0.99, rate(annulus_commit_duration_seconds_bucket[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Raft commits on {{ $labels.instance }} take over 500 ms at p99
+          runbook: docs/operations/alerts.md#annulusslowcommits
+
+      - alert: AnnulusSlowFsync
+        expr: histogram_quantile(0.99, rate(annulus_log_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Raft log syncs on {{ $labels.instance }} take over 250 ms at p99
+          runbook: docs/operations/alerts.md#annulusslowfsync
+
+      - alert: AnnulusServerDiverged
+        expr: annulus_diverged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Server {{ $labels.instance }} has diverged
+          runbook: docs/operations/alerts.md#annulusserverdiverged
+
+      - alert: AnnulusSnapshotFork
+        expr: increase(annulus_forks_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A watcher of {{ $labels.instance }} holds a conflicting snapshot
+          runbook: docs/operations/alerts.md#annulussnapshotfork
+
+  - name: annulus-rings
+    rules:
+      - alert: AnnulusNodeDown
+        # The ring's --down-after time is the delay.
+        expr: max by (job, ring, node, zone) (annulus_member_up unless annulus_member_maintenance == 1) == 0
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of ring {{ $labels.ring }} is down
+          runbook: docs/operations/alerts.md#annulusnodedown
+
+      - alert: AnnulusRangesUnavailable
+        expr: max by (job, ring) (annulus_unavailable_ranges and on (job, instance) annulus_leads == 1) > 0
+        for: 1m
+        keep_firing_for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Ring {{ $labels.ring }} has slots that cannot accept writes
+          runbook: docs/operations/alerts.md#annulusrangesunavailable
+
+      - alert: AnnulusRangesDegraded
+        expr: max by (job, ring) (annulus_degraded_ranges and on (job, instance) annulus_leads == 1) > 0
+        for: 30m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Ring {{ $labels.ring }} has had replicas down for 30 minutes
+          runbook: docs/operations/alerts.md#annulusrangesdegraded
+
+      - alert: AnnulusRangesUnderReplicated
+        # A ring has no members until it is bootstrapped.
+        expr: |
+          max by (job, ring) (annulus_under_replicated_ranges and on (job, instance) annulus_leads == 1) > 0
+          and on (job, ring) annulus_member_up
+        for: 15m
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Ring {{ $labels.ring }} has slots with too few replicas
+          runbook: docs/operations/alerts.md#annulusrangesunderreplicated
+
+      - alert: AnnulusRingFrozen
+        expr: max by (job, ring) (annulus_ring_recovering and on (job, instance) annulus_leads == 1) > 0
+        for: 1m
+        keep_firing_for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Ring {{ $labels.ring }} is frozen until it is recovered
+          runbook: docs/operations/alerts.md#annulusringfrozen
+
+      - alert: AnnulusMigrationStalled
+        # Step 7 includes the soak.
+        expr: |
+          max by (job, ring) (
+            annulus_migration_idle_seconds unless annulus_ring_paused == 1 unless annulus_transition_step == 7
+          ) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A change of ring {{ $labels.ring }} has made no progress for 15 minutes
+          runbook: docs/operations/alerts.md#annulusmigrationstalled
+
+      - alert: AnnulusNodeLagging
+        expr: max by (job, ring, node) (annulus_member_epoch_lag) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of ring {{ $labels.ring }} has not adopted the latest epoch
+          runbook: docs/operations/alerts.md#annulusnodelagging
+
+  - name: annulus-load
+    rules:
+      - alert: AnnulusLoadSkewed
+        expr: |
+          max by (job, ring, resource) (
+            annulus_load_max_over_mean{resource="bytes"} and on (job, ring) annulus_member_stored_bytes > 1e9
+            or
+            annulus_load_max_over_mean{resource="requests"} and on (job, ring) annulus_member_requests_per_second > 100
+          ) > 2
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: A node of ring {{ $labels.ring }} has over twice the mean {{ $labels.resource }}
+          runbook: docs/operations/alerts.md#annulusloadskewed
+
+      - alert: AnnulusHotRange
+        expr: |
+          max by (job, ring, node) (
+            (annulus_member_hottest_range_requests_per_second > 100) / annulus_member_requests_per_second
+          ) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: One slot gets most requests of node {{ $labels.node }} in ring {{ $labels.ring }}
+          runbook: docs/operations/alerts.md#annulushotrange
+
+  - name: annulus-clients
+    rules:
+      - alert: AnnulusWatchersLagging
+        expr: sum by (job, ring) (annulus_lagging_watchers) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Watchers of ring {{ $labels.ring }} have not adopted the latest epoch
+          runbook: docs/operations/alerts.md#annuluswatcherslagging
+
+      - alert: AnnulusSnapshotStale
+        expr: annulus_client_snapshot_age_seconds > 60 or annulus_agent_snapshot_age_seconds > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The snapshot of {{ $labels.instance }} has not been confirmed for over a minute
+          runbook: docs/operations/alerts.md#annulussnapshotstale
+
+      - alert: AnnulusStaleRequests
+        expr: (rate(annulus_agent_stale_epoch_requests_total[5m]) > 1) > 0.1 * rate(annulus_agent_requests_total[5m])
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 10% of the requests to {{ $labels.instance }} carry an old epoch
+          runbook: docs/operations/alerts.md#annulusstalerequests
+
+  - name: annulus-processes
+    rules:
+      - alert: AnnulusTargetDown
+        expr: up{job=~"annulus.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}
+          runbook: docs/operations/alerts.md#annulustargetdown
+
+      - alert: AnnulusCertificateExpiring
+        expr: annulus_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} has under 14 days left
+          runbook: docs/operations/alerts.md#annuluscertificateexpiring
+
+      - alert: AnnulusCaExpiring
+        expr: min by (job) (annulus_tls_ca_expiry_timestamp_seconds) - time() < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A CA certificate of cluster {{ $labels.job }} has under 30 days left
+          runbook: docs/operations/alerts.md#annuluscaexpiring
+
+      - alert: AnnulusTlsReloadFailed
+        expr: annulus_tls_reload_failed == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The TLS files of {{ $labels.instance }} are unusable
+          runbook: docs/operations/alerts.md#annulustlsreloadfailed

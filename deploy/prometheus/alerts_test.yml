@@ -1,0 +1,409 @@
+# Run with: promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: AnnulusNoLeader fires when every server is gone, but not when only the leader cannot be scraped
+    interval: 1m
+    input_series:
+      - {series: 'annulus_leads{job="annulus", instance="s1"}', values: '1 stale'}
+      - {series: 'annulus_leader{job="annulus", instance="s1"}', values: '1 stale'}
+      - {series: 'annulus_leads{job="annulus-b", instance="s2"}', values: '0x9'}
+      - {series: 'annulus_leader{job="annulus-b", instance="s2"}', values: '1x9'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusNoLeader, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AnnulusNoLeader
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus}
+            exp_annotations:
+              summary: Cluster annulus has no leader
+              runbook: docs/operations/alerts.md#annulusnoleader
+
+  - name: AnnulusServerMissing fires for a partitioned server
+    interval: 1m
+    input_series:
+      - {series: 'annulus_voters{job="annulus", instance="s1"}', values: '3x9'}
+      - {series: 'annulus_has_leader{job="annulus", instance="s1"}', values: '1x9'}
+      - {series: 'annulus_has_leader{job="annulus", instance="s2"}', values: '1x9'}
+      - {series: 'annulus_has_leader{job="annulus", instance="s3"}', values: '1 0x8'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusServerMissing, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusServerMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus}
+            exp_annotations:
+              summary: Cluster annulus has fewer working servers than voters
+              runbook: docs/operations/alerts.md#annulusservermissing
+
+  - name: AnnulusFrequentElections ignores a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'annulus_elections_total{job="annulus", instance="s1"}', values: '0x19 8x10'}
+      - {series: 'annulus_elections_total{job="annulus-b", instance="s1"}', values: '7x17 8 0 1 2x9'}
+    alert_rule_test:
+      - {eval_time: 24m, alertname: AnnulusFrequentElections, exp_alerts: []}
+      - eval_time: 25m
+        alertname: AnnulusFrequentElections
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus}
+            exp_annotations:
+              summary: Cluster annulus had more than 5 elections in 15 minutes
+              runbook: docs/operations/alerts.md#annulusfrequentelections
+
+  - name: AnnulusSlowCommits follows the tail
+    interval: 1m
+    input_series:
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="slow", le="0.064"}', values: '0+90x20'}
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="slow", le="2.048"}', values: '0+100x20'}
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="slow", le="+Inf"}', values: '0+100x20'}
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="fast", le="0.064"}', values: '0+100x20'}
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="fast", le="2.048"}', values: '0+100x20'}
+      - {series: 'annulus_commit_duration_seconds_bucket{job="annulus", instance="fast", le="+Inf"}', values: '0+100x20'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AnnulusSlowCommits, exp_alerts: []}
+      - eval_time: 11m
+        alertname: AnnulusSlowCommits
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: slow}
+            exp_annotations:
+              summary: Raft commits on slow take over 500 ms at p99
+              runbook: docs/operations/alerts.md#annulusslowcommits
+
+  - name: AnnulusSlowFsync follows the tail
+    interval: 1m
+    input_series:
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="slow", le="0.064"}', values: '0+90x20'}
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="slow", le="2.048"}', values: '0+100x20'}
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="slow", le="+Inf"}', values: '0+100x20'}
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="fast", le="0.064"}', values: '0+100x20'}
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="fast", le="2.048"}', values: '0+100x20'}
+      - {series: 'annulus_log_fsync_duration_seconds_bucket{job="annulus", instance="fast", le="+Inf"}', values: '0+100x20'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AnnulusSlowFsync, exp_alerts: []}
+      - eval_time: 11m
+        alertname: AnnulusSlowFsync
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: slow}
+            exp_annotations:
+              summary: Raft log syncs on slow take over 250 ms at p99
+              runbook: docs/operations/alerts.md#annulusslowfsync
+
+  - name: AnnulusServerDiverged fires at once
+    interval: 1m
+    input_series:
+      - {series: 'annulus_diverged{job="annulus", instance="s1"}', values: '0 1'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: AnnulusServerDiverged, exp_alerts: []}
+      - eval_time: 1m
+        alertname: AnnulusServerDiverged
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, instance: s1}
+            exp_annotations:
+              summary: Server s1 has diverged
+              runbook: docs/operations/alerts.md#annulusserverdiverged
+
+  - name: AnnulusSnapshotFork ignores old conflicts
+    interval: 1m
+    input_series:
+      - {series: 'annulus_forks_total{job="annulus", instance="s1"}', values: '0x4 1'}
+      - {series: 'annulus_forks_total{job="annulus", instance="s2"}', values: '3x5'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AnnulusSnapshotFork, exp_alerts: []}
+      - eval_time: 5m
+        alertname: AnnulusSnapshotFork
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, instance: s1}
+            exp_annotations:
+              summary: A watcher of s1 holds a conflicting snapshot
+              runbook: docs/operations/alerts.md#annulussnapshotfork
+
+  - name: AnnulusNodeDown ignores maintenance, outlasts an election and resolves
+    interval: 1m
+    input_series:
+      - {series: 'annulus_member_up{job="annulus", instance="s1", ring="users", node="n1", zone="a"}', values: '1 0 stale'}
+      - {series: 'annulus_member_up{job="annulus", instance="s2", ring="users", node="n1", zone="a"}', values: '_ _ _ 0 1x5'}
+      - {series: 'annulus_member_up{job="annulus", instance="s1", ring="users", node="n2", zone="b"}', values: '0x9'}
+      - {series: 'annulus_member_maintenance{job="annulus", instance="s1", ring="users", node="n2", zone="b"}', values: '1x9'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: AnnulusNodeDown, exp_alerts: []}
+      - eval_time: 1m
+        alertname: AnnulusNodeDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n1, zone: a}
+            exp_annotations:
+              summary: Node n1 of ring users is down
+              runbook: docs/operations/alerts.md#annulusnodedown
+      - eval_time: 2m
+        alertname: AnnulusNodeDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n1, zone: a}
+            exp_annotations:
+              summary: Node n1 of ring users is down
+              runbook: docs/operations/alerts.md#annulusnodedown
+      - {eval_time: 6m, alertname: AnnulusNodeDown, exp_alerts: []}
+
+  - name: AnnulusRangesUnavailable ignores a follower's outdated state
+    interval: 1m
+    input_series:
+      - {series: 'annulus_leads{job="annulus", instance="s1"}', values: '1x60'}
+      - {series: 'annulus_leads{job="annulus", instance="s2"}', values: '0x60'}
+      - {series: 'annulus_unavailable_ranges{job="annulus", instance="s1", ring="users"}', values: '0 1x59'}
+      - {series: 'annulus_unavailable_ranges{job="annulus", instance="s1", ring="healthy"}', values: '0x60'}
+      - {series: 'annulus_unavailable_ranges{job="annulus", instance="s2", ring="healthy"}', values: '1x60'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusRangesUnavailable, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AnnulusRangesUnavailable
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, ring: users}
+            exp_annotations:
+              summary: Ring users has slots that cannot accept writes
+              runbook: docs/operations/alerts.md#annulusrangesunavailable
+
+  - name: AnnulusRangesDegraded ignores a follower's outdated state
+    interval: 1m
+    input_series:
+      - {series: 'annulus_leads{job="annulus", instance="s1"}', values: '1x60'}
+      - {series: 'annulus_leads{job="annulus", instance="s2"}', values: '0x60'}
+      - {series: 'annulus_degraded_ranges{job="annulus", instance="s1", ring="users"}', values: '0 1x59'}
+      - {series: 'annulus_degraded_ranges{job="annulus", instance="s1", ring="healthy"}', values: '0x60'}
+      - {series: 'annulus_degraded_ranges{job="annulus", instance="s2", ring="healthy"}', values: '1x60'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: AnnulusRangesDegraded, exp_alerts: []}
+      - eval_time: 31m
+        alertname: AnnulusRangesDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users}
+            exp_annotations:
+              summary: Ring users has had replicas down for 30 minutes
+              runbook: docs/operations/alerts.md#annulusrangesdegraded
+
+  - name: AnnulusRangesUnderReplicated ignores a follower's outdated state and a new ring
+    interval: 1m
+    input_series:
+      - {series: 'annulus_leads{job="annulus", instance="s1"}', values: '1x60'}
+      - {series: 'annulus_leads{job="annulus", instance="s2"}', values: '0x60'}
+      - {series: 'annulus_under_replicated_ranges{job="annulus", instance="s1", ring="users"}', values: '0 1x59'}
+      - {series: 'annulus_under_replicated_ranges{job="annulus", instance="s1", ring="healthy"}', values: '0x60'}
+      - {series: 'annulus_under_replicated_ranges{job="annulus", instance="s2", ring="healthy"}', values: '1x60'}
+      - {series: 'annulus_under_replicated_ranges{job="annulus", instance="s1", ring="new"}', values: '32x60'}
+      - {series: 'annulus_member_up{job="annulus", ring="users"}', values: '1x60'}
+      - {series: 'annulus_member_up{job="annulus", ring="healthy"}', values: '1x60'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: AnnulusRangesUnderReplicated, exp_alerts: []}
+      - eval_time: 16m
+        alertname: AnnulusRangesUnderReplicated
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users}
+            exp_annotations:
+              summary: Ring users has slots with too few replicas
+              runbook: docs/operations/alerts.md#annulusrangesunderreplicated
+
+  - name: AnnulusRingFrozen ignores a follower's outdated state
+    interval: 1m
+    input_series:
+      - {series: 'annulus_leads{job="annulus", instance="s1"}', values: '1x60'}
+      - {series: 'annulus_leads{job="annulus", instance="s2"}', values: '0x60'}
+      - {series: 'annulus_ring_recovering{job="annulus", instance="s1", ring="users"}', values: '0 1x59'}
+      - {series: 'annulus_ring_recovering{job="annulus", instance="s1", ring="healthy"}', values: '0x60'}
+      - {series: 'annulus_ring_recovering{job="annulus", instance="s2", ring="healthy"}', values: '1x60'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: AnnulusRingFrozen, exp_alerts: []}
+      - eval_time: 2m
+        alertname: AnnulusRingFrozen
+        exp_alerts:
+          - exp_labels: {severity: critical, job: annulus, ring: users}
+            exp_annotations:
+              summary: Ring users is frozen until it is recovered
+              runbook: docs/operations/alerts.md#annulusringfrozen
+
+  - name: AnnulusMigrationStalled ignores a pause and a soak
+    interval: 1m
+    input_series:
+      - {series: 'annulus_migration_idle_seconds{job="annulus", ring="users"}', values: '0+60x20'}
+      - {series: 'annulus_migration_idle_seconds{job="annulus", ring="paused"}', values: '0+60x20'}
+      - {series: 'annulus_migration_idle_seconds{job="annulus", ring="soaking"}', values: '0+60x20'}
+      - {series: 'annulus_ring_paused{job="annulus", ring="paused"}', values: '1x20'}
+      - {series: 'annulus_ring_paused{job="annulus", ring="users"}', values: '0x20'}
+      - {series: 'annulus_transition_step{job="annulus", ring="soaking"}', values: '7x20'}
+      - {series: 'annulus_transition_step{job="annulus", ring="users"}', values: '3x20'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: AnnulusMigrationStalled, exp_alerts: []}
+      - eval_time: 16m
+        alertname: AnnulusMigrationStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users}
+            exp_annotations:
+              summary: A change of ring users has made no progress for 15 minutes
+              runbook: docs/operations/alerts.md#annulusmigrationstalled
+
+  - name: AnnulusNodeLagging ignores brief lag
+    interval: 1m
+    input_series:
+      - {series: 'annulus_member_epoch_lag{job="annulus", ring="users", node="n1"}', values: '0 2x9'}
+      - {series: 'annulus_member_epoch_lag{job="annulus", ring="users", node="n2"}', values: '1 1 0 1 1 0 1'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusNodeLagging, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusNodeLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n1}
+            exp_annotations:
+              summary: Node n1 of ring users has not adopted the latest epoch
+              runbook: docs/operations/alerts.md#annulusnodelagging
+
+  - name: AnnulusLoadSkewed ignores a nearly idle ring
+    interval: 1m
+    input_series:
+      - {series: 'annulus_load_max_over_mean{job="annulus", ring="users", resource="bytes"}', values: '1 3x40'}
+      - {series: 'annulus_load_max_over_mean{job="annulus", ring="users", resource="requests"}', values: '1 3x40'}
+      - {series: 'annulus_load_max_over_mean{job="annulus", ring="files", resource="bytes"}', values: '1 3x40'}
+      - {series: 'annulus_load_max_over_mean{job="annulus", ring="files", resource="requests"}', values: '1 3x40'}
+      - {series: 'annulus_member_stored_bytes{job="annulus", ring="users"}', values: '1000x40'}
+      - {series: 'annulus_member_requests_per_second{job="annulus", ring="users"}', values: '500x40'}
+      - {series: 'annulus_member_stored_bytes{job="annulus", ring="files"}', values: '5000000000x40'}
+      - {series: 'annulus_member_requests_per_second{job="annulus", ring="files"}', values: '2x40'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: AnnulusLoadSkewed, exp_alerts: []}
+      - eval_time: 31m
+        alertname: AnnulusLoadSkewed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, resource: requests}
+            exp_annotations:
+              summary: A node of ring users has over twice the mean requests
+              runbook: docs/operations/alerts.md#annulusloadskewed
+          - exp_labels: {severity: warning, job: annulus, ring: files, resource: bytes}
+            exp_annotations:
+              summary: A node of ring files has over twice the mean bytes
+              runbook: docs/operations/alerts.md#annulusloadskewed
+
+  - name: AnnulusHotRange needs a high rate and a high share
+    interval: 1m
+    input_series:
+      - {series: 'annulus_member_hottest_range_requests_per_second{job="annulus", ring="users", node="n1"}', values: '800x20'}
+      - {series: 'annulus_member_requests_per_second{job="annulus", ring="users", node="n1"}', values: '1000x20'}
+      - {series: 'annulus_member_hottest_range_requests_per_second{job="annulus", ring="users", node="n2"}', values: '8x20'}
+      - {series: 'annulus_member_requests_per_second{job="annulus", ring="users", node="n2"}', values: '10x20'}
+      - {series: 'annulus_member_hottest_range_requests_per_second{job="annulus", ring="users", node="n3"}', values: '800x20'}
+      - {series: 'annulus_member_requests_per_second{job="annulus", ring="users", node="n3"}', values: '9000x20'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: AnnulusHotRange, exp_alerts: []}
+      - eval_time: 15m
+        alertname: AnnulusHotRange
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users, node: n1}
+            exp_annotations:
+              summary: One slot gets most requests of node n1 in ring users
+              runbook: docs/operations/alerts.md#annulushotrange
+
+  - name: AnnulusWatchersLagging covers the watchers of every server
+    interval: 1m
+    input_series:
+      - {series: 'annulus_lagging_watchers{job="annulus", instance="s1", ring="users"}', values: '0x20'}
+      - {series: 'annulus_lagging_watchers{job="annulus", instance="s2", ring="users"}', values: '0 4x19'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: AnnulusWatchersLagging, exp_alerts: []}
+      - eval_time: 11m
+        alertname: AnnulusWatchersLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, ring: users}
+            exp_annotations:
+              summary: Watchers of ring users have not adopted the latest epoch
+              runbook: docs/operations/alerts.md#annuluswatcherslagging
+
+  - name: AnnulusSnapshotStale covers clients and nodes
+    interval: 1m
+    input_series:
+      - {series: 'annulus_client_snapshot_age_seconds{job="annulus", instance="relay", ring="users"}', values: '5+60x5'}
+      - {series: 'annulus_agent_snapshot_age_seconds{job="annulus", instance="n1"}', values: '5+60x5'}
+      - {series: 'annulus_agent_snapshot_age_seconds{job="annulus", instance="n2"}', values: '1x5'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: AnnulusSnapshotStale, exp_alerts: []}
+      - eval_time: 3m
+        alertname: AnnulusSnapshotStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: relay, ring: users}
+            exp_annotations:
+              summary: The snapshot of relay has not been confirmed for over a minute
+              runbook: docs/operations/alerts.md#annulussnapshotstale
+          - exp_labels: {severity: warning, job: annulus, instance: n1}
+            exp_annotations:
+              summary: The snapshot of n1 has not been confirmed for over a minute
+              runbook: docs/operations/alerts.md#annulussnapshotstale
+
+  - name: AnnulusStaleRequests ignores a small share
+    interval: 1m
+    input_series:
+      - {series: 'annulus_agent_stale_epoch_requests_total{job="annulus", instance="n1"}', values: '0+600x20'}
+      - {series: 'annulus_agent_requests_total{job="annulus", instance="n1"}', values: '0+1200x20'}
+      - {series: 'annulus_agent_stale_epoch_requests_total{job="annulus", instance="n2"}', values: '0+600x20'}
+      - {series: 'annulus_agent_requests_total{job="annulus", instance="n2"}', values: '0+60000x20'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: AnnulusStaleRequests, exp_alerts: []}
+      - eval_time: 16m
+        alertname: AnnulusStaleRequests
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: n1}
+            exp_annotations:
+              summary: Over 10% of the requests to n1 carry an old epoch
+              runbook: docs/operations/alerts.md#annulusstalerequests
+
+  - name: AnnulusTargetDown ignores other services
+    interval: 1m
+    input_series:
+      - {series: 'up{job="annulus", instance="n1"}', values: '1 0x9'}
+      - {series: 'up{job="other", instance="web"}', values: '0x9'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusTargetDown, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusTargetDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: n1}
+            exp_annotations:
+              summary: Prometheus cannot scrape n1
+              runbook: docs/operations/alerts.md#annulustargetdown
+
+  - name: AnnulusCertificateExpiring starts 14 days ahead
+    interval: 1m
+    input_series:
+      - {series: 'annulus_tls_certificate_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '1209630x9'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusCertificateExpiring, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: s1}
+            exp_annotations:
+              summary: The certificate of s1 has under 14 days left
+              runbook: docs/operations/alerts.md#annuluscertificateexpiring
+
+  - name: AnnulusCaExpiring starts 30 days ahead
+    interval: 1m
+    input_series:
+      - {series: 'annulus_tls_ca_expiry_timestamp_seconds{job="annulus", instance="s1"}', values: '2592030x9'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusCaExpiring, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusCaExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus}
+            exp_annotations:
+              summary: A CA certificate of cluster annulus has under 30 days left
+              runbook: docs/operations/alerts.md#annuluscaexpiring
+
+  - name: AnnulusTlsReloadFailed ignores a renewal in progress
+    interval: 1m
+    input_series:
+      - {series: 'annulus_tls_reload_failed{job="annulus", instance="s1"}', values: '0 1x9'}
+      - {series: 'annulus_tls_reload_failed{job="annulus", instance="s2"}', values: '0x5 1 0'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: AnnulusTlsReloadFailed, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AnnulusTlsReloadFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: annulus, instance: s1}
+            exp_annotations:
+              summary: The TLS files of s1 are unusable
+              runbook: docs/operations/alerts.md#annulustlsreloadfailed
