@@ -9,9 +9,12 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: {{- include "annulus.selector" . | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
+      relabelings:
+        # The alert rules tell clusters apart by job.
+        - targetLabel: job
+          replacement: annulus/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end }}
