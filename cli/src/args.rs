@@ -16,6 +16,7 @@ pub use crate::{
     daemons::{config::DEFAULT_WEIGHT, copying, relay::RelayArgs, serve::ServeArgs},
     dev::DevArgs,
     input::{DEFAULT_ENDPOINTS, Global, key::KeyArgs, slots, values::parse_duration},
+    logging::LogFormat,
     output::render::Output,
 };
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args, parser::ValueSource};
 
-use crate::{input::values::parse_timeout, output::render::Output};
+use crate::{input::values::parse_timeout, logging::LogFormat, output::render::Output};
 
 /// Control-plane servers asked where nothing else is said.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -58,6 +58,17 @@ pub struct Global {
         value_name = "TEXT"
     )]
     pub reason: Option<String>,
+    /// Format of the log on standard error
+    #[arg(
+        long,
+        global = true,
+        help_heading = "Global options",
+        env = "ANNULUS_LOG_FORMAT",
+        value_name = "FORMAT",
+        value_enum,
+        default_value_t = LogFormat::Text
+    )]
+    pub log_format: LogFormat,
     /// The credentials to connect and listen with.
     #[command(flatten)]
     pub tls: tls::TlsArgs,

@@ -8,14 +8,9 @@ use std::{
 };
 
 use tracing::{Event, Level, Subscriber, field::Field};
-use tracing_subscriber::{
-    Layer,
-    fmt::{
-        format::Writer,
-        time::{FormatTime, SystemTime},
-    },
-    layer::Context,
-};
+use tracing_subscriber::{Layer, layer::Context};
+
+use super::format;
 
 const BURST: u64 = 5;
 const WINDOW: Duration = Duration::from_secs(30);
@@ -81,12 +76,11 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         let summaries = windows().expire(now);
         for summary in summaries {
             // tracing does not support events from within a subscriber.
-            let mut time = String::new();
-            let _ = SystemTime.format_time(&mut Writer::new(&mut time));
-            eprintln!(
-                "{time}  WARN repeated: {}",
-                summary.replace(char::is_control, " ")
-            );
+            let mut text = format!("repeated: {}", summary.replace(char::is_control, " "));
+            if !format::is_json() {
+                text = format!("{}  WARN {text}", format::timestamp());
+            }
+            super::message(Level::WARN, &text);
         }
         // The access log limits itself, so that anonymous callers cannot hide known ones.
         if *event.metadata().level() > Level::WARN

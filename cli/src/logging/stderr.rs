@@ -35,10 +35,10 @@ fn drain(lines: &Receiver<Vec<u8>>) {
         if io::stderr().write_all(&line).is_err() {
             DROPPED.fetch_add(1, Ordering::Relaxed);
         } else if let dropped @ 1.. = DROPPED.swap(0, Ordering::Relaxed) {
-            let _ = writeln!(
-                io::stderr(),
+            let text = format!(
                 "annulus: dropped {dropped} log line(s) while standard error was not writable"
             );
+            let _ = io::stderr().write_all(&super::format::line(tracing::Level::WARN, &text));
         }
         PENDING.fetch_sub(1, Ordering::Release);
     }
