@@ -20,6 +20,7 @@ use crate::{
         values::{millis, parse_duration},
     },
     output::{
+        load::{self, RingSkewView},
         render::{self, Render},
         views::{NodeView, RingView, write_nodes},
     },
@@ -193,7 +194,7 @@ pub enum NodeCommand {
         /// Ring name
         ring: RingName,
     },
-    /// List a ring's members and registered nodes
+    /// List a ring's members and registered nodes, with load and skew
     List {
         /// Ring name
         ring: RingName,
@@ -455,8 +456,8 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             )
         }
         NodeCommand::List { ring, local } => {
-            let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
-            render::print(global.output, &NodeList { nodes })
+            let RingView { nodes, skew, .. } = admin.ring(&ring, read_mode(local)).await?.into();
+            render::print(global.output, &NodeList { nodes, skew })
         }
         NodeCommand::Show { ring, node, local } => {
             let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
@@ -475,17 +476,26 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
 #[derive(Serialize)]
 struct NodeList {
     nodes: Vec<NodeView>,
+    skew: RingSkewView,
 }
 
 impl Render for NodeList {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        write_nodes(out, &self.nodes)
+        write_nodes(out, &self.nodes)?;
+        if self.nodes.iter().any(|node| node.load.is_some()) {
+            writeln!(out)?;
+        }
+        load::write_summary(out, "", &self.nodes, &self.skew)
     }
 }
 
 impl Render for NodeView {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         write_nodes(out, std::slice::from_ref(self))?;
+        if let Some(count @ 1..) = self.load.as_ref().map(|load| load.hot_ranges.len()) {
+            writeln!(out)?;
+            load::write_hottest(out, "", std::slice::from_ref(self), count)?;
+        }
         self.problem
             .iter()
             .try_for_each(|problem| writeln!(out, "\nproblem: {problem}"))

@@ -7,8 +7,8 @@ use crate::{
     output::{
         hints,
         views::{
-            ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView, RingView,
-            ServerView, TransitionView, WarmUpView, WaveView,
+            ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView,
+            RingSkewView, RingView, ServerView, TransitionView, WarmUpView, WaveView,
         },
     },
 };
@@ -68,6 +68,10 @@ impl From<v1::RingStatus> for RingView {
             };
             counts.into_iter().map(view).collect()
         };
+        let nodes = ring.nodes.into_iter().map(|node| NodeView {
+            load: ring.node_load.remove(&node.node_id).map(Into::into),
+            ..node.into()
+        });
         Self {
             ring: ring.ring,
             generation: ring.generation.into(),
@@ -107,12 +111,19 @@ impl From<v1::RingStatus> for RingView {
             grace_ms: ring.grace_ms.into(),
             pins: ring.pins.into_iter().map(PinView::from).collect(),
             founded: ring.founded,
-            nodes: ring.nodes.into_iter().map(NodeView::from).collect(),
+            nodes: nodes.collect(),
             changes: ring.changes.into_iter().map(ChangeView::from).collect(),
             transition: ring.transition.map(TransitionView::from),
             wave: ring.wave.map(WaveView::from),
             short_ranges: ring.short_ranges,
             unspread_ranges: ring.unspread_ranges,
+            unavailable_ranges: ring.unavailable_ranges,
+            degraded_ranges: ring.degraded_ranges,
+            skew: RingSkewView {
+                keys: ring.keys_skew.map(Into::into),
+                bytes: ring.bytes_skew.map(Into::into),
+                requests: ring.requests_skew.map(Into::into),
+            },
             retained_copies: ring.retained_copies,
             warnings: ring.warnings,
             watchers_at: counts(ring.watchers_at),
@@ -146,6 +157,7 @@ impl From<v1::NodeStatus> for NodeView {
             heard_ms_ago: node.heard_ms_ago.map(Into::into),
             adopted_epoch: node.adopted_epoch.map(Into::into),
             tls: node.tls.map(Into::into),
+            load: None,
             word: node.word,
             recovering_left_ms: node.recovering_left_ms.map(Into::into),
             maintenance_left_ms: node.maintenance_left_ms.map(Into::into),
@@ -193,6 +205,8 @@ impl From<v1::TransitionStatus> for TransitionView {
             copied: transition.copied,
             verified: transition.verified,
             copied_bytes: transition.copied_bytes.into(),
+            bytes_per_second: transition.bytes_per_second.map(Into::into),
+            idle_ms: transition.idle_ms.map(Into::into),
             waiting_for: transition.waiting_for.into_iter().map(object).collect(),
             changes: transition.changes.into_iter().map(Into::into).collect(),
         }

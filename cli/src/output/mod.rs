@@ -3,6 +3,7 @@
 mod answers;
 pub mod changes;
 pub mod hints;
+pub mod load;
 pub mod progress;
 pub mod redact;
 pub mod render;

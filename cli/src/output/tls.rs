@@ -72,7 +72,7 @@ impl TlsView {
     }
 }
 
-fn time(unix_ms: Wide) -> SystemTime {
+pub fn time(unix_ms: Wide) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(unix_ms.0.min(LAST_MS))
 }
 

@@ -12,7 +12,10 @@ use annulus_ring::Strategy;
 use serde::Serialize;
 
 use crate::output::render::{self, Render, Wide, span};
-pub use crate::output::tls::TlsView;
+pub use crate::output::{
+    load::{HotRangeView, LoadView, RingSkewView, SkewView},
+    tls::TlsView,
+};
 
 /// Who answered, and how old the answer may be.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -42,7 +45,7 @@ impl FreshnessView {
 }
 
 /// The control plane and all its rings.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct ClusterView {
     /// Drawn when the control plane was founded, 32 hexadecimal digits; empty before.
     pub cluster_id: String,
@@ -166,6 +169,12 @@ pub struct RingView {
     pub short_ranges: u32,
     /// Ranges over fewer zones than possible.
     pub unspread_ranges: u32,
+    /// Ranges with too few live replicas to serve requests; none from a 0.1.0 server.
+    pub unavailable_ranges: Option<u32>,
+    /// Ranges with a replica that is down; none from a 0.1.0 server.
+    pub degraded_ranges: Option<u32>,
+    /// How uneven the load is; only the leader knows.
+    pub skew: RingSkewView,
     /// Copies kept by losers.
     pub retained_copies: u32,
     /// Sentences: balance, spread, shortfall.
@@ -237,6 +246,8 @@ pub struct NodeView {
     pub adopted_epoch: Option<Wide>,
     /// As last reported to the leader; absent without a certificate.
     pub tls: Option<TlsView>,
+    /// As last reported to the leader; absent if the node is not connected.
+    pub load: Option<LoadView>,
 }
 
 impl NodeView {
@@ -302,6 +313,10 @@ pub struct TransitionView {
     pub verified: u32,
     /// Bytes copied.
     pub copied_bytes: Wide,
+    /// The recent copy rate; only the leader knows.
+    pub bytes_per_second: Option<Wide>,
+    /// Time since it last made progress; only the leader knows.
+    pub idle_ms: Option<Wide>,
     /// Sentences, each with the command that would help.
     pub waiting_for: Vec<String>,
     /// Numbers of the changes it carries out.
@@ -604,6 +619,7 @@ impl RingView {
                 "  handover    batch {id}: {ranges} slot(s) from {owner} to {successor}"
             )?;
         }
+        super::load::write_summary(out, "  ", &self.nodes, &self.skew)?;
         super::tls::write_nodes(out, &self.nodes)?;
         writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
         writeln!(
@@ -611,6 +627,9 @@ impl RingView {
             "              watchers of this server: {}",
             by_epoch(&self.watchers_at)
         )?;
+        if let Some(count @ 1..) = self.unavailable_ranges {
+            writeln!(out, "  WARNING     {count} slot(s) are unavailable")?;
+        }
         if self.short_ranges > 0 {
             writeln!(
                 out,
@@ -737,12 +756,9 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
         "HEARTBEAT",
         "ENDPOINT",
     ];
-    header.extend(
-        nodes
-            .iter()
-            .any(|node| node.service.is_some())
-            .then_some("SERVICE"),
-    );
+    let services = nodes.iter().any(|node| node.service.is_some());
+    header.extend(services.then_some("SERVICE"));
+    header.extend(super::load::COLUMNS);
     let mut table = render::columns(&header);
     for node in nodes {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
@@ -765,7 +781,9 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
             or_dash(node.heard_ms_ago.map(|ms| format!("{} ago", span(ms.0)))),
             node.endpoint.clone(),
         ];
-        row.extend(node.service.clone());
+        row.extend(services.then(|| or_dash(node.service.clone())));
+        let load = node.load.as_ref().map(LoadView::cells);
+        row.extend(load.unwrap_or_default().map(or_dash));
         table.add_row(row);
     }
     render::write_table(out, &table)
@@ -822,6 +840,8 @@ mod tests {
                 copied: 12,
                 verified: 0,
                 copied_bytes: Wide(1),
+                bytes_per_second: None,
+                idle_ms: None,
                 waiting_for: vec!["n7 to copy 28 ranges".to_owned()],
                 changes: vec![Wide(1)],
             }),
