@@ -105,7 +105,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    fn sentence(&self, error: &AdminError) -> String {
+    /// Why the call that ended with `error` got no answer.
+    pub fn sentence(&self, error: &AdminError) -> String {
         let error = met(error);
         match &self.stale {
             None => format!("no server is reachable: {error}"),
@@ -153,7 +154,12 @@ impl Survey {
     }
 
     fn failure(&self, error: &AdminError) -> Failure {
-        let next = match &self.stale {
+        Failure::unavailable(self.sentence(error), self.remedy(error))
+    }
+
+    /// The next step for the operator.
+    pub fn remedy(&self, error: &AdminError) -> &'static str {
+        match &self.stale {
             None if is_handshake(error) => CHECK_TLS,
             None => "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running",
             Some(_) if self.servers.is_empty() => {
@@ -169,8 +175,7 @@ impl Survey {
                 "start the unreachable servers; `annulus status --local` shows the last known \
                  state. If most servers are lost, see `annulus cluster recover --help`"
             }
-        };
-        Failure::unavailable(self.sentence(error), next)
+        }
     }
 }
 

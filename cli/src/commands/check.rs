@@ -1,0 +1,168 @@
+//! `annulus check`: health checks with a remedy for each finding. Each check has its own module.
+
+mod certificates;
+mod changes;
+mod quorum;
+mod reachability;
+mod replication;
+mod report;
+mod versions;
+mod watchers;
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_ring::{Epoch, RingName};
+use clap::Args;
+
+pub use self::report::Report;
+use self::report::{Check, Status};
+use crate::{
+    admin::survey,
+    exit::{Failure, Result},
+    input::{Global, values::parse_duration},
+    output::{
+        render,
+        views::{ClusterView, RingView},
+    },
+};
+
+const STUCK_AFTER: Duration = Duration::from_secs(300);
+const LAG_AFTER: Duration = Duration::from_secs(30);
+
+/// `annulus check`.
+#[derive(Clone, Debug, Args)]
+pub struct CheckArgs {
+    /// What to check.
+    #[command(flatten)]
+    pub options: Options,
+    /// Exit with code 1 on warnings as well as on critical findings
+    #[arg(long)]
+    pub strict: bool,
+}
+
+/// The scope and thresholds of the checks.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Options {
+    /// Check only this ring and the servers [default: all rings]
+    pub ring: Option<RingName>,
+    /// Report a change that has not advanced for this long [default: 5m]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub stuck_after: Option<Duration>,
+    /// Report watchers and nodes that have missed an epoch for this long [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub lag_after: Option<Duration>,
+    /// Do not connect to data nodes from this host
+    #[arg(long)]
+    pub no_probe: bool,
+}
+
+/// Runs `annulus check`.
+pub async fn run(global: &Global, args: &CheckArgs) -> Result {
+    let report = examine(global, &global.admin()?, &args.options).await?;
+    render::print(global.output, &report)?;
+    let problem = match report.status {
+        Status::Critical => "the cluster has critical findings",
+        Status::Warning if args.strict => "the cluster has warnings",
+        _ => return Ok(()),
+    };
+    Err(Failure::failed(problem, "apply the remedies in the report"))
+}
+
+/// Runs every check, using only calls that a viewer may make.
+///
+/// # Errors
+/// The credentials are unusable or denied, or the ring is unknown. An outage is a finding.
+pub async fn examine(global: &Global, admin: &AdminClient, options: &Options) -> Result<Report> {
+    let own = global.tls.load(None)?;
+    let (mut cluster, outage) = match admin.cluster_status(Read::Linearizable).await {
+        Ok(status) => (ClusterView::from(status), None),
+        Err(error @ (AdminError::Unavailable { .. } | AdminError::Unknown { .. })) => {
+            let survey = survey::survey(global).await;
+            let outage = quorum::outage(&survey, &error);
+            (survey.stale.unwrap_or_default(), Some(outage))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if let Some(ring) = &options.ring {
+        cluster.rings.retain(|view| view.ring == ring.as_str());
+        cluster.unknown_rings.retain(|name| name == ring.as_str());
+        if outage.is_none() && cluster.rings.is_empty() && cluster.unknown_rings.is_empty() {
+            // The server explains whether the ring is unknown or the caller may not see it.
+            cluster
+                .rings
+                .push(admin.ring(ring, Read::Linearizable).await?.into());
+        }
+    }
+    let certificates = certificates::check(&cluster, own.as_ref());
+    let reachability = reachability::check(&cluster, !options.no_probe);
+    let skipped = |name| Check::skipped(name, "needs a leader");
+    if let Some(outage) = outage {
+        return Ok(Report::new([
+            outage,
+            skipped(versions::NAME),
+            certificates,
+            reachability.await,
+            skipped(replication::NAME),
+            skipped(changes::NAME),
+            skipped(watchers::NAME),
+        ]));
+    }
+    let (upgrade, reachability, changes, watchers) = tokio::join!(
+        admin.upgrade_status(),
+        reachability,
+        changes::check(admin, &cluster, options.stuck_after.unwrap_or(STUCK_AFTER)),
+        watchers::check(
+            global,
+            admin,
+            &cluster,
+            options.lag_after.unwrap_or(LAG_AFTER)
+        ),
+    );
+    Ok(Report::new([
+        quorum::check(&cluster),
+        versions::check(upgrade, options.ring.as_ref()),
+        certificates,
+        reachability,
+        replication::check(&cluster),
+        changes,
+        watchers,
+    ]))
+}
+
+/// The rings that are not in recovery, where the status would be outdated.
+fn current_rings(cluster: &ClusterView) -> Vec<&RingView> {
+    cluster
+        .rings
+        .iter()
+        .filter(|ring| ring.recovery.is_none())
+        .collect()
+}
+
+/// The leader's notes on a ring, split after their first word, which is a node or a count.
+/// Some conditions have no other representation in the API.
+fn notes(ring: &RingView) -> impl Iterator<Item = (&str, &str)> {
+    let waits = ring.transition.iter().flat_map(|it| &it.waiting_for);
+    waits
+        .chain(&ring.warnings)
+        .filter_map(|note| note.split_once(' '))
+}
+
+/// The time since `epoch` was published, by this host's clock. Downloads its snapshot.
+async fn epoch_age(
+    admin: &AdminClient,
+    ring: &RingView,
+    epoch: u64,
+) -> Result<Duration, AdminError> {
+    let name = ring
+        .ring
+        .parse::<RingName>()
+        .map_err(|error| AdminError::Invalid {
+            message: error.to_string(),
+        })?;
+    let snapshot = admin
+        .snapshot(&name, Some(Epoch(epoch)), Read::Linearizable)
+        .await?;
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    Ok(now.saturating_sub(Duration::from_millis(snapshot.created_at_ms)))
+}

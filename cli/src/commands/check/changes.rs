@@ -1,0 +1,107 @@
+//! Whether pending changes and handovers are advancing.
+
+use std::time::Duration;
+
+use annulus_client::{AdminClient, AdminError};
+use futures::future::join_all;
+
+use super::{
+    current_rings, epoch_age, notes,
+    report::{Check, Status::Warning},
+};
+use crate::{
+    input::values::millis,
+    output::{
+        render::span,
+        views::{ChangeView, ClusterView, RingView},
+    },
+};
+
+pub const NAME: &str = "changes";
+
+pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) -> Check {
+    let count = cluster.rings.iter().flat_map(pending).count();
+    let mut check = Check::new(NAME, format!("{count} queued or running"));
+    let mut ages = Vec::new();
+    for ring in current_rings(cluster) {
+        let name = Some(ring.ring.as_str());
+        if let Some(reason) = &ring.held {
+            let remedy = "when retained replicas may be deleted, run `annulus ring unhold RING`";
+            check.add(
+                Warning,
+                "deletion_held",
+                name,
+                format!("deletion is on hold: {reason}"),
+                remedy,
+            );
+        }
+        if let Some(reason) = &ring.paused {
+            let remedy = "when data may move again, run `annulus ring resume RING`";
+            check.add(
+                Warning,
+                "ring_paused",
+                name,
+                format!("movement is paused: {reason}"),
+                remedy,
+            );
+        } else if is_waiting(ring) {
+            ages.push(async move { (ring, idle_time(admin, ring).await) });
+        }
+    }
+    for (ring, age) in join_all(ages).await {
+        match age {
+            Ok(age) if age >= limit => stuck(&mut check, ring, age),
+            Ok(_) => {}
+            Err(error) => check.incomplete(Some(&ring.ring), error),
+        }
+    }
+    check
+}
+
+fn pending(ring: &RingView) -> impl Iterator<Item = &ChangeView> {
+    ring.changes
+        .iter()
+        .filter(|change| matches!(change.state, "queued" | "running"))
+}
+
+/// Whether the ring has unfinished work that is not waiting for a timer.
+fn is_waiting(ring: &RingView) -> bool {
+    let unfinished = ring.transition.is_some()
+        || ring.batches > 0
+        || ring.transitions_left.is_some()
+        || pending(ring).next().is_some();
+    unfinished && !notes(ring).any(|(first, _)| matches!(first, "soak:" | "warm-up:"))
+}
+
+async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, AdminError> {
+    match ring.transition.as_ref().and_then(|it| it.idle_ms) {
+        Some(ms) => Ok(Duration::from_millis(ms.0)),
+        // Starting a queued change or finishing a handover batch publishes an epoch.
+        None => epoch_age(admin, ring, ring.epoch.0).await,
+    }
+}
+
+fn stuck(check: &mut Check, ring: &RingView, age: Duration) {
+    let (what, remedy) = match pending(ring).min_by_key(|change| change.state != "running") {
+        Some(change @ ChangeView { id, .. }) => (
+            format!("change {id} ({})", change.sentence()),
+            format!(
+                "resolve what `annulus explain change RING {id}` shows, or run \
+                 `annulus node abort RING {id}`"
+            ),
+        ),
+        None => (
+            "slot movement".to_owned(),
+            "resolve what `annulus status RING` shows".to_owned(),
+        ),
+    };
+    let mut message = format!("{what} has not advanced for {}", span(millis(age)));
+    if let Some(blocker) = ring
+        .transition
+        .as_ref()
+        .and_then(|it| it.waiting_for.last())
+    {
+        message += &format!("; waiting for: {blocker}");
+    }
+    check.add(Warning, "change_stuck", Some(&ring.ring), message, remedy);
+}

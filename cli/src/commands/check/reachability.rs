@@ -1,0 +1,142 @@
+//! Whether the leader, their peers and this host can reach the members.
+
+use std::io;
+
+use futures::{StreamExt, stream};
+use tokio::{net::TcpStream, time::timeout};
+
+use super::{
+    current_rings, notes,
+    report::{Check, Status::Warning},
+};
+use crate::{
+    admin::survey::PROBE_LIMIT,
+    output::views::{ClusterView, NodeView, RingView},
+};
+
+const NAME: &str = "reachability";
+const CONCURRENT_PROBES: usize = 128;
+
+pub async fn check(cluster: &ClusterView, probe: bool) -> Check {
+    let stale = !cluster.freshness.linearizable;
+    if stale && (cluster.rings.is_empty() || !probe) {
+        return Check::skipped(NAME, "needs a leader");
+    }
+    let mut check = Check::new(NAME, "");
+    let (mut members, mut maintained, mut up) = (0, 0, 0);
+    let mut probes = Vec::new();
+    for ring in current_rings(cluster) {
+        peers(&mut check, ring);
+        for node in &ring.nodes {
+            if !node.member || node.state == "removed" {
+                continue;
+            }
+            members += 1;
+            if node.maintenance_left_ms.is_some() {
+                maintained += 1;
+            } else if liveness(&mut check, ring, node) {
+                up += 1;
+                if probe {
+                    probes.push(async move { (ring, node, connect(&node.endpoint).await) });
+                }
+            }
+        }
+    }
+    let mut results = stream::iter(probes).buffered(CONCURRENT_PROBES);
+    while let Some((ring, node, result)) = results.next().await {
+        let Err(error) = result else { continue };
+        up -= 1;
+        check.add(
+            Warning,
+            "node_unreachable",
+            Some(&ring.ring),
+            format!(
+                "this host cannot connect to {} at {}: {error}",
+                node.node, node.endpoint
+            ),
+            "check its process, its --advertise address and the firewall; pass --no-probe if \
+             this host is not meant to reach data nodes",
+        );
+    }
+    check.summary = format!("{up} of {members} members up and reachable");
+    if maintained > 0 {
+        check.summary += &format!(", {maintained} in maintenance");
+    }
+    if stale {
+        check.summary += " (last known membership)";
+    }
+    check
+}
+
+/// Opens a TCP connection and sends nothing, so that it needs no role on the node.
+async fn connect(endpoint: &str) -> io::Result<()> {
+    timeout(PROBE_LIMIT, TcpStream::connect(endpoint))
+        .await?
+        .map(drop)
+}
+
+/// Records what the leader knows against a member, and returns whether it is up.
+fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
+    let (name, ring) = (&node.node, Some(ring.ring.as_str()));
+    if let Some(problem) = &node.problem {
+        let message = format!("{name} reports: {problem}");
+        check.add(
+            Warning,
+            "node_problem",
+            ring,
+            message,
+            "check its log and the store or service behind it",
+        );
+    }
+    let state = node
+        .word
+        .as_deref()
+        .unwrap_or(if node.down { "down" } else { "up" });
+    let (code, remedy) = match state {
+        "up" => return true,
+        "suspect" => (
+            "node_suspect",
+            "check its process, load and network".to_owned(),
+        ),
+        "recovering" => (
+            "node_recovering",
+            format!("wait for it to catch up; see `annulus node show RING {name}`"),
+        ),
+        _ => (
+            "node_down",
+            format!(
+                "check its process and network; if it is permanently lost, run \
+                 `annulus node remove RING {name} --dead`"
+            ),
+        ),
+    };
+    let message = format!(
+        "{name} at {} is {state}, last heartbeat {}",
+        node.endpoint,
+        node.heard()
+    );
+    check.add(Warning, code, ring, message, remedy);
+    false
+}
+
+fn peers(check: &mut Check, ring: &RingView) {
+    for (first, rest) in notes(ring) {
+        // Without its advice, the second note is only a joining node's pending first probe.
+        if rest.starts_with("cannot reach ")
+            || rest.ends_with("advertised address and the firewall")
+        {
+            let message = match rest.split_once("peer to reach ") {
+                Some((_, target)) => format!("no peer can reach {target}"),
+                None => format!("{first} {rest}"),
+            };
+            let remedy = "let the nodes connect to every endpoint in `annulus node list RING`";
+            check.add(
+                Warning,
+                "peer_unreachable",
+                Some(&ring.ring),
+                message,
+                remedy,
+            );
+        }
+    }
+}

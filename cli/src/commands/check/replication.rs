@@ -1,0 +1,123 @@
+//! Whether every slot is available, fully replicated and spread over zones.
+
+use super::{
+    current_rings, notes,
+    report::{
+        Check,
+        Status::{Critical, Warning},
+    },
+};
+use crate::output::views::{ClusterView, RingView};
+
+pub const NAME: &str = "replication";
+
+pub fn check(cluster: &ClusterView) -> Check {
+    let total = |count: fn(&RingView) -> Option<u32>| {
+        let counts = cluster.rings.iter().map(|ring| count(ring).map(u64::from));
+        counts
+            .sum::<Option<u64>>()
+            .map_or("unknown".to_owned(), |sum| sum.to_string())
+    };
+    let summary = format!(
+        "{} ring(s); slots unavailable: {}, with a replica down: {}",
+        cluster.rings.len(),
+        total(|ring| ring.unavailable_ranges),
+        total(|ring| ring.degraded_ranges)
+    );
+    let mut check = Check::new(NAME, summary);
+    let recovering = cluster
+        .rings
+        .iter()
+        .filter_map(|ring| Some((&ring.ring, ring.recovery.as_deref()?)));
+    let unknown = cluster
+        .unknown_rings
+        .iter()
+        .map(|ring| (ring, "nodes hold it, but the servers do not know it"));
+    for (ring, reason) in recovering.chain(unknown) {
+        let message = format!("the ring needs recovery: {reason}");
+        check.add(
+            Critical,
+            "ring_recovery",
+            Some(ring),
+            message,
+            "run `annulus ring recover RING`",
+        );
+    }
+    for ring in current_rings(cluster) {
+        slots(&mut check, ring);
+    }
+    check
+}
+
+fn slots(check: &mut Check, ring: &RingView) {
+    let name = Some(ring.ring.as_str());
+    if !ring.founded {
+        let remedy = "start its nodes, then see `annulus ring bootstrap --help`";
+        return check.add(
+            Warning,
+            "not_bootstrapped",
+            name,
+            "the ring has no members",
+            remedy,
+        );
+    }
+    if ring.unavailable_ranges.is_none() {
+        check.incomplete(name, "the leader is too old to count unavailable slots");
+    }
+    for (count, severity, code, problem, remedy) in [
+        (
+            ring.unavailable_ranges.unwrap_or(0),
+            Critical,
+            "slots_unavailable",
+            "have too few live replicas to serve requests",
+            "restart the nodes that are down; before removing one, see `annulus node at-risk --help`",
+        ),
+        (
+            ring.degraded_ranges.unwrap_or(0),
+            Warning,
+            "slots_degraded",
+            "have a replica that is down",
+            "restart or replace the nodes that are down in `annulus node list RING`",
+        ),
+        (
+            ring.short_ranges,
+            Warning,
+            "under_replicated",
+            "have fewer replicas than the replication factor",
+            "add nodes; see `annulus node join --help`",
+        ),
+        (
+            ring.unspread_ranges,
+            Warning,
+            "zone_spread",
+            "span fewer zones than possible",
+            "look for unfinished changes and pinned slots in `annulus status RING`",
+        ),
+    ] {
+        if count > 0 {
+            check.add(
+                severity,
+                code,
+                name,
+                format!("{count} slot(s) {problem}"),
+                remedy,
+            );
+        }
+    }
+    for (first, rest) in notes(ring) {
+        let (code, remedy) = if rest.starts_with("lost the data of ") {
+            (
+                "replica_lost",
+                "if the data is gone, see `annulus node replace --help`",
+            )
+        } else if rest.starts_with("slot(s) reject writes") {
+            (
+                "failover_blocked",
+                "restart the nodes that are down in `annulus node list RING`",
+            )
+        } else {
+            continue;
+        };
+        check.add(Critical, code, name, format!("{first} {rest}"), remedy);
+    }
+}

@@ -1,0 +1,194 @@
+//! Findings and the report that collects them.
+
+use std::{
+    cmp::Reverse,
+    fmt::Display,
+    io::{self, Write},
+};
+
+use serde::Serialize;
+
+use crate::output::{
+    hints,
+    render::{self, Render},
+};
+
+/// Findings listed per code and ring. One more finding counts the rest.
+const LISTED: usize = 10;
+
+/// The outcome of a check or the severity of a finding, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    Skipped,
+    Ok,
+    Warning,
+    Critical,
+}
+
+impl Status {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Skipped => "skipped",
+            Self::Ok => "ok",
+            Self::Warning => "WARNING",
+            Self::Critical => "CRITICAL",
+        }
+    }
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Finding {
+    check: &'static str,
+    /// Stable, for scripts.
+    code: &'static str,
+    severity: Status,
+    ring: Option<String>,
+    message: String,
+    remedy: String,
+}
+
+/// The result of one check.
+#[derive(Clone, Debug, Serialize)]
+pub struct Check {
+    name: &'static str,
+    status: Status,
+    pub summary: String,
+    #[serde(skip)]
+    findings: Vec<Finding>,
+}
+
+impl Check {
+    pub fn new(name: &'static str, summary: impl Display) -> Self {
+        Self {
+            name,
+            status: Status::Ok,
+            summary: summary.to_string(),
+            findings: Vec::new(),
+        }
+    }
+
+    pub fn skipped(name: &'static str, reason: &str) -> Self {
+        Self {
+            status: Status::Skipped,
+            ..Self::new(name, reason)
+        }
+    }
+
+    /// Records a finding, and fills `ring` into the remedy's commands.
+    pub fn add(
+        &mut self,
+        severity: Status,
+        code: &'static str,
+        ring: Option<&str>,
+        message: impl Display,
+        remedy: impl Display,
+    ) {
+        self.status = self.status.max(severity);
+        self.findings.push(Finding {
+            check: self.name,
+            code,
+            severity,
+            ring: ring.map(str::to_owned),
+            // Messages quote watcher names and reasons, which must not control a terminal.
+            message: message.to_string().replace(char::is_control, " "),
+            remedy: hints::fill(&remedy.to_string(), ring.unwrap_or("RING")),
+        });
+    }
+
+    /// Records a failed call, so that missing data does not pass as healthy.
+    pub fn incomplete(&mut self, ring: Option<&str>, error: impl Display) {
+        self.add(
+            Status::Warning,
+            "incomplete",
+            ring,
+            format!("the {} check is incomplete: {error}", self.name),
+            "make sure that every server is upgraded and reachable from this host, then retry",
+        );
+    }
+
+    #[cfg(test)]
+    pub fn codes(&self) -> Vec<&'static str> {
+        self.findings.iter().map(|finding| finding.code).collect()
+    }
+}
+
+/// The results of all checks, with the most severe findings first.
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    /// The worst outcome of any check.
+    pub status: Status,
+    checks: Vec<Check>,
+    findings: Vec<Finding>,
+}
+
+impl Report {
+    pub(super) fn new(checks: impl Into<Vec<Check>>) -> Self {
+        let mut checks = checks.into();
+        let mut findings = Vec::new();
+        for check in &mut checks {
+            let mut all = std::mem::take(&mut check.findings);
+            all.sort_by_cached_key(|finding| (finding.ring.clone(), finding.code));
+            for group in all.chunk_by(|a, b| a.ring == b.ring && a.code == b.code) {
+                findings.extend(group.iter().take(LISTED).cloned());
+                findings.extend(group.get(LISTED).map(|next| Finding {
+                    message: format!("{} more of this kind", group.len() - LISTED),
+                    remedy: "look for a common cause in `annulus status`".to_owned(),
+                    ..next.clone()
+                }));
+            }
+        }
+        findings.sort_by_key(|finding| Reverse(finding.severity));
+        let status = findings.first().map_or(Status::Ok, |worst| worst.severity);
+        Self {
+            status,
+            checks,
+            findings,
+        }
+    }
+}
+
+impl Render for Report {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut table = render::columns(&["CHECK", "STATUS", "SUMMARY"]);
+        for check in &self.checks {
+            table.add_row([check.name, check.status.label(), &check.summary]);
+        }
+        render::write_table(out, &table)?;
+        for finding in &self.findings {
+            write!(out, "\n{} {}", finding.severity.label(), finding.code)?;
+            if let Some(ring) = &finding.ring {
+                write!(out, " in ring {ring}")?;
+            }
+            writeln!(out, ": {}\n  remedy: {}", finding.message, finding.remedy)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn findings_are_bounded_printable_and_sorted_by_severity() {
+        let mut check = Check::new("test", "");
+        for _ in 0..1_000 {
+            check.add(Status::Warning, "a", Some("r"), "", "");
+        }
+        check.add(
+            Status::Critical,
+            "b",
+            Some("r"),
+            "x\ny",
+            "`annulus status RING`",
+        );
+        let Report {
+            status, findings, ..
+        } = Report::new([check]);
+        assert_eq!((status, findings.len()), (Status::Critical, LISTED + 2));
+        assert_eq!(findings[0].message, "x y");
+        assert_eq!(findings[0].remedy, "`annulus status r`");
+        assert_eq!(findings[LISTED + 1].message, "990 more of this kind");
+    }
+}

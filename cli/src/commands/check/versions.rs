@@ -1,0 +1,91 @@
+//! Whether an upgrade was left unfinished.
+
+use std::collections::BTreeMap;
+
+use annulus_client::AdminError;
+use annulus_proto::v1::UpgradeStatus;
+use annulus_ring::RingName;
+
+use super::report::{Check, Status::Warning};
+
+pub const NAME: &str = "versions";
+
+pub fn check(status: Result<UpgradeStatus, AdminError>, only: Option<&RingName>) -> Check {
+    let mut check = Check::new(NAME, "unknown");
+    let mut status = match status {
+        Ok(status) => status,
+        Err(error) => {
+            check.incomplete(None, error);
+            return check;
+        }
+    };
+    status
+        .agents
+        .retain(|agent| only.is_none_or(|ring| agent.ring == ring.as_str()));
+    let servers = status.servers.iter().map(|server| &server.build);
+    let agents = status.agents.iter().map(|agent| &agent.build);
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for build in servers.chain(agents).flatten() {
+        *counts.entry(&build.version).or_default() += 1;
+    }
+    let versions = counts
+        .iter()
+        .map(|(version, count)| format!("{count} on {version}"))
+        .collect::<Vec<_>>()
+        .join(", ");
+    let (level, target) = (status.feature_level, status.target_level);
+    check.summary = format!("{versions}; feature level {level}");
+    if counts.len() > 1 {
+        check.add(
+            Warning,
+            "mixed_versions",
+            None,
+            format!("servers and agents run different versions: {versions}"),
+            "finish the upgrade; `annulus cluster upgrade status` lists every process",
+        );
+    } else if level < target {
+        check.add(
+            Warning,
+            "upgrade_not_finalized",
+            None,
+            format!("the cluster is at feature level {level}, but its servers support {target}"),
+            if status.blockers.is_empty() {
+                "when you no longer need to downgrade, run `annulus cluster upgrade finalize`"
+            } else {
+                "resolve the blockers that `annulus cluster upgrade status` lists"
+            },
+        );
+    }
+    check
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1::{Build, upgrade_status::Server};
+
+    use super::*;
+
+    #[test]
+    fn each_stage_of_an_upgrade_has_its_finding() {
+        for (versions, feature_level, expected) in [
+            (["1", "2"], 1, &["mixed_versions"][..]),
+            (["2", "2"], 1, &["upgrade_not_finalized"]),
+            (["2", "2"], 2, &[]),
+        ] {
+            let servers = versions.map(|version| Server {
+                build: Some(Build {
+                    version: version.to_owned(),
+                    ..Build::default()
+                }),
+                ..Server::default()
+            });
+            let status = UpgradeStatus {
+                feature_level,
+                target_level: 2,
+                servers: servers.into(),
+                ..UpgradeStatus::default()
+            };
+            assert_eq!(check(Ok(status), None).codes(), expected);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Whether watchers and nodes adopt new epochs. Each server knows only its own watchers.
+
+use std::time::Duration;
+
+use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_proto::v1::RingStatus;
+use futures::future::join_all;
+
+use super::{
+    current_rings, epoch_age,
+    report::{
+        Check,
+        Status::{Critical, Warning},
+    },
+};
+use crate::{
+    exit::Result,
+    input::{Global, values::millis},
+    output::{
+        render::span,
+        views::{ClusterView, RingView},
+    },
+};
+
+pub const NAME: &str = "watchers";
+const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A server remembers a fork until it restarts, so the finding has to expire.
+const FORK_SHOWN_MS: u64 = 3_600_000;
+const NAMED: usize = 5;
+
+pub async fn check(
+    global: &Global,
+    admin: &AdminClient,
+    cluster: &ClusterView,
+    limit: Duration,
+) -> Check {
+    let mut check = Check::new(NAME, "");
+    let mut calls = Vec::new();
+    for server in cluster
+        .servers
+        .iter()
+        .filter(|server| server.trouble.is_none())
+    {
+        calls.push(async move { (server, local_rings(global, &server.endpoint).await) });
+    }
+    let mut statuses = Vec::new();
+    for (server, rings) in join_all(calls).await {
+        match rings {
+            Ok(rings) => statuses.extend(rings),
+            Err(error) => check.incomplete(None, format!("server {}: {error}", server.id)),
+        }
+    }
+    let (mut total, mut current) = (0, 0);
+    let mut ages = Vec::new();
+    for ring in current_rings(cluster) {
+        let local: Vec<_> = statuses.iter().filter(|it| it.ring == ring.ring).collect();
+        for at in local.iter().flat_map(|status| &status.watchers_at) {
+            total += u64::from(at.count);
+            if at.epoch >= ring.epoch.0 {
+                current += u64::from(at.count);
+            }
+        }
+        forks(&mut check, &local);
+        for lag in [slowest_watchers(ring, &local), slowest_nodes(ring)]
+            .into_iter()
+            .flatten()
+        {
+            // The first missed epoch dates the lag. On a busy ring the newest one is always young.
+            ages.push(async move { (ring, epoch_age(admin, ring, lag.epoch + 1).await, lag) });
+        }
+    }
+    for (ring, age, lag) in join_all(ages).await {
+        match age {
+            Ok(age) if age < limit => {}
+            Ok(age) => lag.report(&mut check, ring, &span(millis(age))),
+            Err(AdminError::Refused { .. }) => {
+                lag.report(&mut check, ring, "longer than epochs are kept")
+            }
+            Err(error) => check.incomplete(Some(&ring.ring), error),
+        }
+    }
+    check.summary = format!("{current} of {total} at the newest epoch");
+    check
+}
+
+async fn local_rings(global: &Global, endpoint: &str) -> Result<Vec<RingStatus>> {
+    let timeout = global.timeout.min(SERVER_TIMEOUT);
+    let admin = global.at(vec![endpoint.to_owned()], timeout).admin()?;
+    Ok(admin.rings(Read::Local).await?.rings)
+}
+
+/// The watchers or nodes at the oldest epoch in use.
+struct Lag {
+    code: &'static str,
+    epoch: u64,
+    who: String,
+    names: Vec<String>,
+    remedy: &'static str,
+}
+
+impl Lag {
+    fn report(mut self, check: &mut Check, ring: &RingView, age: &str) {
+        let mut message = format!(
+            "{} at epoch {} of {}, behind for {age}",
+            self.who, self.epoch, ring.epoch
+        );
+        self.names.truncate(NAMED);
+        if !self.names.is_empty() {
+            message += &format!(": {}", self.names.join(", "));
+        }
+        check.add(Warning, self.code, Some(&ring.ring), message, self.remedy);
+    }
+}
+
+/// The oldest outdated epoch. Epoch 0 stands for no report, and reporting is optional.
+fn oldest(ring: &RingView, epochs: impl Iterator<Item = u64>) -> Option<u64> {
+    epochs
+        .filter(|epoch| (1..ring.epoch.0).contains(epoch))
+        .min()
+}
+
+fn slowest_watchers(ring: &RingView, local: &[&RingStatus]) -> Option<Lag> {
+    let counts = || local.iter().flat_map(|status| &status.watchers_at);
+    let epoch = oldest(ring, counts().map(|at| at.epoch))?;
+    let count: u64 = counts()
+        .filter(|at| at.epoch == epoch)
+        .map(|at| u64::from(at.count))
+        .sum();
+    let names = local
+        .iter()
+        .flat_map(|status| &status.adoption)
+        .flat_map(|adoption| &adoption.slowest)
+        .filter(|watcher| watcher.applied == epoch)
+        .map(|watcher| format!("{} ({})", watcher.name, watcher.address));
+    Some(Lag {
+        code: "watchers_lagging",
+        epoch,
+        who: format!("{count} watcher(s)"),
+        names: names.collect(),
+        remedy: "check or restart those programs and their relays; see `annulus watchers RING`",
+    })
+}
+
+fn slowest_nodes(ring: &RingView) -> Option<Lag> {
+    let up = ring
+        .nodes
+        .iter()
+        .filter(|node| node.word.as_deref() == Some("up") && node.state != "removed")
+        .filter_map(|node| Some((node.adopted_epoch?.0, &node.node)));
+    let epoch = oldest(ring, up.clone().map(|(epoch, _)| epoch))?;
+    let names: Vec<_> = up
+        .filter(|(at, _)| *at == epoch)
+        .map(|(_, name)| name.clone())
+        .collect();
+    Some(Lag {
+        code: "nodes_lagging",
+        epoch,
+        who: format!("{} node(s)", names.len()),
+        names,
+        remedy: "check their disks and logs; `annulus node list RING` shows each node's epoch",
+    })
+}
+
+fn forks(check: &mut Check, local: &[&RingStatus]) {
+    for status in local {
+        let fork = status.adoption.as_ref().and_then(|it| it.fork.as_ref());
+        if let Some(fork) = fork.filter(|fork| fork.ago_ms < FORK_SHOWN_MS) {
+            check.add(
+                Critical,
+                "watcher_forked",
+                Some(&status.ring),
+                format!(
+                    "{} ({}) held a snapshot that differs from the server's for its epoch, {} ago",
+                    fork.name,
+                    fork.address,
+                    span(fork.ago_ms)
+                ),
+                "restart it without its snapshot cache, and run `annulus cluster verify`",
+            );
+        }
+    }
+}
