@@ -89,7 +89,7 @@ struct Trail {
 }
 
 #[derive(Serialize)]
-struct Record {
+pub(crate) struct Record {
     id: Wide,
     time: String,
     time_ms: Wide,

@@ -106,7 +106,7 @@ pub async fn run(global: &Global, command: ExplainCommand) -> Result {
 }
 
 #[derive(Debug, Serialize)]
-struct RangeStory {
+pub(crate) struct RangeStory {
     ring: String,
     epoch: Wide,
     /// Hexadecimal, as keys are bytes.
@@ -201,7 +201,7 @@ impl Event {
 }
 
 impl RangeStory {
-    fn new(ring: &str, key: Option<&[u8]>, answer: v1::ExplainRangeResponse) -> Self {
+    pub(crate) fn new(ring: &str, key: Option<&[u8]>, answer: v1::ExplainRangeResponse) -> Self {
         // 1 to 20 from any server that makes sense; else the ends are nonsense and nothing breaks.
         let bits = u8::try_from(answer.slot_bits).unwrap_or(1).clamp(1, 20);
         let range = Slot(answer.slot).range(bits);
@@ -299,7 +299,7 @@ impl Render for RangeStory {
 }
 
 #[derive(Debug, Serialize)]
-struct ChangeStory {
+pub(crate) struct ChangeStory {
     ring: String,
     change: ChangeView,
     transition: Option<Wide>,
@@ -323,7 +323,7 @@ struct Moves {
 }
 
 impl ChangeStory {
-    fn new(ring: &str, mut answer: v1::ExplainChangeResponse) -> Self {
+    pub(crate) fn new(ring: &str, mut answer: v1::ExplainChangeResponse) -> Self {
         let waits = answer.running.iter_mut().flat_map(|it| &mut it.waiting_for);
         let reason = answer.change.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reason).chain(&mut answer.waiting_for), ring);

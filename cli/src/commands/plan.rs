@@ -29,7 +29,7 @@ use crate::{
 
 mod diff;
 mod table;
-mod view;
+pub(crate) mod view;
 mod words;
 
 const CHANGES: &str = "\

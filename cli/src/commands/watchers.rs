@@ -59,7 +59,7 @@ async fn adoption(
 }
 
 #[derive(Debug, Serialize)]
-struct Adopted {
+pub(crate) struct Adopted {
     ring: String,
     /// The newest that any watcher acts by.
     epoch: Wide,
@@ -107,7 +107,7 @@ struct Slow {
 }
 
 impl Adopted {
-    fn new(ring: String, told: Vec<(String, Result<v1::Adoption, String>)>) -> Self {
+    pub(crate) fn new(ring: String, told: Vec<(String, Result<v1::Adoption, String>)>) -> Self {
         let known = || told.iter().filter_map(|(_, one)| one.as_ref().ok());
         let epoch = known().map(|one| one.epoch).max().unwrap_or_default();
         let mut slowest: Vec<Slow> = Vec::new();

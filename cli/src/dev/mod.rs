@@ -21,6 +21,7 @@ mod story;
 mod summary;
 
 use std::{
+    net::Ipv4Addr,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -40,6 +41,7 @@ use crate::{
     exit::{Failure, Result},
     input::Global,
     output::render::{self, grouped},
+    ui::Dashboard,
 };
 
 /// `annulus dev`.
@@ -57,7 +59,7 @@ pub struct DevArgs {
     /// Keep data and logs here instead of in a temporary directory
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Keep the cluster running after the demo
+    /// Keep the cluster running after the demo, with a dashboard
     #[arg(long)]
     pub serve: bool,
     /// Run a shorter demo with fewer keys
@@ -100,10 +102,7 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
     };
     // The run is over: from here on a signal is the end that was asked for.
     let told = match told {
-        Ok(()) if args.serve => {
-            serve(&cluster, &mut closing).await;
-            Ok(())
-        }
+        Ok(()) if args.serve => serve(&cluster, &mut closing).await,
         Ok(()) => Ok(()),
         Err(failure) => Err(survey::diagnose(&cluster.options, failure).await),
     };
@@ -206,8 +205,10 @@ async fn first_write(client: &KvClient, key: &[u8]) -> Result {
     }
 }
 
-/// Stays up, and says what to try.
-async fn serve(cluster: &Cluster, closing: &mut Closing) {
+/// Serves the dashboard and suggests commands, until a signal arrives.
+async fn serve(cluster: &Cluster, closing: &mut Closing) -> Result {
+    let dashboard = Dashboard::start(&cluster.options, (Ipv4Addr::LOCALHOST, 0).into()).await?;
+    let url = &dashboard.url;
     let endpoints = cluster.endpoints.join(",");
     let ring = plan::RING;
     let [exports, as_app, security] = cluster
@@ -216,7 +217,8 @@ async fn serve(cluster: &Cluster, closing: &mut Closing) {
         .map(certs::suggestions)
         .unwrap_or_default();
     eprintln!(
-        "\nThe cluster stays up until Ctrl-C. Try, in another terminal:\n\
+        "\nDashboard: {url}\n\
+         \nThe cluster stays up until Ctrl-C. Try, in another terminal:\n\
          \n  export ANNULUS_ENDPOINTS={endpoints}{exports}\
          \n  annulus status\
          \n  annulus node list {ring}\
@@ -229,6 +231,7 @@ async fn serve(cluster: &Cluster, closing: &mut Closing) {
     );
     let why = closing.wait(false).await;
     eprintln!("{why}: stopping");
+    Ok(())
 }
 
 /// Where data and logs are kept.

@@ -38,7 +38,7 @@ pub struct Head {
 }
 
 impl Head {
-    pub(super) fn new(ring: &str, plan: &v1::PlanStatus) -> Self {
+    pub(crate) fn new(ring: &str, plan: &v1::PlanStatus) -> Self {
         let stale = plan.base_layout_epoch != plan.layout_epoch;
         Self {
             ring: ring.to_owned(),
@@ -251,7 +251,7 @@ pub struct Export {
 }
 
 impl PlanView {
-    pub(super) fn new(ring: &str, mut plan: v1::PlanStatus) -> Self {
+    pub(crate) fn new(ring: &str, mut plan: v1::PlanStatus) -> Self {
         if let Some(outlook) = &mut plan.outlook {
             let undo = outlook.undo.iter_mut().map(|undo| &mut undo.words);
             hints::fill_all(undo.chain(&mut outlook.warnings), ring);

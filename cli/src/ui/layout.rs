@@ -1,0 +1,67 @@
+//! A ring's slot table, run-length encoded for drawing.
+
+use std::collections::{HashMap, HashSet};
+
+use annulus_ring::Snapshot;
+use serde::Serialize;
+
+use crate::output::render::Wide;
+
+/// The owner of every slot at one epoch.
+#[derive(Serialize)]
+pub struct Layout<'a> {
+    epoch: Wide,
+    checksum: String,
+    slot_bits: u8,
+    nodes: Vec<Node<'a>>,
+    /// The first slot, its owner's index in `nodes` or -1, and 1 if its replica set is changing.
+    runs: Vec<(u32, i32, u8)>,
+}
+
+#[derive(Serialize)]
+struct Node<'a> {
+    node: &'a str,
+    zone: &'a str,
+}
+
+impl<'a> Layout<'a> {
+    pub fn new(snapshot: &'a Snapshot, checksum: &[u8]) -> Self {
+        let (members, table) = (&snapshot.members, &snapshot.layout.slots);
+        let indexes: HashMap<_, _> = members
+            .iter()
+            .map(|member| member.handle)
+            .zip(0..)
+            .collect();
+        let changes = snapshot
+            .transition
+            .iter()
+            .flat_map(|transition| &transition.target);
+        let moving: HashSet<_> = changes.map(|change| change.slot).collect();
+        let mut runs: Vec<_> = table
+            .slots()
+            .map(|slot| {
+                let owner = table
+                    .list(slot)
+                    .first()
+                    .and_then(|handle| indexes.get(handle));
+                (
+                    slot.0,
+                    owner.copied().unwrap_or(-1),
+                    u8::from(moving.contains(&slot)),
+                )
+            })
+            .collect();
+        runs.dedup_by_key(|&mut (_, owner, moving)| (owner, moving));
+        let nodes = members.iter().map(|member| Node {
+            node: member.node_id.as_str(),
+            zone: member.zone.as_str(),
+        });
+        Self {
+            epoch: Wide(snapshot.epoch.0),
+            checksum: hex::encode(checksum),
+            slot_bits: table.bits(),
+            nodes: nodes.collect(),
+            runs,
+        }
+    }
+}
