@@ -109,11 +109,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusringfrozen
 
       - alert: AnnulusMigrationStalled
-        # Step 7 includes the soak.
-        expr: |
-          max by (job, ring) (
-            annulus_migration_idle_seconds unless annulus_ring_paused == 1 unless annulus_transition_step == 7
-          ) > 600
+        expr: max by (job, ring) (annulus_migration_idle_seconds unless annulus_ring_paused == 1) > 600
         for: 5m
         labels: {severity: warning}
         annotations:

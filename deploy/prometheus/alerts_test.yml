@@ -219,16 +219,13 @@ tests:
               summary: Ring users is frozen until it is recovered
               runbook: docs/operations/alerts.md#annulusringfrozen
 
-  - name: AnnulusMigrationStalled ignores a pause and a soak
+  - name: AnnulusMigrationStalled ignores a paused ring
     interval: 1m
     input_series:
       - {series: 'annulus_migration_idle_seconds{job="annulus", ring="users"}', values: '0+60x20'}
       - {series: 'annulus_migration_idle_seconds{job="annulus", ring="paused"}', values: '0+60x20'}
-      - {series: 'annulus_migration_idle_seconds{job="annulus", ring="soaking"}', values: '0+60x20'}
       - {series: 'annulus_ring_paused{job="annulus", ring="paused"}', values: '1x20'}
       - {series: 'annulus_ring_paused{job="annulus", ring="users"}', values: '0x20'}
-      - {series: 'annulus_transition_step{job="annulus", ring="soaking"}', values: '7x20'}
-      - {series: 'annulus_transition_step{job="annulus", ring="users"}', values: '3x20'}
     alert_rule_test:
       - {eval_time: 15m, alertname: AnnulusMigrationStalled, exp_alerts: []}
       - eval_time: 16m
