@@ -2,7 +2,7 @@
 
 mod c58_expiry;
 mod c60_limits;
-mod deployment;
+pub mod deployment;
 mod http2;
 mod matrix;
 mod migration;
@@ -11,4 +11,4 @@ mod rpcs;
 pub mod traffic;
 mod wire;
 
-const RING: &str = "orders";
+pub const RING: &str = "orders";

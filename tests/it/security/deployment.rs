@@ -20,7 +20,7 @@ const RELAY: &str = "relay/edge";
 pub struct Daemon {
     pub identity: String,
     pub endpoint: String,
-    metrics: String,
+    pub metrics: String,
 }
 
 impl Daemon {
