@@ -1,0 +1,109 @@
+// The running transition, and the changes that are queued or finished.
+
+/** @import { Change, Resource, Ring, Transition } from './types.js' */
+
+import { read, ringPath } from './api.js';
+import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
+import { bytes, count, duration, plural, rate, UNKNOWN } from './format.js';
+import { paginate } from './table.js';
+
+/** Indexed by the step's wire value. */
+const STEPS = ['Queued', 'Prepared', 'Writing', 'Copying', 'Catching up', 'Verified', 'Joint', 'Switched', 'Done'];
+const ROLLING_BACK = 9;
+
+/** @param {Change} change */
+const isOpen = ({ state }) => state === 'queued' || state === 'running';
+
+/** @param {number} step */
+function lifecycle(step) {
+  const names = step === ROLLING_BACK ? STEPS.with(-1, 'Rolling back') : STEPS;
+  const current = Math.min(step, names.length - 1);
+  const items = names.map((name, index) =>
+    h('li', { class: index < current && 'passed', 'aria-current': index === current && 'step' }, name),
+  );
+  return h('ol', { class: 'steps', 'aria-label': 'Lifecycle' }, items);
+}
+
+/** @type {(view: URLSearchParams, name: string, reasons: string[]) => Element | false} */
+function blockers(view, name, reasons) {
+  const { items, pager } = paginate(view, name, reasons, 3);
+  const list = h(
+    'ul',
+    {},
+    items.map((reason) => h('li', {}, prose(reason))),
+  );
+  return items.length > 0 && h('div', { class: 'callout' }, h('strong', {}, 'Waiting for'), list, pager);
+}
+
+/** @type {(view: URLSearchParams, ring: Ring, transition: Transition) => Element} */
+function transitionPanel(view, ring, transition) {
+  const { copies, copied, verified } = transition;
+  const progress = copied < copies && ring.paused === null ? ring.progress : null;
+  const chain = ring.transitions_left !== null && `${plural(ring.transitions_left, 'transition')} left`;
+  return h(
+    'div',
+    { class: 'stack' },
+    lifecycle(transition.step),
+    h(
+      'dl',
+      { class: 'stats' },
+      stat('Copied', `${count(copied)} / ${count(copies)}`, bytes(transition.copied_bytes)),
+      stat('Verified', `${count(verified)} / ${count(copies)}`, chain),
+      stat(
+        'Rate',
+        progress?.bytes_per_second == null ? UNKNOWN : `${bytes(progress.bytes_per_second)}/s`,
+        progress?.copies_per_second != null && `${rate(progress.copies_per_second)} slots/s`,
+      ),
+      stat('Time left', duration(progress?.eta_ms), progress && 'until copying ends'),
+    ),
+    copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Slots copied' }),
+    blockers(view, 'blockers', transition.waiting_for),
+  );
+}
+
+/** @type {(view: URLSearchParams, ring: Ring, change: Change) => import('./dom.js').Child[]} */
+function details(view, ring, change) {
+  if (!isOpen(change)) return [change.reason && note(change.reason)];
+  if (ring.transition?.changes.includes(change.id)) return [];
+  /** @type {Resource<{ behind: string[], waiting_for: string[] }>} */
+  const resource = read(ringPath(ring, 'changes', change.id));
+  if (!resource.data) return [placeholder(resource)];
+  const { behind, waiting_for: reasons } = resource.data;
+  return [
+    behind.length > 0 && note(`Queued behind #${behind.join(', #')}`),
+    blockers(view, `blockers${change.id}`, reasons),
+  ];
+}
+
+/** @type {(view: URLSearchParams, ring: Ring, name: string, changes: Change[]) => Element} */
+function changeList(view, ring, name, changes) {
+  const { items, pager } = paginate(view, name, changes, 3);
+  const rows = items.map((change) => {
+    const title = h('h3', { class: 'grow' }, [change.kind, change.node, change.about].filter(Boolean).join(' '));
+    const head = h('div', { class: 'row' }, h('span', { class: 'muted' }, `#${change.id}`), title, badge(change.state));
+    return h('li', { class: 'stack' }, head, details(view, ring, change));
+  });
+  return h('div', { hidden: rows.length === 0 }, h('ul', { class: 'stack' }, rows), pager);
+}
+
+/** @type {(view: URLSearchParams, ring: Ring) => Element} */
+export function changesCard(view, ring) {
+  const { transition, wave, paused } = ring;
+  const changes = ring.changes.toSorted((a, b) => Number(a.id) - Number(b.id));
+  const inState = (/** @type {string} */ state) => changes.filter((change) => change.state === state);
+  const finished = changes.filter((change) => !isOpen(change)).reverse();
+  return card(
+    'Changes',
+    paused !== null && badge('paused'),
+    h(
+      'div',
+      { class: 'stack' },
+      changeList(view, ring, 'running', inState('running')),
+      transition && transitionPanel(view, ring, transition),
+      !transition && !wave && !changes.some(isOpen) && note('No change is in progress.'),
+      wave && note(`Handing over ${plural(wave.ranges, 'slot')} from ${wave.owner} to ${wave.successor}.`),
+      paused !== null && h('p', { class: 'callout warning' }, `The ring is paused: ${paused}`),
+    ),
+    changeList(view, ring, 'changes', [...inState('queued'), ...finished]),
+  );
+}

@@ -1,0 +1,39 @@
+// Formats figures for display. An unknown figure is a dash, never zero.
+
+/** @typedef {string | number | null | undefined} Figure */
+
+export const UNKNOWN = '–';
+
+const integer = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
+const rounded = new Intl.NumberFormat('en', { maximumSignificantDigits: 3 });
+const timestamp = new Intl.DateTimeFormat('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
+
+/** @type {(format: (value: number) => string) => (figure: Figure) => string} */
+const optional = (format) => (figure) => (figure == null ? UNKNOWN : format(Number(figure)));
+
+export const count = optional((value) => integer.format(value));
+export const rate = optional((value) => (value > 0 && value < 10 ? value.toFixed(1) : integer.format(value)));
+export const percent = optional((fraction) => `${(fraction * 100).toFixed(fraction > 0 && fraction < 0.02 ? 2 : 1)}%`);
+export const time = optional((ms) => timestamp.format(ms));
+
+export const bytes = optional((value) => {
+  const units = ['B', 'kB', 'MB', 'GB', 'TB', 'PB'];
+  const power = Math.min(Math.floor(Math.log10(Math.max(value, 1)) / 3), units.length - 1);
+  return `${rounded.format(value / 1000 ** power)} ${units[power]}`;
+});
+
+export const duration = optional((ms) => {
+  const seconds = Math.round(ms / 1000);
+  const [minutes, hours] = [Math.floor(seconds / 60), Math.floor(seconds / 3600)];
+  if (ms < 1000) return `${Math.round(ms)} ms`;
+  if (minutes < 1) return `${seconds} s`;
+  if (hours < 1) return `${minutes} min ${seconds % 60} s`;
+  if (hours < 48) return `${hours} h ${minutes % 60} min`;
+  return `${Math.floor(hours / 24)} days`;
+});
+
+/** @type {(value: number, noun: string) => string} */
+export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? '' : 's'}`;
+
+/** Orders n2 before n10. */
+export const compareNames = new Intl.Collator('en', { numeric: true }).compare;

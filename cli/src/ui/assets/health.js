@@ -1,0 +1,101 @@
+// Headline figures, the findings of `annulus check`, and the servers.
+
+/** @import { Cluster, Report, Resource, Ring, Server } from './types.js' */
+
+import { read } from './api.js';
+import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
+import { count, plural, UNKNOWN } from './format.js';
+import { MEASURES, nodeState } from './nodes.js';
+import { paginate, table } from './table.js';
+
+/** @type {Record<string, string>} */
+const VERDICTS = { ok: 'Healthy', warning: 'Warning', critical: 'Critical' };
+
+/** @type {() => Resource<Report>} */
+const readReport = () => read('check', { maxAge: 30_000 });
+
+/** @type {(ring: Ring, cluster: Cluster) => Element} */
+export function summary(ring, cluster) {
+  const report = readReport().data;
+  const members = ring.nodes.filter((node) => node.member);
+  const up = members.filter((node) => !node.down && nodeState(node) !== 'down');
+  const load = MEASURES.map(({ measure, total, format }) => {
+    const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
+    const skew = ring.skew[measure === 'requests_per_second' ? 'requests' : measure];
+    return stat(
+      total,
+      format(known.length > 0 ? known.reduce((a, b) => a + b) : null),
+      skew
+        ? `max/mean ${skew.max_over_mean.toFixed(2)} · CV ${skew.cv.toFixed(2)}`
+        : known.length === 0 && 'not reported',
+    );
+  });
+  return h(
+    'dl',
+    { class: 'stats' },
+    stat(
+      'Cluster',
+      report ? h('span', { class: `value ${report.status}` }, VERDICTS[report.status]) : UNKNOWN,
+      `${plural(cluster.servers.length, 'server')} · ${cluster.leader_id ? `leader ${cluster.leader_id}` : 'no leader'}`,
+    ),
+    stat(
+      'Nodes up',
+      `${count(up.length)} / ${count(members.length)}`,
+      plural(new Set(members.map((node) => node.zone)).size, 'zone'),
+    ),
+    stat('Epoch', ring.epoch, `${ring.kind} · rf ${ring.rf}, w ${ring.w}, r ${ring.r}`),
+    load,
+  );
+}
+
+/** @param {URLSearchParams} view */
+export function healthCard(view) {
+  const resource = readReport();
+  if (!resource.data) return card('Health', null, placeholder(resource));
+  const { checks, findings } = resource.data;
+  const criticalFirst = findings.toSorted(
+    (a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'),
+  );
+  const { items, pager } = paginate(view, 'findings', criticalFirst, 3);
+  const callouts = items.map(({ severity, ring, message, remedy }) =>
+    h(
+      'li',
+      { class: `callout ${severity}` },
+      h('p', {}, h('strong', {}, VERDICTS[severity], ring && ` in ${ring}`, ': '), prose(message)),
+      note(remedy),
+    ),
+  );
+  const results = checks.flatMap(({ name, status, summary }) => [
+    h('dt', {}, name),
+    h('dd', {}, badge(status)),
+    h('dd', { class: 'muted' }, summary),
+  ]);
+  return card(
+    'Health',
+    note(plural(findings.length, 'finding')),
+    callouts.length > 0 && h('ul', { class: 'stack' }, callouts),
+    pager,
+    h('dl', { class: 'checks' }, results),
+  );
+}
+
+/** @type {(view: URLSearchParams, cluster: Cluster) => Element} */
+export function serversCard(view, cluster) {
+  /** @param {Server} server */
+  const role = (server) => {
+    if (server.diverged) return 'diverged';
+    if (server.trouble) return 'down';
+    if (server.id === cluster.leader_id) return 'leader';
+    return server.voter ? 'voter' : 'learner';
+  };
+  return card(
+    'Servers',
+    note(`term ${cluster.term} · feature level ${cluster.feature_level}`),
+    table(view, 'servers', cluster.servers, [
+      { title: 'Server', cell: (server) => server.id },
+      { title: 'Endpoint', cell: (server) => server.endpoint },
+      { title: 'State', cell: (server) => [badge(role(server)), server.trouble && note(server.trouble)] },
+      { title: 'Log index', numeric: true, cell: (server) => count(server.matched_index) },
+    ]),
+  );
+}

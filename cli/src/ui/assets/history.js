@@ -1,0 +1,61 @@
+// One timeline of a ring's recent epochs and audit entries.
+
+/** @import { AuditRecord, Epoch, Resource, Ring } from './types.js' */
+
+import { read, ringPath } from './api.js';
+import { badge, card, h, note, placeholder, select, warning } from './dom.js';
+import { time, UNKNOWN } from './format.js';
+import { table } from './table.js';
+
+/** @typedef {{ at: number, epoch: string, actor: string, event: import('./dom.js').Child[] }} Entry */
+
+/** @type {(epoch: Epoch) => Entry} */
+function epochEntry({ epoch, created_at_ms: at, changes }) {
+  const event = changes.map((change) => h('p', {}, change));
+  return { at: Number(at), epoch, actor: '', event: event.length > 0 ? event : [note('epoch published')] };
+}
+
+/** @type {(record: AuditRecord, ring: Ring) => Entry} */
+function auditEntry({ time_ms: at, epoch, generation, actor, action, details, outcome, reason, error }, ring) {
+  return {
+    at: Number(at),
+    epoch: epoch && generation !== ring.generation ? `${epoch} (generation ${generation})` : (epoch ?? UNKNOWN),
+    actor,
+    event: [
+      h('p', {}, h('strong', {}, action.replaceAll('_', ' ')), ` ${details} `, badge(outcome)),
+      reason && h('p', { class: 'muted' }, 'Reason: ', h('bdi', {}, reason)),
+      error && note(error),
+    ],
+  };
+}
+
+/** @type {(view: URLSearchParams, ring: Ring) => Element[]} */
+export function historyPage(view, ring) {
+  /** @type {Resource<Epoch[]>} */
+  const epochs = read(ringPath(ring, 'history'));
+  /** @type {Resource<AuditRecord[]>} */
+  const audit = read(ringPath(ring, 'audit'));
+  const only = view.get('timeline.only') ?? '';
+  const entries = [
+    ...(only === 'audit' ? [] : (epochs.data ?? []).map(epochEntry)),
+    ...(only === 'epochs' ? [] : (audit.data ?? []).map((record) => auditEntry(record, ring)).reverse()),
+  ].sort((a, b) => b.at - a.at);
+  return [
+    card(
+      'Recent history',
+      select('timeline.only', 'Show', only, [
+        ['', 'Epochs and audit entries'],
+        ['epochs', 'Epochs'],
+        ['audit', 'Audit entries'],
+      ]),
+      !epochs.data && placeholder(epochs),
+      !audit.data && audit.error && warning(`Audit entries are unavailable: ${audit.error}`),
+      table(view, 'timeline', entries, [
+        { title: 'Time', cell: (entry) => h('span', { class: 'muted nowrap' }, time(entry.at)) },
+        { title: 'Epoch', cell: (entry) => entry.epoch },
+        { title: 'Event', cell: (entry) => entry.event },
+        { title: 'Actor', cell: (entry) => entry.actor },
+      ]),
+    ),
+  ];
+}

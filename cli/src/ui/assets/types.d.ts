@@ -1,0 +1,166 @@
+// The fields of the server's JSON that the page reads. 64-bit integers are strings.
+
+export interface Resource<T> {
+  data: T | null;
+  error: string | null;
+}
+
+export interface Cluster {
+  leader_id: string | null;
+  term: string;
+  feature_level: number;
+  servers: Server[];
+  rings: Ring[];
+}
+
+export interface Server {
+  id: string;
+  endpoint: string;
+  voter: boolean;
+  matched_index: string | null;
+  trouble: string | null;
+  diverged: boolean;
+}
+
+export interface Ring {
+  ring: string;
+  generation: string;
+  epoch: string;
+  checksum: string;
+  slot_bits: number;
+  strategy: string;
+  kind: string;
+  rf: number;
+  w: number;
+  r: number;
+  founded: boolean;
+  paused: string | null;
+  nodes: RingNode[];
+  changes: Change[];
+  transition: Transition | null;
+  transitions_left: number | null;
+  wave: { owner: string; successor: string; ranges: number } | null;
+  progress: { bytes_per_second: number | null; copies_per_second: number | null; eta_ms: number | null } | null;
+  skew: Record<'keys' | 'bytes' | 'requests', { max_over_mean: number; cv: number } | null>;
+}
+
+export type Measure = 'keys' | 'bytes' | 'requests_per_second';
+
+export interface RingNode {
+  node: string;
+  zone: string;
+  weight: number;
+  endpoint: string;
+  problem: string | null;
+  state: string;
+  member: boolean;
+  down: boolean;
+  word: string | null;
+  linked: boolean | null;
+  replica_ranges: number;
+  owned_ranges: number;
+  adopted_epoch: string | null;
+  load:
+    (Record<Measure, string | number | null> & { hot_ranges: { slot: number; requests_per_second: number }[] }) | null;
+}
+
+export interface Change {
+  id: string;
+  kind: string;
+  node: string;
+  about: string;
+  state: string;
+  reason: string;
+}
+
+export interface Transition {
+  id: string;
+  step: number;
+  step_name: string;
+  changed_ranges: number;
+  copies: number;
+  copied: number;
+  verified: number;
+  copied_bytes: string;
+  waiting_for: string[];
+  changes: string[];
+}
+
+export interface Report {
+  status: string;
+  checks: { name: string; status: string; summary: string }[];
+  findings: { severity: string; ring: string | null; message: string; remedy: string }[];
+}
+
+export interface Layout {
+  checksum: string;
+  slot_bits: number;
+  nodes: { node: string }[];
+  runs: [firstSlot: number, owner: number, moving: number][];
+}
+
+export interface Placement {
+  epoch: string;
+  hash: string;
+  slot: number;
+  replicas: string[];
+  moving: { from: string[]; to: string[]; step_name: string } | null;
+}
+
+export interface Plan {
+  plan: string;
+  changes: string[];
+  state: string;
+  created_at_ms: string;
+  changed_ranges: number;
+  outlook?: Outlook | null;
+}
+
+type BeforeAfter<T> = { before: T; after: T };
+
+export interface Outlook {
+  copies: number;
+  copied: { bytes: string } | null;
+  copy_ms: string | null;
+  short_ranges: BeforeAfter<number>;
+  unspread_ranges: BeforeAfter<number>;
+  warnings: string[];
+  nodes: PlanNode[];
+}
+
+export interface PlanNode extends BeforeAfter<{ ranges: number; share_ppm: number; held: { bytes: string } | null }> {
+  node: string;
+  zone: string;
+  gained: number;
+  lost: number;
+}
+
+export interface Epoch {
+  epoch: string;
+  created_at_ms: string;
+  changes: string[];
+}
+
+export interface AuditRecord {
+  time_ms: string;
+  actor: string;
+  action: string;
+  details: string;
+  reason: string | null;
+  outcome: string;
+  error: string | null;
+  generation: string | null;
+  epoch: string | null;
+}
+
+export interface Adoption {
+  epoch: string;
+  watchers: number;
+  adopted: number;
+  servers: ({ endpoint: string; trouble: string | null; watchers: number; adopted: number } & Record<
+    `after_${50 | 99 | 100}_ms`,
+    string | null
+  >)[];
+  slowest: { name: string; address: string; server: string; applied: string; open_ms: string; age_ms: string | null }[];
+  forks: { name: string; address: string; server: string; epoch: string }[];
+}

@@ -1,0 +1,199 @@
+// One page follows one cluster from its creation to an outage. Each step builds on the previous ones.
+
+import assert from 'node:assert/strict';
+import { connect } from 'node:http2';
+import { test } from 'node:test';
+
+import { Cluster, openBrowser } from './harness.js';
+
+const MARKUP = '<img src=x><b>é</b>';
+
+/**
+ * Opens a watch that never reports an epoch, and therefore lags.
+ * @param {string} endpoint
+ * @param {string} name
+ */
+function laggingWatcher(endpoint, name) {
+  /** @type {(number: number, text: string) => number[]} */
+  const field = (number, text) => [(number << 3) | 2, Buffer.byteLength(text), ...Buffer.from(text)];
+  const request = [...field(1, 'users'), ...field(3, name)];
+  const session = connect(`http://${endpoint}`);
+  session
+    .request({ ':method': 'POST', ':path': '/annulus.v1.Watch/Watch', 'content-type': 'application/grpc' })
+    .end(Buffer.from([0, 0, 0, 0, request.length, ...request]))
+    .resume();
+  return session;
+}
+
+test('the dashboard', async (t) => {
+  const cluster = new Cluster();
+  t.after(() => cluster.stop());
+  const { browser, page } = await openBrowser();
+  t.after(() => browser.close());
+  await cluster.startServers();
+  const url = await cluster.startDashboard();
+
+  /** @type {string[]} */
+  const problems = [];
+  page.on('pageerror', (error) => problems.push(String(error.stack)));
+  page.on('request', (request) => request.url().startsWith(url) || problems.push(`requested ${request.url()}`));
+  page.on('console', (message) => /Content Security Policy/i.test(message.text()) && problems.push(message.text()));
+
+  const card = (/** @type {string} */ name) => page.getByRole('region', { name, exact: true });
+  const open = (/** @type {string} */ name) => page.getByRole('link', { name }).click();
+  const stat = (/** @type {string} */ name) => page.locator(`dt:text-is("${name}") + dd`);
+  const rows = card('Nodes').locator('tbody tr');
+  const row = (/** @type {string} */ name) => rows.filter({ has: page.getByRole('button', { name, exact: true }) });
+  const drawing = card('Ring').getByRole('img');
+  /** @type {(locator: import('playwright-core').Locator, text: string | RegExp) => Promise<void>} */
+  const shows = (locator, text) => locator.filter({ hasText: text }).first().waitFor();
+
+  let failed = false;
+  /** @type {(name: string, body: () => Promise<void>) => Promise<void>} */
+  const step = (name, body) =>
+    t.test(name, { skip: failed && 'an earlier step failed' }, async () => {
+      try {
+        await body();
+        assert.deepEqual(problems, []);
+      } catch (error) {
+        failed = true;
+        console.error(problems, await page.locator('body').innerText());
+        throw error;
+      }
+    });
+
+  await step('follows a ring from creation to load', async () => {
+    await page.goto(url);
+    await shows(card('Ring'), 'no rings yet');
+    await cluster.run('ring create users --slot-bits 7 --soak 1h');
+    await shows(card('Ring'), 'not bootstrapped');
+    await Promise.all([1, 2, 3, 4, 5, 6].map((n) => cluster.startNode('users', `n${n}`, `--zone z${n % 3}`)));
+    await cluster.run('ring bootstrap users n1 n2 n3 n4 n5 n6');
+    await cluster.run('kv load users --count 2000 --value-bytes 1000');
+    await shows(stat('Keys, all replicas'), '6,000');
+    await shows(stat('Cluster'), 'Healthy');
+    await shows(row('n1'), /active.*16\.7%.*[kM]B/);
+    await shows(drawing, /z0.*z1.*z2/);
+    assert.equal(await drawing.locator('[data-node]').count(), 6);
+  });
+
+  await step('looks up a key by keyboard and renders it as text', async () => {
+    const { slot, replicas, key_hex: hex } = JSON.parse(await cluster.run('lookup users -o json', MARKUP));
+    const answer = `is in slot ${slot}, owned by ${replicas[0].node}`;
+    await page.keyboard.press('/');
+    await page.keyboard.type(MARKUP);
+    // A refresh must preserve the focus and the typed text.
+    await page.waitForResponse(/api\/cluster/);
+    await page.keyboard.press('Enter');
+    await shows(card('Ring'), `${MARKUP} ${answer}`);
+    await drawing.locator('.marker').waitFor();
+    assert.doesNotMatch(page.url(), /img/);
+    await page.getByLabel('Encoding').selectOption('hex');
+    await shows(card('Ring'), 'two hexadecimal digits');
+    await page.getByRole('textbox').fill(hex);
+    await page.keyboard.press('Enter');
+    await shows(card('Ring'), `${hex} ${answer}`);
+  });
+
+  await step('selects nodes by keyboard', async () => {
+    for (const key of ['Tab', 'Tab', 'Tab', 'ArrowRight', 'ArrowRight']) await page.keyboard.press(key);
+    await shows(drawing.locator('.headline'), 'n6');
+    await page.keyboard.press('Escape');
+    await shows(drawing.locator('.headline'), 'users');
+  });
+
+  await step('follows the system theme and remembers an override', async () => {
+    const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+    const light = await background();
+    await page.emulateMedia({ colorScheme: 'dark' });
+    assert.notEqual(await background(), light);
+    await page.getByLabel('Theme').selectOption('light');
+    await page.reload();
+    assert.equal(await background(), light);
+  });
+
+  await step('shows a plan before and after', async () => {
+    await cluster.startNode('users', 'n7', '--zone z1 --throttle 20kB');
+    await cluster.run('plan make users join n7');
+    await open('Plans');
+    await page.getByRole('img', { name: 'Before, 6 nodes' }).waitFor();
+    await page.getByRole('img', { name: 'After, 7 nodes' }).waitFor();
+    await shows(card('Plan 1').getByRole('row'), /n7z10\.0%1[01]\.\d%/);
+  });
+
+  await step('follows a join', async () => {
+    await open('Overview');
+    await cluster.run('node join users n7 --detach --reason', MARKUP);
+    const current = card('Changes').locator('[aria-current]');
+    await shows(current, 'Copying');
+    await shows(row('n7'), 'copying');
+    await drawing.locator('.moving').waitFor();
+    await shows(stat('Rate'), /\d kB\/s/);
+    await shows(stat('Time left'), /\d/);
+    await cluster.kill('n7');
+    await shows(card('Changes'), /Waiting for.*n7/);
+    cluster.restart('n7', (command) => command.replace(' --throttle 20kB', ''));
+    await shows(current, 'Switched');
+    await shows(card('Changes'), /Waiting for.*soak/);
+    await cluster.run('node settle users');
+    await shows(card('Changes'), /join n7\s*done/);
+    await shows(row('n7'), 'active');
+    await drawing.locator('.moving').waitFor({ state: 'detached' });
+  });
+
+  await step('lists epochs and audit entries, with reasons as text', async () => {
+    await open('History');
+    await shows(page.getByRole('row').filter({ hasText: 'join node' }), `Reason: ${MARKUP}`);
+    await page.getByLabel('Show').selectOption('epochs');
+    await shows(page.getByRole('row'), /n7.*active/);
+  });
+
+  await step('shows adoption, with watcher names as text', async () => {
+    cluster.start('watch', 'watch users');
+    const watcher = laggingWatcher(cluster.endpoints[0], MARKUP);
+    await open('Clients');
+    await shows(card('Lagging watchers'), MARKUP).finally(() => watcher.destroy());
+    await shows(stat('Watcher adoption'), '100.0%');
+    await shows(stat('Node adoption'), '7 / 7');
+  });
+
+  await step('follows a node failure', async () => {
+    await open('Overview');
+    await cluster.run('ring liveness users --down-after 4s');
+    await cluster.kill('n2');
+    await shows(rows.first(), /n2.*down/);
+    await shows(stat('Nodes up'), '6 / 7');
+    await shows(card('Health').getByRole('listitem'), /n2.*annulus /);
+    await row('n2').getByRole('button').click();
+    await shows(drawing, 'owns 0 slots');
+  });
+
+  await step('pages, sorts and filters 1,000 nodes', async () => {
+    const body = await (await fetch(`${url}api/cluster`)).json();
+    const [ring] = body.data.rings;
+    ring.nodes = Array.from({ length: 1000 }, (_, n) => ({ ...ring.nodes[0], node: `n${n}`, weight: n, load: null }));
+    await page.route('**/api/cluster', (route) => route.fulfill({ json: body }));
+    await shows(card('Nodes'), '1–25 of 1,000');
+    await shows(stat('Keys, all replicas'), '–');
+    assert.equal(await drawing.locator('[data-node]').count(), 1000);
+    await card('Nodes').getByRole('button', { name: 'Next' }).press('Enter');
+    await shows(rows.first(), 'n25');
+    await card('Nodes').getByRole('button', { name: 'Weight' }).press('Enter');
+    await shows(rows.first(), 'n999');
+    await page.getByLabel('Filter nodes').fill('n77');
+    assert.equal(await rows.count(), 11);
+    await page.getByLabel('Filter nodes').clear();
+    await page.unrouteAll({ behavior: 'wait' });
+  });
+
+  await step('says that its data is stale without a quorum or without its server', async () => {
+    await Promise.all([cluster.kill('s1'), cluster.kill('s2')]);
+    await shows(page.getByRole('alert'), 'stale');
+    await shows(stat('Cluster'), 'Critical');
+    cluster.restart('s1');
+    await shows(page.getByLabel('Connection'), 'live');
+    await cluster.kill('ui');
+    await shows(page.getByRole('banner'), /stale.*Cannot reach annulus ui/);
+    assert.equal(await rows.count(), 7);
+  });
+});
