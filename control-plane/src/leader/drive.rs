@@ -281,7 +281,9 @@ impl Driver {
             let due = self.context.node.shared().read(|state, _| {
                 let ring = state.rings.get(&name)?;
                 pace.batches = ring.waves.len() as u32;
-                self.context.links.sample_migration(&name, ring, now_ms);
+                self.context
+                    .links
+                    .sample_migration(&name, ring, state.ring_time_ms, now_ms);
                 self.context.links.with_reports(&name, |reports| {
                     if rests {
                         // Links tell their nodes what follows from this look.

@@ -254,9 +254,17 @@ impl Links {
     }
 
     /// See [`Migration::sample`].
-    pub(super) fn sample_migration(&self, name: &RingName, ring: &RingState, now_ms: u64) {
+    pub(super) fn sample_migration(
+        &self,
+        name: &RingName,
+        ring: &RingState,
+        ring_time_ms: u64,
+        now_ms: u64,
+    ) {
         if let Some(links) = self.lock().rings.get_mut(name) {
-            links.migration.sample(ring, &links.reports, now_ms);
+            links
+                .migration
+                .sample(ring, &links.reports, ring_time_ms, now_ms);
         }
     }
 

@@ -32,7 +32,7 @@ struct Checkpoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Activity {
     pub(crate) bytes_per_second: u64,
-    /// Counts from this leader's election at the earliest.
+    /// Counts from this leader's election at the earliest. A soak or warm-up is not idle time.
     pub(crate) idle_ms: u64,
 }
 
@@ -45,11 +45,20 @@ impl Migration {
     }
 
     /// Scans the reported slots, at most once a second.
-    pub(super) fn sample(&mut self, ring: &RingState, reports: &Reports, now_ms: u64) {
+    pub(super) fn sample(
+        &mut self,
+        ring: &RingState,
+        reports: &Reports,
+        ring_time_ms: u64,
+        now_ms: u64,
+    ) {
         let Some(running) = &ring.transition else {
             *self = Self::default();
             return;
         };
+        if ring.waits_for_timer(ring_time_ms) {
+            self.progressed_ms = now_ms;
+        }
         if self
             .samples
             .back()

@@ -135,6 +135,16 @@ impl RingState {
             .collect()
     }
 
+    /// Whether the running transition's soak or warm-up has time left.
+    #[must_use]
+    pub fn waits_for_timer(&self, ring_time_ms: u64) -> bool {
+        self.transition.as_ref().is_some_and(|running| {
+            (running.step == annulus_ring::Step::Switched
+                && crate::decide::soak_left_ms(self, running, ring_time_ms) > 0)
+                || crate::rules::cache::warm_up_left_ms(self, running, ring_time_ms) > 0
+        })
+    }
+
     /// The members' service addresses.
     #[must_use]
     pub fn services(&self) -> annulus_ring::Services {
