@@ -9,6 +9,7 @@
 //! | `commands` | one module per command: its arguments, API call and view |
 //! | `daemons` | long-running commands and their configuration |
 //! | `dev` | the demo cluster, which runs the daemons as child processes |
+//! | `ui` | the web dashboard and its embedded assets |
 //! | `admin` | builds the `AdminClient` and turns its errors into failures |
 //! | `logging` | log filter, rate limit and non-blocking standard error |
 //! | `input`, `output` | shared flags and parsers; shared views and progress |
@@ -18,7 +19,7 @@
 /// Replaces the standard macro in this crate: that one panics when the reader has exited.
 macro_rules! eprintln {
     ($($arg:tt)+) => {
-        $crate::logging::stderr::write((format!($($arg)+) + "\n").into_bytes())
+        $crate::logging::message(tracing::Level::INFO, &format!($($arg)+))
     };
 }
 
@@ -31,6 +32,7 @@ pub mod exit;
 mod input;
 mod logging;
 mod output;
+mod ui;
 
 pub use commands::command;
 pub use daemons::relay;
@@ -64,7 +66,8 @@ fn run_command() -> ExitCode {
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.normalize(&matches);
     let daemon = is_daemon(&cli.command);
-    let runtime = match logging::start(daemon).and_then(|()| start_runtime()) {
+    let started = logging::start(daemon, cli.global.log_format);
+    let runtime = match started.and_then(|()| start_runtime()) {
         Ok(runtime) => runtime,
         Err(error) => {
             let next = "raise the limit on threads (`ulimit -u`)";
@@ -111,9 +114,10 @@ fn end(result: Result, ring: Option<&RingName>, output: args::Output) -> ExitCod
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let ring = ring.map_or("RING", RingName::as_str);
-            eprintln!("annulus: {}", hints::fill(&failure.to_string(), ring));
+            let text = hints::fill(&failure.to_string(), ring);
+            logging::message(tracing::Level::ERROR, &format!("annulus: {text}"));
             if output == args::Output::Json {
-                eprintln!("{}", failure.json(ring));
+                logging::stderr::write(format!("{}\n", failure.json(ring)).into_bytes());
             }
             failure.exit_code()
         }
@@ -128,6 +132,7 @@ fn is_daemon(command: &Command) -> bool {
             | Command::Kv(commands::kv::KvCommand::Serve(_))
             | Command::Redis(_)
             | Command::Agent(_)
+            | Command::Ui(_)
             | Command::Haproxy(daemons::haproxy::HaproxyCommand::Sync(_))
     )
 }

@@ -17,6 +17,7 @@ mod c51_dead_in_mid_copy;
 mod c52_words_without_data;
 mod c53_write_load;
 mod c55_sick_cluster;
+mod check;
 mod convert;
 mod daemons;
 mod examples;
@@ -28,6 +29,7 @@ mod input_files;
 mod killed_at_each_step;
 mod layouts;
 mod main_job;
+mod monitoring;
 mod outage;
 mod placement_rules;
 mod plan;
@@ -43,6 +45,7 @@ mod shipped;
 mod sidecar;
 mod tls_cli;
 mod told;
+mod ui;
 mod undo;
 
 /// The binary under test; cargo builds it for this package's tests.

@@ -5,6 +5,7 @@ pub mod audit;
 pub mod backup;
 pub mod cert;
 pub mod change;
+pub mod check;
 pub mod cluster;
 pub mod explain;
 pub mod follow;
@@ -29,6 +30,7 @@ use crate::{
     dev,
     exit::Result,
     input::Global,
+    ui,
 };
 
 const AFTER_HELP: &str = "\
@@ -101,6 +103,12 @@ pub enum Command {
     /// Show the leader, rings, nodes and running changes
     #[command(after_help = "Example:\n  annulus status users")]
     Status(status::StatusArgs),
+    /// Check cluster health and suggest a remedy for each finding
+    #[command(after_help = "Example:\n  annulus check --strict")]
+    Check(check::CheckArgs),
+    /// Serve a read-only web dashboard on loopback
+    #[command(after_help = "Example:\n  annulus ui --listen 127.0.0.1:7080")]
+    Ui(ui::UiArgs),
     /// Stream a ring's epochs and what changed in each
     #[command(after_help = "Example:\n  annulus watch users -o json")]
     Watch(watch::WatchArgs),
@@ -160,7 +168,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Inspect a cluster",
         &[
-            "status", "lookup", "watch", "watchers", "explain", "why-kept",
+            "status", "check", "ui", "lookup", "watch", "watchers", "explain", "why-kept",
         ],
     ),
     ("Secure a cluster", &["cert", "access", "audit"]),
@@ -205,6 +213,8 @@ pub async fn run(global: &Global, command: Command) -> Result {
         Command::Explain(command) => explain::run(global, command).await,
         Command::WhyKept(args) => why_kept::run(global, &args).await,
         Command::Status(args) => status::run(global, &args).await,
+        Command::Check(args) => check::run(global, &args).await,
+        Command::Ui(args) => ui::run(global, &args).await,
         Command::Watch(args) => watch::run(global, &args).await,
         Command::Watchers(args) => watchers::run(global, &args).await,
         Command::Relay(args) => relay::run(global, args).await,

@@ -55,7 +55,7 @@ enum Task {
         #[arg(required = true)]
         files: Vec<String>,
     },
-    /// Regenerate the scenario tables and the CLI reference
+    /// Regenerate the scenario tables and the CLI and metrics references
     Golden,
     /// Regenerate the language-neutral test vectors
     Vectors,
@@ -250,8 +250,9 @@ fn golden() -> Result<()> {
         .env("INSTA_UPDATE", "always")
         .run()
     })?;
-    step("CLI reference", || {
+    step("CLI and metrics references", || {
         Cargo::new(["test", "--workspace", "--test", "it", "the_cli_reference"])
+            .args(["--", "--include-ignored", "monitoring::reference"])
             .env("UPDATE_GOLDEN", "1")
             .run()
     })?;
