@@ -1,6 +1,9 @@
 //! `annulus generate`: shell completions and man pages, derived from the command definitions.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use clap::Subcommand;
 use clap_complete::Shell;
@@ -36,13 +39,26 @@ pub fn run(command: &GenerateCommand) -> Result {
             clap_complete::generate(*shell, &mut super::command(), "annulus", &mut script);
             write_all(&script)
         }
-        GenerateCommand::Man { dir } => fs::create_dir_all(dir)
-            .and_then(|()| clap_mangen::generate_to(super::command(), dir))
-            .map_err(|error| {
-                Failure::failed(
-                    format!("cannot write man pages to {}: {error}", dir.display()),
-                    "name a writable directory",
-                )
-            }),
+        GenerateCommand::Man { dir } => write_man_pages(dir).map_err(|error| {
+            Failure::failed(
+                format!("cannot write man pages to {}: {error}", dir.display()),
+                "name a writable directory",
+            )
+        }),
     }
+}
+
+fn write_man_pages(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    let mut root = super::command().disable_help_subcommand(true);
+    root.build();
+    let mut pending = vec![&root];
+    while let Some(command) = pending.pop() {
+        // The default footer names the subcommand instead of the program.
+        clap_mangen::Man::new(command.clone())
+            .source(concat!("annulus ", env!("CARGO_PKG_VERSION")))
+            .generate_to(dir)?;
+        pending.extend(command.get_subcommands().filter(|sub| !sub.is_hide_set()));
+    }
+    Ok(())
 }

@@ -116,10 +116,10 @@ fn source(path: &str) -> PathBuf {
         .join(path)
 }
 
-/// Copies files and directories of the repository's directory `from` into `to`.
+/// Copies files and directories of the repository's directory `from` into `to`, with their paths.
 fn copy(from: &str, names: &[&str], to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
-    let cp = tool("cp").arg("-R").dir(&source(from));
+    let cp = tool("cp").args(["-R", "--parents"]).dir(&source(from));
     names
         .iter()
         .fold(cp, |cp, name| cp.arg(name))

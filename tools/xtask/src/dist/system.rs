@@ -11,6 +11,20 @@ use anyhow::{Context, Result};
 use super::{LICENSES, VERSION, copy, source, tool};
 use crate::run::Cargo;
 
+/// The manual, with the pages and deployment files that it links to.
+const MANUAL: &[&str] = &[
+    "README.md",
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "docs",
+    "deploy",
+    "clients/node/README.md",
+    "clients/python/README.md",
+    "proto/vectors/README.md",
+];
+
 pub fn tarball(binary: &Path, stage: &Path, out: &Path) -> Result<()> {
     let name = format!("annulus-{VERSION}-{ARCH}-{OS}");
     let dir = stage.join(&name);
@@ -102,11 +116,7 @@ fn install(binary: &Path, dir: &Path, prefix: &str, zsh_dir: &str) -> Result<()>
     }
 
     let doc = dir.join("share/doc/annulus");
-    copy(
-        ".",
-        &["README.md", "CHANGELOG.md", "SECURITY.md", "docs"],
-        &doc,
-    )?;
+    copy(".", MANUAL, &doc)?;
     copy(".", &LICENSES, &doc)?;
     copy(
         "deploy",
