@@ -113,8 +113,9 @@ async fn load_a_frozen_watcher_and_a_stuck_change_are_shown() {
     assert_eq!(list["skew"]["keys"]["max_over_mean"], 1.0);
 
     cluster.add_nodes("r", &[("n4", "z1")]).await;
-    let args = ["watch", "r", "--endpoints", &cluster.endpoints[2]].map(str::to_owned);
+    let args = ["relay", "--ring=r", "--listen=127.0.0.1:0"].map(str::to_owned);
     let mut watcher = Process::new("watcher", cluster.binary(), cluster.dir(), args.into());
+    watcher.set_option("--endpoints", &cluster.endpoints[2]);
     watcher.start();
     shows(&cluster, "check --strict", 0, &["1 of 1 at the newest"]).await;
     watcher.pause();
@@ -138,6 +139,13 @@ async fn load_a_frozen_watcher_and_a_stuck_change_are_shown() {
     let _ = run(&cluster, "ring pause r --reason test").await.done();
     shows(&cluster, check, 0, &["`annulus ring resume r`"]).await;
     watcher.kill().await;
+}
+
+#[tokio::test]
+async fn an_uninitialized_server_is_a_finding() {
+    let mut cluster = Cluster::set_up(crate::BINARY, 1, Setup::default());
+    cluster.start_servers();
+    shows(&cluster, "check --timeout 1s", 1, &["not_initialized"]).await;
 }
 
 #[tokio::test]

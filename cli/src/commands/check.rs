@@ -77,7 +77,7 @@ pub async fn examine(global: &Global, admin: &AdminClient, options: &Options) ->
     let own = global.tls.load(None)?;
     let (mut cluster, outage) = match admin.cluster_status(Read::Linearizable).await {
         Ok(status) => (ClusterView::from(status), None),
-        Err(error @ (AdminError::Unavailable { .. } | AdminError::Unknown { .. })) => {
+        Err(error) if quorum::is_outage(&error) => {
             let survey = survey::survey(global).await;
             let outage = quorum::outage(&survey, &error);
             (survey.stale.unwrap_or_default(), Some(outage))

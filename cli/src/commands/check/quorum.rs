@@ -15,6 +15,15 @@ const NAME: &str = "quorum";
 const MAX_LAG_ENTRIES: u64 = 1_000;
 const MAX_HEARTBEAT_AGE_MS: u64 = 10_000;
 
+/// Whether `error` describes the servers' state rather than a fault of the caller.
+pub fn is_outage(error: &AdminError) -> bool {
+    match error {
+        AdminError::Unavailable { .. } | AdminError::Unknown { .. } => true,
+        AdminError::Refused { name, .. } => name == "NotInitialised",
+        _ => false,
+    }
+}
+
 /// The result when no leader answered.
 pub fn outage(survey: &Survey, error: &AdminError) -> Check {
     let code = match &survey.stale {

@@ -70,7 +70,7 @@ function details(view, ring, change) {
   if (!resource.data) return [placeholder(resource)];
   const { behind, waiting_for: reasons } = resource.data;
   return [
-    behind.length > 0 && note(`Queued behind #${behind.join(', #')}`),
+    reasons.length === 0 && behind.length > 0 && note(`Queued behind #${behind.join(', #')}`),
     blockers(view, `blockers${change.id}`, reasons),
   ];
 }

@@ -5,15 +5,26 @@
 import { read, ringPath } from './api.js';
 import { badge, bar, button, card, h, note, placeholder, stat, warning } from './dom.js';
 import { bytes, compareNames, count, duration, percent, plural, time } from './format.js';
-import { figure, nodeBands } from './ring.js';
+import { figure, legendItem, MOVING, nodeBands } from './ring.js';
 import { table } from './table.js';
 
 /** @typedef {'before' | 'after'} Side */
 
+/** @param {PlanNode} node */
+function plannedState({ before, after }) {
+  if (before.ranges === 0) return 'joining';
+  return after.ranges === 0 ? 'draining' : '';
+}
+
 /** @type {(view: URLSearchParams, nodes: PlanNode[], side: Side, title: string) => Element} */
 function drawing(view, nodes, side, title) {
   const selected = nodes.find(({ node }) => node === view.get('node'));
-  const shares = nodes.map((node) => ({ node: node.node, zone: node.zone, size: node[side].ranges }));
+  const shares = nodes.map((node) => ({
+    node: node.node,
+    zone: node.zone,
+    size: node[side].ranges,
+    state: plannedState(node),
+  }));
   const caption = selected
     ? [selected.node, `${percent(selected[side].share_ppm / 1e6)} of replicas`]
     : [plural(shares.filter(({ size }) => size > 0).length, 'node')];
@@ -66,6 +77,7 @@ function comparison(view, outlook) {
       drawing(view, outlook.nodes, 'before', 'Before'),
       drawing(view, outlook.nodes, 'after', 'After'),
     ),
+    h('ul', { class: 'row legend muted' }, legendItem(MOVING, 'Gains its first replicas, or loses all of them')),
     nodeTable(view, outlook.nodes),
   ];
 }

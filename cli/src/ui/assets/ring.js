@@ -17,7 +17,9 @@ const BANDS = { zones: [229, 234], nodes: [176, 225], slots: [136, 162], moving:
 const RESOLUTION = 1024;
 /** Red and amber are reserved for node states. */
 const HUES = [255, 180, 305, 140, 220, 340, 280, 115];
-const [MOVING, DOWN, UNSTABLE] = ['#f2a01d', '#f0525c', '#98a2b3'];
+export const MOVING = '#f2a01d';
+const DOWN = '#f0525c';
+const UNSTABLE = '#98a2b3';
 /** @type {Record<string, string | undefined>} */
 const STATE_COLORS = {
   joining: MOVING,
@@ -54,12 +56,15 @@ function arcLabel(text, from, to, radius, kind) {
   const [middle, room, width] = [(from + to) / 2, (to - from) * 2 * Math.PI * radius, text.length * 8];
   let tilt = middle > 0.25 && middle < 0.75 ? 180 : 0;
   if (width > Math.min(room - 6, 170)) {
-    if (kind !== 'label' || room < 15 || width > 48) return false;
+    if (kind !== 'label' || room < 9 || width > 48) return false;
     tilt = middle > 0.5 ? 90 : -90;
   }
   return svg(
     'text',
-    { class: kind, transform: `translate(${point(middle, radius)}) rotate(${middle * 360 + tilt})` },
+    {
+      class: room < 15 ? `${kind} small` : kind,
+      transform: `translate(${point(middle, radius)}) rotate(${middle * 360 + tilt})`,
+    },
     text,
   );
 }
@@ -182,7 +187,7 @@ export function figure(lines, layers, attributes) {
 }
 
 /** @type {(fill: string, text: string) => Element} */
-const legendItem = (fill, text) =>
+export const legendItem = (fill, text) =>
   h(
     'li',
     {},
