@@ -134,6 +134,22 @@ impl Failure {
         Self::new(Kind::Unknown, message, next)
     }
 
+    /// Corrects a failure that followed `count` successful mutations. [`UNAVAILABLE`] tells a
+    /// script that nothing was changed, which then holds only for the last call.
+    pub(crate) fn after_mutations(self, count: u64) -> Self {
+        if count == 0 || self.kind != Kind::Unavailable {
+            return self;
+        }
+        let cause = self
+            .message
+            .replace("; nothing was changed", "")
+            .replace(", try again", "");
+        Self::unknown(
+            format!("the control plane accepted a request, but a later step failed: {cause}"),
+            format!("check `annulus audit` before you retry; {}", self.next),
+        )
+    }
+
     /// What kind of failure it is.
     #[must_use]
     pub fn kind(&self) -> Kind {
@@ -191,6 +207,17 @@ mod tests {
             [1, 2, 3, 4, 5, 6],
             "these numbers are documented; scripts rely on them"
         );
+    }
+
+    #[test]
+    fn an_outage_after_a_mutation_does_not_claim_that_nothing_changed() {
+        let outage = Failure::unavailable("no leader; nothing was changed, try again", "wait");
+        assert_eq!(outage.clone().after_mutations(0).kind(), Kind::Unavailable);
+        let late = outage.after_mutations(1);
+        assert_eq!(late.kind(), Kind::Unknown);
+        assert!(late.message.ends_with("failed: no leader"), "{late}");
+        let refusal = Failure::refused("no such plan", "");
+        assert_eq!(refusal.after_mutations(1).kind(), Kind::Refused);
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub use commands::command;
 pub use daemons::relay;
 pub use output::views;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, sync::atomic::Ordering};
 
 use annulus_ring::RingName;
 use clap::{ArgMatches, FromArgMatches};
@@ -84,7 +84,8 @@ fn run_command() -> ExitCode {
         .or_else(|failure| {
             runtime.block_on(commands::repeat::resolve(&cli.global, &matches, failure))
         })
-        .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)));
+        .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)))
+        .map_err(|failure| failure.after_mutations(cli.global.mutations.load(Ordering::Relaxed)));
     // A blocking read of standard input may still be waiting: it must not hold up the end.
     runtime.shutdown_background();
     end(result, ring_of(&matches), cli.global.output)

@@ -17,7 +17,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -151,6 +151,7 @@ pub struct AdminClient {
     channels: Arc<Mutex<BTreeMap<Endpoint, Channel>>>,
     chance: Arc<Chance>,
     reason: Option<Arc<str>>,
+    mutations: Arc<AtomicU64>,
 }
 
 impl AdminClient {
@@ -176,6 +177,7 @@ impl AdminClient {
             endpoints,
             channels: Arc::default(),
             reason: None,
+            mutations: Arc::default(),
             chance,
         })
     }
@@ -184,6 +186,14 @@ impl AdminClient {
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.config.deadline = deadline;
+        self
+    }
+
+    /// The same client, adding one to `counter` for each mutation that succeeds. A procedure of
+    /// several calls can then tell whether it changed anything before it failed.
+    #[must_use]
+    pub fn with_mutation_counter(mut self, counter: Arc<AtomicU64>) -> Self {
+        self.mutations = counter;
         self
     }
 

@@ -49,7 +49,8 @@ impl Global {
             ..defaults
         };
         let client = AdminClient::start(config)
-            .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?;
+            .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?
+            .with_mutation_counter(Arc::clone(&self.mutations));
         Ok(match &self.reason {
             Some(reason) => client.with_reason(reason),
             None => client,

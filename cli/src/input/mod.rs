@@ -5,7 +5,10 @@ pub mod slots;
 pub mod tls;
 pub mod values;
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use clap::{ArgMatches, Args, parser::ValueSource};
 
@@ -31,6 +34,9 @@ pub struct Global {
     /// Whether the flag or the environment set `endpoints`, which then override a file.
     #[arg(skip)]
     pub endpoints_given: bool,
+    /// Counts the successful mutations of every admin client made from these options.
+    #[arg(skip)]
+    pub(crate) mutations: Arc<AtomicU64>,
     /// Output format
     #[arg(
         short,

@@ -3,6 +3,7 @@
 use std::{
     any::Any,
     collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -131,6 +132,9 @@ impl AdminClient {
                 .boxed()
         };
         let (endpoint, response) = self.ask_any(manner, &call).await?;
+        if manner != Manner::Read {
+            self.mutations.fetch_add(1, Ordering::Relaxed);
+        }
         Ok((
             endpoint,
             *response.downcast().expect("the call above boxed an A"),

@@ -661,6 +661,21 @@ async fn a_mutation_that_stays_open_is_unknown_even_if_the_last_server_was_down(
 }
 
 #[tokio::test]
+async fn only_successful_mutations_are_counted() {
+    let (_admin, address, _server) = Admin::start(|call| match call {
+        0 => Err(Status::invalid_argument("bad weight")),
+        1 => Err(Status::unavailable("no leader yet")),
+        _ => done(call),
+    })
+    .await;
+    let counter = Arc::default();
+    let client = client(&[&address], 0).with_mutation_counter(Arc::clone(&counter));
+    client.join_node(join()).await.unwrap_err();
+    client.join_node(join()).await.unwrap();
+    assert_eq!(counter.load(std::sync::atomic::Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
 async fn a_refusal_is_final_and_keeps_its_name() {
     let (admin, address, _server) = Admin::start(|_| {
         let cause = v1::Refused {
