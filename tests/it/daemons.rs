@@ -96,9 +96,13 @@ async fn probes(grpc: &str, http: &str, ready: bool) {
 }
 
 pub fn get(address: &str, path: &str) -> std::io::Result<String> {
+    get_as(address, path, "*/*")
+}
+
+pub fn get_as(address: &str, path: &str, accept: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(SOON))?;
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
+    write!(stream, "GET {path} HTTP/1.0\r\nAccept: {accept}\r\n\r\n")?;
     let mut page = String::new();
     stream.read_to_string(&mut page)?;
     Ok(page)

@@ -34,7 +34,8 @@ fn captures(pattern: &str, text: &str) -> BTreeSet<String> {
 }
 
 fn get(address: &str, path: &str) -> Result<String, String> {
-    let response = crate::daemons::get(address, path).map_err(|error| error.to_string())?;
+    let response = crate::daemons::get_as(address, path, "text/plain, application/json")
+        .map_err(|error| error.to_string())?;
     match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),
         _ => Err(response),

@@ -7,14 +7,17 @@ use axum::http::{HeaderMap, header::ACCEPT};
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The content type and body for a request. OpenMetrics is sent only to clients that ask for it.
+/// The content type and body for a request. OpenMetrics is the default, which released programs
+/// rely on.
 pub(crate) fn negotiate(request: &HeaderMap, open_metrics: String) -> (&'static str, String) {
-    let accepted = request.get_all(ACCEPT).iter();
-    let mut accepted = accepted.filter_map(|value| value.to_str().ok());
-    if accepted.any(|value| value.contains("application/openmetrics-text")) {
-        (OPEN_METRICS, open_metrics)
-    } else {
+    let accepts = |format: &str| {
+        let mut values = request.get_all(ACCEPT).iter();
+        values.any(|value| value.to_str().is_ok_and(|value| value.contains(format)))
+    };
+    if accepts("text/plain") && !accepts("application/openmetrics-text") && !accepts("*/*") {
         (PROMETHEUS, to_prometheus(&open_metrics))
+    } else {
+        (OPEN_METRICS, open_metrics)
     }
 }
 
@@ -55,7 +58,8 @@ mod tests {
             let request = HeaderMap::from_iter([(ACCEPT, accept.parse().unwrap())]);
             negotiate(&request, page("calls"))
         };
-        assert_eq!(get("*/*"), (PROMETHEUS, page("calls_total")));
+        assert_eq!(get("*/*"), (OPEN_METRICS, page("calls")));
+        assert_eq!(get("text/plain"), (PROMETHEUS, page("calls_total")));
         assert_eq!(
             get("application/openmetrics-text;version=1.0.0,text/plain;q=0.5"),
             (OPEN_METRICS, page("calls"))

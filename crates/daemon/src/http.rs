@@ -18,7 +18,7 @@ use crate::{
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the probes and the OpenMetrics text from `metrics` until the daemon stops. Clients that
-/// do not ask for OpenMetrics get the same samples in the Prometheus text format.
+/// accept only `text/plain` get the same samples in the Prometheus text format.
 pub fn serve(
     listener: TcpListener,
     health: &Health,
