@@ -24,7 +24,9 @@ fn spawn(cluster: &Cluster, identity: Option<&str>) -> Process {
         &name,
         cluster.binary(),
         cluster.dir(),
-        vec!["ui".to_owned()],
+        ["ui", "--no-probe", "--stuck-after=1h", "--lag-after=1h"]
+            .map(str::to_owned)
+            .into(),
     );
     process.set_option("--listen", "127.0.0.1:0");
     process.set_option("--endpoints", &cluster.endpoints.join(","));
@@ -222,7 +224,10 @@ async fn data_is_marked_stale_during_an_outage() {
     let stale = |why| move |data: &Value, error: &str| data.is_object() && error.contains(why);
     ui.wait("cluster", stale("no quorum")).await;
     ui.wait("rings/users/layout", stale("no quorum")).await;
-    assert_eq!(ui.get("check").await["status"], "critical");
+    let report = ui.get("check").await;
+    assert_eq!(report["status"], "critical");
+    // Without a leader, --no-probe leaves the reachability check nothing to do.
+    assert_eq!(report["checks"][3]["status"], "skipped");
 
     cluster.servers[2].kill().await;
     ui.wait("cluster", stale("no server is reachable")).await;

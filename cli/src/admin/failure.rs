@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use annulus_client::AdminError;
 
+use super::survey::met;
 use crate::exit::{Failure, Kind};
 
 /// The next step after a malformed response.
@@ -38,7 +39,7 @@ impl From<AdminError> for Failure {
             _ => return Self::failed(error, REPORT_BUG),
         };
         // `survey::diagnose` adds the cause and the next step before the failure is printed.
-        let mut failure = Self::new(kind, &error, "");
+        let mut failure = Self::new(kind, met(&error), "");
         failure.unanswered = Some(Arc::new(error));
         failure
     }

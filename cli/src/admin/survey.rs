@@ -180,7 +180,7 @@ impl Survey {
 }
 
 /// What each server met, without the kind of error, which is said already.
-fn met(error: &AdminError) -> String {
+pub(super) fn met(error: &AdminError) -> String {
     match error {
         AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
             let each = tried
@@ -188,7 +188,10 @@ fn met(error: &AdminError) -> String {
                 .map(|(endpoint, why)| format!("{endpoint}: {why}"));
             each.collect::<Vec<_>>().join("; ")
         }
-        error => error.to_string(),
+        error => error
+            .to_string()
+            .trim_start_matches("unavailable: ")
+            .to_owned(),
     }
 }
 
@@ -324,5 +327,14 @@ mod tests {
             text.contains("no server is reachable") && text.contains("--endpoints"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn an_undiagnosed_failure_names_its_kind_once() {
+        let endpoint: Endpoint = server(1).endpoint.parse().expect("an endpoint");
+        for tried in [vec![], vec![(endpoint, "timed out".to_owned())]] {
+            let text = Failure::from(AdminError::Unavailable { tried }).to_string();
+            assert_eq!(text.matches("unavailable").count(), 1, "{text}");
+        }
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     input::{Global, values::parse_duration},
     output::{
         render,
-        views::{ClusterView, RingView},
+        views::{ClusterView, NodeView, RingView},
     },
 };
 
@@ -33,7 +33,9 @@ const LAG_AFTER: Duration = Duration::from_secs(30);
 /// `annulus check`.
 #[derive(Clone, Debug, Args)]
 pub struct CheckArgs {
-    /// What to check.
+    /// Check only this ring and the servers [default: all rings]
+    pub ring: Option<RingName>,
+    /// How to check.
     #[command(flatten)]
     pub options: Options,
     /// Exit with code 1 on warnings as well as on critical findings
@@ -41,11 +43,9 @@ pub struct CheckArgs {
     pub strict: bool,
 }
 
-/// The scope and thresholds of the checks.
+/// The settings that `check` and `ui` share.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Options {
-    /// Check only this ring and the servers [default: all rings]
-    pub ring: Option<RingName>,
     /// Report a change that has not advanced for this long [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub stuck_after: Option<Duration>,
@@ -59,7 +59,7 @@ pub struct Options {
 
 /// Runs `annulus check`.
 pub async fn run(global: &Global, args: &CheckArgs) -> Result {
-    let report = examine(global, &global.admin()?, &args.options).await?;
+    let report = examine(global, &global.admin()?, args.ring.as_ref(), &args.options).await?;
     render::print(global.output, &report)?;
     let problem = match report.status {
         Status::Critical => "the cluster has critical findings",
@@ -73,7 +73,12 @@ pub async fn run(global: &Global, args: &CheckArgs) -> Result {
 ///
 /// # Errors
 /// The credentials are unusable or denied, or the ring is unknown. An outage is a finding.
-pub async fn examine(global: &Global, admin: &AdminClient, options: &Options) -> Result<Report> {
+pub async fn examine(
+    global: &Global,
+    admin: &AdminClient,
+    only: Option<&RingName>,
+    options: &Options,
+) -> Result<Report> {
     let own = global.tls.load(None)?;
     let (mut cluster, outage) = match admin.cluster_status(Read::Linearizable).await {
         Ok(status) => (ClusterView::from(status), None),
@@ -84,7 +89,7 @@ pub async fn examine(global: &Global, admin: &AdminClient, options: &Options) ->
         }
         Err(error) => return Err(error.into()),
     };
-    if let Some(ring) = &options.ring {
+    if let Some(ring) = only {
         cluster.rings.retain(|view| view.ring == ring.as_str());
         cluster.unknown_rings.retain(|name| name == ring.as_str());
         if outage.is_none() && cluster.rings.is_empty() && cluster.unknown_rings.is_empty() {
@@ -121,7 +126,7 @@ pub async fn examine(global: &Global, admin: &AdminClient, options: &Options) ->
     );
     Ok(Report::new([
         quorum::check(&cluster),
-        versions::check(upgrade, options.ring.as_ref()),
+        versions::check(upgrade, only),
         certificates,
         reachability,
         replication::check(&cluster),
@@ -137,6 +142,11 @@ fn current_rings(cluster: &ClusterView) -> Vec<&RingView> {
         .iter()
         .filter(|ring| ring.recovery.is_none())
         .collect()
+}
+
+/// Whether a member counts as up only because each election restarts failure detection.
+fn is_presumed_up(node: &NodeView) -> bool {
+    node.word.as_deref() == Some("up") && node.heard_ms_ago.is_none() && node.state != "removed"
 }
 
 /// The leader's notes on a ring, split after their first word, which is a node or a count.
@@ -165,4 +175,49 @@ async fn epoch_age(
         .await?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     Ok(now.saturating_sub(Duration::from_millis(snapshot.created_at_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_leader_without_heartbeats_does_not_pass_as_healthy() {
+        let node = NodeView {
+            member: true,
+            replica_ranges: 1,
+            word: Some("up".to_owned()),
+            linked: Some(false),
+            ..NodeView::default()
+        };
+        let mut cluster = quorum::tests::voters(3);
+        cluster.freshness.linearizable = true;
+        cluster.rings.push(RingView {
+            founded: true,
+            unavailable_ranges: Some(0),
+            nodes: vec![node],
+            ..RingView::default()
+        });
+        let codes = async |cluster: &ClusterView| {
+            [
+                quorum::check(cluster).codes(),
+                reachability::check(cluster, false).await.codes(),
+                replication::check(cluster).codes(),
+            ]
+            .concat()
+        };
+        assert_eq!(
+            codes(&cluster).await,
+            ["leader_new", "node_no_heartbeat", "incomplete"]
+        );
+        assert!(
+            replication::check(&cluster)
+                .summary
+                .contains("unavailable: unknown")
+        );
+        cluster.rings[0].nodes[0].heard_ms_ago = Some(5.into());
+        assert_eq!(codes(&cluster).await, ["incomplete"]);
+        cluster.rings[0].nodes[0].linked = Some(true);
+        assert!(codes(&cluster).await.is_empty());
+    }
 }

@@ -14,6 +14,7 @@ use super::{
 pub const COLUMNS: [&str; 3] = ["KEYS", "BYTES", "REQ/S"];
 /// Hot slots shown for a whole ring.
 const HOTTEST: usize = 3;
+const SLOTS_PER_LINE: usize = 4;
 
 /// What a node reports about its load. An absent value is unknown.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -127,21 +128,43 @@ pub fn write_summary(
         .collect();
     if !totals.is_empty() {
         let (totals, count) = (totals.join(", "), loads().count());
+        let all = nodes
+            .iter()
+            .filter(|node| node.load.is_some() || node.replica_ranges > 0)
+            .count();
         writeln!(
             out,
-            "{indent}load        {totals} on {count} node(s), counting every replica"
+            "{indent}load        {totals} on {count} of {all} nodes, counting every replica"
         )?;
     }
     let mut label = "skew";
-    for (name, skew) in [
-        ("keys", &skew.keys),
-        ("bytes", &skew.bytes),
-        ("requests", &skew.requests),
+    let active = || {
+        nodes
+            .iter()
+            .filter(|node| node.state == "active" && node.weight > 0)
+    };
+    let reporting = |known: fn(&LoadView) -> bool| {
+        active()
+            .filter(|node| node.load.as_ref().is_some_and(known))
+            .count()
+    };
+    for (name, skew, count) in [
+        ("keys", &skew.keys, reporting(|load| load.keys.is_some())),
+        ("bytes", &skew.bytes, reporting(|load| load.bytes.is_some())),
+        (
+            "requests",
+            &skew.requests,
+            reporting(|load| load.requests_per_second.is_some()),
+        ),
     ] {
         let Some(skew) = skew else { continue };
+        let coverage = match active().count() {
+            all if count < all => format!("  (on {count} of {all} nodes)"),
+            _ => String::new(),
+        };
         writeln!(
             out,
-            "{indent}{label:<12}{name:<9} max/mean {:.2}  CV {:.2}  highest {}",
+            "{indent}{label:<12}{name:<9} max/mean {:.2}  CV {:.2}  highest {}{coverage}",
             skew.max_over_mean, skew.cv, skew.max_node
         )?;
         label = "";
@@ -161,16 +184,21 @@ pub fn write_hottest(
         let ranges = node.load.iter().flat_map(|load| &load.hot_ranges);
         slots.extend(ranges.map(|hot| (hot.requests_per_second, hot.slot, &node.node)));
     }
-    if slots.is_empty() {
-        return Ok(());
-    }
     slots.sort_by(|a, b| b.0.total_cmp(&a.0));
     let shown: Vec<String> = slots
         .into_iter()
         .take(limit)
-        .map(|(requests, slot, node)| format!("slot {slot} on {node} {}/s", rate(requests)))
+        .map(|(requests, slot, node)| match nodes {
+            [_] => format!("slot {slot} {}/s", rate(requests)),
+            _ => format!("slot {slot} on {node} {}/s", rate(requests)),
+        })
         .collect();
-    writeln!(out, "{indent}hottest     {}", shown.join(", "))
+    let mut label = "hottest";
+    for line in shown.chunks(SLOTS_PER_LINE) {
+        writeln!(out, "{indent}{label:<12}{}", line.join(", "))?;
+        label = "";
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -195,8 +223,53 @@ mod tests {
         write_summary(&mut out, "", &nodes, &RingSkewView::default()).expect("memory");
         assert_eq!(
             String::from_utf8_lossy(&out),
-            "load        1,203 requests/s on 2 node(s), counting every replica\n\
+            "load        1,203 requests/s on 2 of 2 nodes, counting every replica\n\
              hottest     slot 2 on b 1,200/s, slot 1 on a 2.5/s\n"
+        );
+    }
+
+    #[test]
+    fn partial_figures_say_how_many_nodes_reported() {
+        let node = NodeView {
+            state: "active".to_owned(),
+            weight: 1,
+            replica_ranges: 1,
+            ..NodeView::default()
+        };
+        let mut nodes = vec![node; 4];
+        nodes[0].load = Some(LoadView {
+            keys: Some(Wide(7)),
+            ..LoadView::default()
+        });
+        let skew = RingSkewView {
+            keys: Some(v1::Skew::default().into()),
+            ..RingSkewView::default()
+        };
+        let mut out = Vec::new();
+        write_summary(&mut out, "", &nodes, &skew).expect("memory");
+        let text = String::from_utf8_lossy(&out);
+        assert_eq!(text.matches("on 1 of 4 nodes").count(), 2, "{text}");
+    }
+
+    #[test]
+    fn one_nodes_hot_slots_wrap_and_omit_its_name() {
+        let hot = (0..5).map(|slot| HotRangeView {
+            slot,
+            requests_per_second: 1.0,
+        });
+        let node = NodeView {
+            load: Some(LoadView {
+                hot_ranges: hot.collect(),
+                ..LoadView::default()
+            }),
+            ..NodeView::default()
+        };
+        let mut out = Vec::new();
+        write_hottest(&mut out, "", &[node], 8).expect("memory");
+        let text = String::from_utf8_lossy(&out);
+        assert!(
+            text.ends_with(", slot 3 1.0/s\n            slot 4 1.0/s\n"),
+            "{text}"
         );
     }
 }

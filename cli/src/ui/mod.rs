@@ -23,6 +23,7 @@ use tokio::{net::TcpListener, task::JoinHandle};
 
 use self::source::Source;
 use crate::{
+    commands::check,
     daemons::closing::Closing,
     exit::{Failure, Result},
     input::Global,
@@ -35,6 +36,8 @@ pub struct UiArgs {
     /// Loopback address to listen on; port 0 picks a free port
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7080", value_parser = parse_listen)]
     listen: SocketAddr,
+    #[command(flatten)]
+    checks: check::Options,
     /// Exit when standard input closes
     #[arg(long, hide = true)]
     until_stdin_closes: bool,
@@ -61,7 +64,7 @@ fn parse_listen(text: &str) -> Result<SocketAddr, &'static str> {
 /// Runs `annulus ui`.
 pub async fn run(global: &Global, args: &UiArgs) -> Result {
     let mut closing = Closing::listen()?;
-    let dashboard = Dashboard::start(global, args.listen).await?;
+    let dashboard = Dashboard::start(global, args.listen, args.checks.clone()).await?;
     render::print(global.output, &dashboard)?;
     let endpoints = global.endpoints.join(",");
     tracing::info!(endpoints, "serving the dashboard until Ctrl-C");
@@ -80,8 +83,12 @@ pub struct Dashboard {
 
 impl Dashboard {
     /// Starts serving. The cluster need not be reachable.
-    pub async fn start(global: &Global, listen: SocketAddr) -> Result<Self> {
-        let source = Source::new(global)?;
+    pub async fn start(
+        global: &Global,
+        listen: SocketAddr,
+        checks: check::Options,
+    ) -> Result<Self> {
+        let source = Source::new(global, checks)?;
         let listener = TcpListener::bind(listen).await.map_err(|error| {
             Failure::usage(
                 format!("cannot listen on {listen}: {error}"),

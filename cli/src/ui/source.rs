@@ -40,6 +40,7 @@ const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
 pub struct Source {
     global: Global,
     admin: AdminClient,
+    checks: check::Options,
     audit_access: Result,
     /// Why and when the latest cluster query found the leader unavailable.
     outage: Mutex<Option<(Failure, Instant)>>,
@@ -47,7 +48,7 @@ pub struct Source {
 
 impl Source {
     /// Fails if the credentials are unusable or may not read status.
-    pub fn new(global: &Global) -> Result<Self> {
+    pub fn new(global: &Global, checks: check::Options) -> Result<Self> {
         let role = global.tls.load(None)?.map(|tls| tls.identity().role());
         // Polling a forbidden RPC would fill the servers' logs with denials.
         let access = |rpc, what, needed| match role.zip(policy::lookup(rpc)) {
@@ -65,6 +66,7 @@ impl Source {
         Ok(Self {
             global: global.clone(),
             admin: global.admin()?,
+            checks,
             audit_access: access("/annulus.v1.Admin/ListAudit", "the audit trail", "operator"),
             outage: Mutex::default(),
         })
@@ -116,7 +118,7 @@ impl Source {
         match query {
             Query::Cluster => self.cluster(read).await,
             Query::Check => {
-                encode(check::examine(&self.global, &self.admin, &check::Options::default()).await?)
+                encode(check::examine(&self.global, &self.admin, None, &self.checks).await?)
             }
             Query::Ring(ring, query) => self.ring(ring, query, read, previous).await,
         }

@@ -2,9 +2,12 @@
 
 use annulus_client::AdminError;
 
-use super::report::{
-    Check,
-    Status::{Critical, Warning},
+use super::{
+    current_rings, is_presumed_up,
+    report::{
+        Check,
+        Status::{Critical, Warning},
+    },
 };
 use crate::{
     admin::survey::Survey,
@@ -14,6 +17,7 @@ use crate::{
 const NAME: &str = "quorum";
 const MAX_LAG_ENTRIES: u64 = 1_000;
 const MAX_HEARTBEAT_AGE_MS: u64 = 10_000;
+const RECENT_CONTACT_MS: u64 = 3_000;
 
 /// Whether `error` describes the servers' state rather than a fault of the caller.
 pub fn is_outage(error: &AdminError) -> bool {
@@ -47,7 +51,8 @@ pub fn check(cluster: &ClusterView) -> Check {
     let mut healthy = 0;
     for server in &cluster.servers {
         let name = format!("server {} at {}", server.id, server.endpoint);
-        match &server.trouble {
+        let trouble = server.trouble.as_deref();
+        match trouble.map(|text| text.trim_end_matches("; start it")) {
             Some(trouble) if server.diverged => check.add(
                 Critical,
                 "server_diverged",
@@ -55,6 +60,16 @@ pub fn check(cluster: &ClusterView) -> Check {
                 format!("{name} {trouble}"),
                 "run `annulus cluster verify`, then see `annulus cluster replace --help`",
             ),
+            Some(trouble) if is_slow(server, trouble) && !lags(cluster, server) => {
+                healthy += usize::from(server.voter);
+                check.add(
+                    Warning,
+                    "server_slow",
+                    None,
+                    format!("{name} answers Raft heartbeats, but a status probe timed out"),
+                    "check its CPU load, disk and network",
+                );
+            }
             Some(trouble) => check.add(
                 Warning,
                 "server_down",
@@ -75,7 +90,40 @@ pub fn check(cluster: &ClusterView) -> Check {
     let voters = cluster.servers.iter().filter(|server| server.voter).count();
     let spare = healthy.saturating_sub(voters / 2 + 1);
     check.summary = format!("{healthy} of {voters} voters healthy; {spare} more may fail");
+    if healthy <= voters / 2 {
+        check.summary = format!("{healthy} of {voters} voters healthy");
+        check.add(
+            Critical,
+            "quorum_at_risk",
+            None,
+            "a leader responded, but the healthy voters are not a majority",
+            "resolve the findings about the servers first",
+        );
+    }
+    if current_rings(cluster)
+        .iter()
+        .any(|ring| ring.nodes.iter().any(is_presumed_up))
+    {
+        check.add(
+            Warning,
+            "leader_new",
+            None,
+            format!(
+                "the leader of term {} is too new to have detected node failures",
+                cluster.term
+            ),
+            "retry; if the term keeps rising, check the servers' CPU load, disks and network",
+        );
+    }
     check
+}
+
+/// Whether the leader's short status probe timed out on a server that still takes part in Raft.
+fn is_slow(server: &ServerView, trouble: &str) -> bool {
+    (trouble.contains("no response within") || trouble.contains("Timeout expired"))
+        && server
+            .heard_ms_ago
+            .is_some_and(|ms| ms.0 <= RECENT_CONTACT_MS)
 }
 
 fn lags(cluster: &ClusterView, server: &ServerView) -> bool {
@@ -87,7 +135,7 @@ fn lags(cluster: &ClusterView, server: &ServerView) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     #[test]
@@ -108,5 +156,35 @@ mod tests {
         });
         assert_eq!(check.codes(), ["server_lagging", "server_diverged"]);
         assert_eq!(check.summary, "3 of 5 voters healthy; 0 more may fail");
+    }
+
+    pub fn voters(count: usize) -> ClusterView {
+        let voter = ServerView {
+            voter: true,
+            ..ServerView::default()
+        };
+        ClusterView {
+            servers: vec![voter; count],
+            ..ClusterView::default()
+        }
+    }
+
+    #[test]
+    fn raft_contact_distinguishes_slow_servers_from_a_lost_majority() {
+        let down = &["server_down", "server_down", "quorum_at_risk"][..];
+        for (cause, contact_ms, expected) in [
+            ("no response within 600 ms", 100, &["server_slow"; 2][..]),
+            ("no response within 600 ms", 9_000, down),
+            ("connection refused", 100, down),
+        ] {
+            let mut cluster = voters(3);
+            for server in &mut cluster.servers[1..] {
+                server.trouble = Some(format!("is unreachable ({cause}); start it"));
+                server.heard_ms_ago = Some(contact_ms.into());
+            }
+            let check = check(&cluster);
+            assert_eq!(check.codes(), expected);
+            assert!(!format!("{check:?}").contains("start it"));
+        }
     }
 }

@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    current_rings, notes,
+    current_rings, is_presumed_up, notes,
     report::{Check, Status::Warning},
 };
 use crate::{
@@ -87,6 +87,20 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
             message,
             "check its log and the store or service behind it",
         );
+    }
+    if is_presumed_up(node) {
+        let message = format!(
+            "{name} at {} has sent no heartbeat to the current leader",
+            node.endpoint
+        );
+        check.add(
+            Warning,
+            "node_no_heartbeat",
+            ring,
+            message,
+            "retry; if this persists, check its process and network",
+        );
+        return false;
     }
     let state = node
         .word

@@ -13,7 +13,11 @@ pub const NAME: &str = "replication";
 
 pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
-        let counts = cluster.rings.iter().map(|ring| count(ring).map(u64::from));
+        let counts = cluster.rings.iter().map(|ring| {
+            count(ring)
+                .filter(|slots| *slots > 0 || unconfirmed(ring) == 0)
+                .map(u64::from)
+        });
         counts
             .sum::<Option<u64>>()
             .map_or("unknown".to_owned(), |sum| sum.to_string())
@@ -49,6 +53,15 @@ pub fn check(cluster: &ClusterView) -> Check {
     check
 }
 
+/// Members that the leader's slot counts treat as live, although it has no contact with them.
+fn unconfirmed(ring: &RingView) -> usize {
+    ring.nodes
+        .iter()
+        .filter(|node| node.replica_ranges > 0 && !node.down)
+        .filter(|node| node.linked == Some(false) || node.word.as_deref() == Some("suspect"))
+        .count()
+}
+
 fn slots(check: &mut Check, ring: &RingView) {
     let name = Some(ring.ring.as_str());
     if !ring.founded {
@@ -63,6 +76,10 @@ fn slots(check: &mut Check, ring: &RingView) {
     }
     if ring.unavailable_ranges.is_none() {
         check.incomplete(name, "the leader is too old to count unavailable slots");
+    }
+    if let count @ 1.. = unconfirmed(ring) {
+        check.add(Warning, "incomplete", name, format!("slots may be unavailable: {count} member(s) are out of contact with the leader but not yet marked down"),
+"check the heartbeats in `annulus node list RING`, then retry");
     }
     for (count, severity, code, problem, remedy) in [
         (

@@ -30,7 +30,7 @@ pub fn check(status: Result<UpgradeStatus, AdminError>, only: Option<&RingName>)
     }
     let versions = counts
         .iter()
-        .map(|(version, count)| format!("{count} on {version}"))
+        .map(|(version, count)| format!("{count} process(es) on {version}"))
         .collect::<Vec<_>>()
         .join(", ");
     let (level, target) = (status.feature_level, status.target_level);
@@ -85,7 +85,9 @@ mod tests {
                 servers: servers.into(),
                 ..UpgradeStatus::default()
             };
-            assert_eq!(check(Ok(status), None).codes(), expected);
+            let check = check(Ok(status), None);
+            assert_eq!(check.codes(), expected);
+            assert!(check.summary.contains(" process(es) on 2"));
         }
     }
 }
