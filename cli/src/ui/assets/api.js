@@ -1,6 +1,6 @@
 // Polls the routes that the last render read, and tracks the age of their data.
 
-/** @import { Resource, Ring } from './types.js' */
+/** @import { Cluster, Resource, Ring } from './types.js' */
 
 const POLL_MS = 1000;
 const TIMEOUT_MS = 30_000;
@@ -37,6 +37,9 @@ export function read(path, { maxAge = 10_000, isCurrent } = {}) {
   entry.final = Boolean(entry.data && !entry.error && isCurrent?.(entry.data));
   return entry;
 }
+
+/** @type {() => Resource<Cluster>} */
+export const readCluster = () => read('cluster', { maxAge: 5000 });
 
 /** @type {(path: string, entry: Entry) => Promise<void>} */
 async function refresh(path, entry) {

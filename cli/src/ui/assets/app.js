@@ -3,7 +3,7 @@
 
 /** @import { Cluster, Ring } from './types.js' */
 
-import { read, staleness, startPolling, track } from './api.js';
+import { readCluster, staleness, startPolling, track } from './api.js';
 import { changesCard } from './changes.js';
 import { clientsPage } from './clients.js';
 import { badge, card, h, note, patch, placeholder, prose, select } from './dom.js';
@@ -44,8 +44,7 @@ let scheduled = false;
 const currentPage = () => PAGES.find(({ id }) => id === view.get('page')) ?? PAGES[0];
 
 function content() {
-  const resource = read('cluster', { maxAge: 5000 });
-  /** @type {Cluster | null} */
+  const resource = readCluster();
   const cluster = resource.data;
   if (!cluster) return { rings: [], cards: [placeholder(resource), healthCard(view)], state: 'connecting' };
   const rings = cluster.rings.map(({ ring }) => ring);

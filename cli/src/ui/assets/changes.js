@@ -24,15 +24,15 @@ function lifecycle(step) {
   return h('ol', { class: 'steps', 'aria-label': 'Lifecycle' }, items);
 }
 
-/** @type {(view: URLSearchParams, name: string, reasons: string[]) => Element | false} */
-function blockers(view, name, reasons) {
+/** @type {(view: URLSearchParams, name: string, title: string | null, reasons: string[]) => Element | false} */
+function blockers(view, name, title, reasons) {
   const { items, pager } = paginate(view, name, reasons, 3);
   const list = h(
     'ul',
     {},
     items.map((reason) => h('li', {}, prose(reason))),
   );
-  return items.length > 0 && h('div', { class: 'callout' }, h('strong', {}, 'Waiting for'), list, pager);
+  return items.length > 0 && h('div', { class: 'callout' }, title && h('strong', {}, title), list, pager);
 }
 
 /** @type {(view: URLSearchParams, ring: Ring, transition: Transition) => Element} */
@@ -57,7 +57,7 @@ function transitionPanel(view, ring, transition) {
       stat('Time left', duration(progress?.eta_ms), progress && 'until copying ends'),
     ),
     copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Slots copied' }),
-    blockers(view, 'blockers', transition.waiting_for),
+    blockers(view, 'blockers', 'Waiting for', transition.waiting_for),
   );
 }
 
@@ -71,7 +71,7 @@ function details(view, ring, change) {
   const { behind, waiting_for: reasons } = resource.data;
   return [
     reasons.length === 0 && behind.length > 0 && note(`Queued behind #${behind.join(', #')}`),
-    blockers(view, `blockers${change.id}`, reasons),
+    blockers(view, `blockers${change.id}`, change.state === 'queued' ? null : 'Waiting for', reasons),
   ];
 }
 

@@ -65,15 +65,26 @@ export function patch(current, next) {
 export const card = (title, aside, ...body) =>
   h('section', { class: 'card', 'aria-label': title }, h('header', {}, h('h2', {}, title), aside), ...body);
 
-/** @type {(label: string, value: Child, detail?: Child) => Element} */
+/** @type {(label: string, value: Child, detail?: Child | Child[]) => Element} */
 export const stat = (label, value, detail) =>
   h('div', {}, h('dt', {}, label), h('dd', { class: 'value' }, value), h('dd', { class: 'muted' }, detail));
 
 const TONES = Object.entries({
   ok: ['ok', 'healthy', 'live', 'active', 'done', 'applied', 'committed', 'current'],
-  warning: ['warning', 'suspect', 'recovering', 'maintenance', 'offline', 'stale', 'paused', 'lagging', 'aborted'],
+  warning: [
+    'warning',
+    'suspect',
+    'recovering',
+    'maintenance',
+    'offline',
+    'stale',
+    'paused',
+    'slow',
+    'lagging',
+    'aborted',
+  ],
   critical: ['critical', 'down', 'diverged', 'refused', 'rejected'],
-  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open', 'leader'],
+  info: ['running', 'joining', 'copying', 'catching_up', 'draining', 'open'],
 });
 
 /** @param {string} state */

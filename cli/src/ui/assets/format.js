@@ -5,7 +5,6 @@
 export const UNKNOWN = '–';
 
 const integer = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
-const rounded = new Intl.NumberFormat('en', { maximumSignificantDigits: 3 });
 const timestamp = new Intl.DateTimeFormat('en', { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' });
 
 /** @type {(format: (value: number) => string) => (figure: Figure) => string} */
@@ -16,10 +15,12 @@ export const rate = optional((value) => (value > 0 && value < 10 ? value.toFixed
 export const percent = optional((fraction) => `${(fraction * 100).toFixed(fraction > 0 && fraction < 0.02 ? 2 : 1)}%`);
 export const time = optional((ms) => timestamp.format(ms));
 
+/** Uses the same units and rounding as the CLI. */
 export const bytes = optional((value) => {
-  const units = ['B', 'kB', 'MB', 'GB', 'TB', 'PB'];
-  const power = Math.min(Math.floor(Math.log10(Math.max(value, 1)) / 3), units.length - 1);
-  return `${rounded.format(value / 1000 ** power)} ${units[power]}`;
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'];
+  const power = Math.floor(Math.log2(Math.max(value, 1)) / 10);
+  const scaled = Math.floor((value * 10) / 1024 ** power) / 10;
+  return `${power === 0 || scaled >= 100 ? Math.floor(scaled) : scaled.toFixed(1)} ${units[power]}`;
 });
 
 export const duration = optional((ms) => {

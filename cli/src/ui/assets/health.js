@@ -2,7 +2,7 @@
 
 /** @import { Cluster, Report, Resource, Ring, Server } from './types.js' */
 
-import { read } from './api.js';
+import { read, readCluster } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
 import { count, plural, UNKNOWN } from './format.js';
 import { MEASURES, nodeState } from './nodes.js';
@@ -10,6 +10,14 @@ import { paginate, table } from './table.js';
 
 /** @type {Record<string, string>} */
 const VERDICTS = { ok: 'Healthy', warning: 'Warning', critical: 'Critical' };
+
+/** @type {Record<string, string>} */
+const SERVER_STATES = {
+  server_down: 'down',
+  server_slow: 'slow',
+  server_lagging: 'lagging',
+  server_diverged: 'diverged',
+};
 
 /** @type {() => Resource<Report>} */
 const readReport = () => read('check', { maxAge: 30_000 });
@@ -22,13 +30,12 @@ export function summary(ring, cluster) {
   const load = MEASURES.map(({ measure, total, format }) => {
     const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
     const skew = ring.skew[measure === 'requests_per_second' ? 'requests' : measure];
-    return stat(
-      total,
-      format(known.length > 0 ? known.reduce((a, b) => a + b) : null),
-      skew
-        ? `max/mean ${skew.max_over_mean.toFixed(2)} · CV ${skew.cv.toFixed(2)}`
-        : known.length === 0 && 'not reported',
-    );
+    if (known.length === 0) return stat(total, UNKNOWN, 'not reported');
+    return stat(total, format(known.reduce((a, b) => a + b)), [
+      skew && note(`max/mean ${skew.max_over_mean.toFixed(2)} · CV ${skew.cv.toFixed(2)}`),
+      known.length < members.length &&
+        h('p', { class: 'partial' }, `${count(known.length)} of ${count(members.length)} nodes reporting`),
+    ]);
   });
   return h(
     'dl',
@@ -81,10 +88,19 @@ export function healthCard(view) {
 
 /** @type {(view: URLSearchParams, cluster: Cluster) => Element} */
 export function serversCard(view, cluster) {
+  const findings = readReport().data?.findings ?? [];
+  /** @param {Server} server */
+  const state = ({ id, trouble, diverged }) => {
+    if (diverged) return 'diverged';
+    // Only a leader that responds can confirm that the servers are up.
+    if (readCluster().error) return 'unknown';
+    // The findings are polled separately, and this table must not contradict them.
+    const finding = findings.find(({ code, message }) => code in SERVER_STATES && message.startsWith(`server ${id} `));
+    if (finding) return SERVER_STATES[finding.code];
+    return trouble ? 'suspect' : 'healthy';
+  };
   /** @param {Server} server */
   const role = (server) => {
-    if (server.diverged) return 'diverged';
-    if (server.trouble) return 'down';
     if (server.id === cluster.leader_id) return 'leader';
     return server.voter ? 'voter' : 'learner';
   };
@@ -94,7 +110,8 @@ export function serversCard(view, cluster) {
     table(view, 'servers', cluster.servers, [
       { title: 'Server', cell: (server) => server.id },
       { title: 'Endpoint', cell: (server) => server.endpoint },
-      { title: 'State', cell: (server) => [badge(role(server)), server.trouble && note(server.trouble)] },
+      { title: 'Role', cell: role },
+      { title: 'State', cell: (server) => badge(state(server)) },
       { title: 'Log index', numeric: true, cell: (server) => count(server.matched_index) },
     ]),
   );

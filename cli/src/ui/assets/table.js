@@ -52,7 +52,7 @@ export function table(view, name, rows, columns, pageSize = 25) {
     ),
   );
   const content = h('table', { 'aria-label': name }, h('thead', {}, h('tr', {}, headers)), h('tbody', {}, body));
-  return h('div', {}, h('div', { class: 'scroll' }, content), pager);
+  return h('div', {}, h('div', { class: 'scroll', tabindex: 0 }, content), pager);
 }
 
 /**
