@@ -72,7 +72,7 @@ test('the dashboard', async (t) => {
     await cluster.run('kv load users --count 2000 --value-bytes 1000');
     await shows(stat('Keys, all replicas'), '6,000');
     await shows(stat('Cluster'), 'Healthy');
-    await shows(row('n1'), /active.*16\.7%.*[kM]B/);
+    await shows(row('n1'), /active.*16\.7%.*[KM]iB/);
     await shows(drawing, /z0.*z1.*z2/);
     assert.equal(await drawing.locator('[data-node]').count(), 6);
   });
@@ -128,7 +128,7 @@ test('the dashboard', async (t) => {
     await shows(current, 'Copying');
     await shows(row('n7'), 'copying');
     await drawing.locator('.moving').waitFor();
-    await shows(stat('Rate'), /\d kB\/s/);
+    await shows(stat('Rate'), /\d KiB\/s/);
     await shows(stat('Time left'), /\d/);
     await cluster.kill('n7');
     await shows(card('Changes'), /Waiting for.*n7/);
@@ -150,9 +150,10 @@ test('the dashboard', async (t) => {
 
   await step('shows adoption, with watcher names as text', async () => {
     cluster.start('watch', 'watch users');
-    const watcher = laggingWatcher(cluster.endpoints[0], MARKUP);
+    // A server lists its watchers once one of them has reported, and `watch` may choose any server.
+    const watchers = cluster.endpoints.map((endpoint) => laggingWatcher(endpoint, MARKUP));
     await open('Clients');
-    await shows(card('Lagging watchers'), MARKUP).finally(() => watcher.destroy());
+    await shows(card('Lagging watchers'), MARKUP).finally(() => watchers.forEach((watcher) => watcher.destroy()));
     await shows(stat('Watcher adoption'), '100.0%');
     await shows(stat('Node adoption'), '7 / 7');
   });
@@ -163,6 +164,7 @@ test('the dashboard', async (t) => {
     await cluster.kill('n2');
     await shows(rows.first(), /n2.*down/);
     await shows(stat('Nodes up'), '6 / 7');
+    await shows(stat('Keys, all replicas').locator('..'), '6 of 7 nodes reporting');
     await shows(card('Health').getByRole('listitem'), /n2.*annulus /);
     await row('n2').getByRole('button').click();
     await shows(drawing, 'owns 0 slots');
@@ -187,11 +189,15 @@ test('the dashboard', async (t) => {
   });
 
   await step('says that its data is stale without a quorum or without its server', async () => {
+    const server = (/** @type {number} */ id) => card('Servers').getByRole('row').nth(id);
     await Promise.all([cluster.kill('s1'), cluster.kill('s2')]);
     await shows(page.getByRole('alert'), 'stale');
     await shows(stat('Cluster'), 'Critical');
+    await shows(server(2), 'unknown');
     cluster.restart('s1');
     await shows(page.getByLabel('Connection'), 'live');
+    await shows(server(2), 'down');
+    await shows(server(3), 'healthy');
     await cluster.kill('ui');
     await shows(page.getByRole('banner'), /stale.*Cannot reach annulus ui/);
     assert.equal(await rows.count(), 7);
