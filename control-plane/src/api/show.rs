@@ -7,7 +7,7 @@ use annulus_membership::{
     TransitionState, waiting_for,
 };
 use annulus_proto::{convert, v1};
-use annulus_ring::{Member, NodeId, RingName, Slot, Step};
+use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
 
 use super::{AffectedSlots, RingLoad, changes::span_messages, hints, layout, pass_on::Trouble};
 use crate::{
@@ -125,7 +125,7 @@ pub(super) fn ring(
             batches: count(ring.waves.len()),
             converting_since_epoch: ring.conversion.as_ref().map_or(0, |one| one.begun.0),
             converted_epoch: ring.converted.0,
-            adoption: adoption(context, name),
+            adoption: adoption(context, name, ring.epoch),
             layout: ring.config.strategy.name().to_owned(),
             tokens: layout::tokens(ring.config.strategy),
             transitions_left: layout::transitions_left(ring),
@@ -158,10 +158,10 @@ pub(super) fn ring(
 /// Watchers shown that lag the most.
 const SLOWEST: usize = 10;
 
-fn adoption(context: &Context, ring: &RingName) -> Option<v1::Adoption> {
+fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adoption> {
     let watchers = &context.publisher.watchers;
     let fork = watchers.fork(ring);
-    let adoption = watchers.adoption(ring);
+    let adoption = watchers.adoption(ring, epoch);
     if adoption.is_none() && fork.is_none() {
         return None;
     }

@@ -311,16 +311,21 @@ impl Watchers {
         Some(adoption.clone())
     }
 
-    /// How the newest epoch came to the watchers of a ring; none before anybody said.
+    /// Adoption of `newest` by a ring's watchers, including those that have not reported it.
+    /// `None` without watchers or before the first epoch.
     #[must_use]
-    pub fn adoption(&self, ring: &RingName) -> Option<Adoption> {
+    pub fn adoption(&self, ring: &RingName, newest: Epoch) -> Option<Adoption> {
         let inner = self.lock();
         let followed = inner.rings.get(ring)?;
-        let epoch = followed.adoption.epoch;
+        let reported = &followed.adoption;
+        let epoch = reported.epoch.max(newest);
         (epoch != Epoch(0)).then(|| Adoption {
+            epoch,
             watchers: shown(followed.by_epoch.values().sum()),
             adopted: shown(followed.by_epoch.get(&epoch).copied().unwrap_or_default()),
-            ..followed.adoption.clone()
+            after: reported
+                .after
+                .map(|after| after.filter(|_| reported.epoch == epoch)),
         })
     }
 
@@ -402,7 +407,15 @@ mod tests {
             refused.contains("2 watch streams from 127.0.0.1"),
             "{refused}"
         );
-        assert_eq!(watchers.adoption(&ring), None);
+        assert_eq!(watchers.adoption(&ring, Epoch(0)), None);
+        let unreported = |epoch| {
+            Some(Adoption {
+                epoch,
+                watchers: 2,
+                ..Adoption::default()
+            })
+        };
+        assert_eq!(watchers.adoption(&ring, Epoch(7)), unreported(Epoch(7)));
 
         let newest = (Epoch(7), Instant::now());
         let said = |epoch, readers| Said {
@@ -419,6 +432,7 @@ mod tests {
         let second_one = Some(Duration::from_secs(1));
         assert_eq!((half.watchers, half.adopted), (2, 1));
         assert_eq!(half.after, [second_one, None, None]);
+        assert_eq!(watchers.adoption(&ring, Epoch(8)), unreported(Epoch(8)));
         let counts = BTreeMap::from([(Epoch(0), 1), (Epoch(7), 1)]);
         assert_eq!(watchers.by_epoch(&ring), counts);
         assert_eq!(watchers.slowest(&ring, 1)[0].remote, at(2));
