@@ -71,7 +71,10 @@ impl Agent {
         let metrics = Arc::new(Metrics::default());
         let unknown = NodeView::unknown(config.ring.clone(), config.node_id.clone());
         let guard = EpochGuard::new(unknown, metrics.clone());
-        let shared = Arc::new(Shared::new(config, identity, store, guard, metrics));
+        let (catch_ups, new_catch_ups) = mpsc::channel(1);
+        let shared = Arc::new(Shared::new(
+            config, identity, store, guard, metrics, catch_ups,
+        ));
         let (views, new_views) = watch::channel(None);
         let (directives, new_directives) = watch::channel(None);
         let (orders, new_orders) = mpsc::channel(4);
@@ -90,6 +93,14 @@ impl Agent {
         );
         tasks.spawn("repair", transfer::tend(shared.clone()).boxed());
         tasks.spawn("cleanup", transfer::release(shared.clone()).boxed());
+        tasks.spawn(
+            "tombstone collection",
+            transfer::collect(shared.clone()).boxed(),
+        );
+        tasks.spawn(
+            "catch-up",
+            transfer::serve_catch_ups(shared.clone(), new_catch_ups).boxed(),
+        );
         tasks.spawn("disk usage", transfer::weigh(shared.clone()).boxed());
         tasks.spawn("load", load::sample(shared.clone()).boxed());
         tasks.spawn("throttle", shared.clone().ease_off().boxed());

@@ -40,7 +40,7 @@
 //! | `guard` | request admission, safety window, gRPC middleware |
 //! | `context` | state shared by the agent's tasks |
 //! | `peer` | client and server for calls between data nodes |
-//! | `transfer` | copy, catch-up, repair, handover, failover, cleanup |
+//! | `transfer` | copy, catch-up, repair, handover, failover, repartition, cleanup |
 //! | `control` | control stream, epoch adoption |
 
 mod agent;

@@ -48,6 +48,7 @@ mod housekeeping;
 mod pauses;
 mod plans;
 mod recovery;
+mod repartition;
 mod servers;
 mod upgrade;
 
@@ -721,6 +722,8 @@ mod wire {
         delete_ring: DeleteRingRequest -> MutationResponse,
         forget_node: ForgetNodeRequest -> MutationResponse,
         set_retention: SetRetentionRequest -> MutationResponse,
+        plan_repartition: PlanRepartitionRequest -> RepartitionPlan,
+        abort_repartition: AbortRepartitionRequest -> MutationResponse,
         get_recovery: GetRecoveryRequest -> RecoveryStatus,
         adopt_ring: AdoptRingRequest -> MutationResponse,
         make_plan: MakePlanRequest -> MutationResponse,

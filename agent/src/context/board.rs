@@ -8,6 +8,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use annulus_proto::v1::RepartitionProgress;
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 use tokio::sync::Notify;
 
@@ -68,6 +69,7 @@ pub(crate) struct News {
     pub behind: u32,
     pub unreached: Vec<Unreached>,
     pub hits: Option<(SessionId, u16)>,
+    pub repartition: Option<RepartitionProgress>,
 }
 
 #[derive(Debug, Default)]
@@ -86,6 +88,7 @@ struct Facts {
     behind: u32,
     unreached: Vec<Unreached>,
     hits: Option<(SessionId, u16)>,
+    repartition: Option<RepartitionProgress>,
     // What the open link has not been told.
     new_slots: BTreeSet<(SessionId, Slot)>,
     new_digests: BTreeSet<(SessionId, Slot, NodeId)>,
@@ -287,6 +290,16 @@ impl Board {
         }
     }
 
+    /// Records progress in a repartition. It is `pressing` while the ring is stopped.
+    pub(crate) fn repartition(&self, progress: Option<RepartitionProgress>, pressing: bool) {
+        if self.facts().repartition != progress {
+            self.change(|facts| {
+                facts.repartition = progress;
+                facts.pressing |= pressing;
+            });
+        }
+    }
+
     /// Forgets what was said of sessions that are over, so that memory stays bounded, and starts
     /// the count of copied bytes anew.
     pub(crate) fn session(&self, running: Option<SessionId>) {
@@ -371,7 +384,7 @@ impl Board {
             unheld: facts.unheld,
             behind: facts.behind,
             unreached: facts.unreached.clone(),
-
+            repartition: facts.repartition.clone(),
             hits: facts.hits,
             ..News::default()
         };

@@ -9,13 +9,16 @@ use std::{
 
 use annulus_client::DialError;
 use annulus_ring::{Endpoint, Slot};
-use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, Semaphore, watch};
+use arc_swap::ArcSwapOption;
+use tokio::sync::{
+    Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, Semaphore, mpsc, oneshot, watch,
+};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, reachability::Detours, suspect::Doubts, telemetry::Telemetry,
+        board::Board, intake::Intake, reachability::Detours, suspect::Doubts, telemetry::Telemetry,
         throttle::Throttles,
     },
     guard::EpochGuard,
@@ -27,6 +30,7 @@ use crate::{
 };
 
 pub(crate) mod board;
+pub(crate) mod intake;
 mod reachability;
 mod suspect;
 pub(crate) mod telemetry;
@@ -46,6 +50,16 @@ const SCANS_AT_ONCE: usize = 2;
 pub(crate) struct Leader {
     pub endpoint: Endpoint,
     pub channel: Channel,
+}
+
+/// An owner's request that this node catch up on `slots`, ahead of or after a tombstone collection.
+#[derive(Debug)]
+pub(crate) struct CatchUp {
+    pub slots: Vec<Slot>,
+    /// Also compare digests.
+    pub verify: bool,
+    /// Receives the slots for which it succeeded.
+    pub done: oneshot::Sender<Vec<Slot>>,
 }
 
 #[derive(Debug)]
@@ -80,6 +94,9 @@ pub(crate) struct Shared {
     /// Hidden copies that would have answered a client wrongly.
     pub doubts: Doubts,
     pub detours: Detours,
+    /// Set while this node takes part in a repartition.
+    pub intake: ArcSwapOption<Intake>,
+    pub catch_ups: mpsc::Sender<CatchUp>,
 }
 
 impl Shared {
@@ -89,6 +106,7 @@ impl Shared {
         store: Arc<dyn RangeStore>,
         guard: EpochGuard,
         metrics: Arc<Metrics>,
+        catch_ups: mpsc::Sender<CatchUp>,
     ) -> Self {
         let known = identity.get();
         let board = Board::default();
@@ -123,6 +141,8 @@ impl Shared {
             coordinates: Coordinates::default(),
             doubts: Doubts::default(),
             detours: Detours::default(),
+            intake: ArcSwapOption::empty(),
+            catch_ups,
             config,
         }
     }

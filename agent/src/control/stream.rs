@@ -671,6 +671,7 @@ impl Link {
         self.problem = problem::current(&self.shared);
         let report = v1::Report {
             problem: self.problem.clone(),
+            can_repartition: self.shared.store.inner().can_repartition(),
             ..news.into()
         };
         send(out, from_agent::Message::Report(report)).await

@@ -20,6 +20,7 @@ use crate::{
     types::{
         directive::{Directive, Wave},
         policy::Terms,
+        repartition::{Cutover, Repartition},
     },
 };
 
@@ -39,6 +40,8 @@ pub(crate) struct View {
     pub begun_empty: Arc<BTreeMap<Slot, Epoch>>,
     /// Copies that this node is to retain, or may delete.
     pub retained: Arc<Retained>,
+    pub repartition: Option<Repartition>,
+    pub cutover: Option<Cutover>,
 }
 
 impl View {
@@ -130,6 +133,8 @@ pub(crate) enum WireError {
     Convert(#[from] ConvertError),
     #[error("view: {0}; upgrade this node")]
     Kind(#[from] annulus_ring::UnknownKind),
+    #[error("view: {0}; upgrade this node")]
+    Hash(#[from] annulus_ring::hash::UnknownHash),
     #[error(
         "handover batch {wave}: found {positions} positions for {slots} slots, expected one per slot"
     )]
@@ -208,6 +213,12 @@ pub(crate) fn view(
         converted: Epoch(message.converted_epoch),
         begun_empty: Arc::new(begun_empty.collect()),
         retained: Arc::new(retained),
+        repartition: message
+            .repartition
+            .as_ref()
+            .map(TryInto::try_into)
+            .transpose()?,
+        cutover: message.cutover.map(Into::into),
     };
     let manifest = message
         .manifest
@@ -273,6 +284,9 @@ impl TryFrom<v1::Directive> for Directive {
             verify: message.verify.into_iter().map(Slot).collect(),
             permits,
             paused: message.paused,
+            tombstone_grace: message
+                .tombstone_grace_ms
+                .map(std::time::Duration::from_millis),
         })
     }
 }
@@ -364,6 +378,8 @@ impl From<News> for v1::Report {
         Self {
             adopted_epoch: news.adopted.0,
             problem: None,
+            can_repartition: false,
+            repartition: news.repartition,
             slots: own.chain(source).collect(),
             sealed: sealed.next(),
             more_sealed: sealed.collect(),

@@ -457,6 +457,17 @@ impl EpochGuard {
         .await
     }
 
+    /// Waits up to [`BEHIND_WAIT`] for the epoch of a peer's request.
+    pub(crate) async fn await_epoch(&self, stamp: &SourceStamp) -> Result<(), Refusal> {
+        self.patiently(|| {
+            self.inner
+                .view
+                .load()
+                .await_epoch(stamp.generation, stamp.epoch)
+        })
+        .await
+    }
+
     /// Whether a slot's reign is still this one.
     pub(crate) fn serves_reign(&self, slot: Slot, reign: Epoch) -> bool {
         self.inner.view.load().reign(slot) == reign

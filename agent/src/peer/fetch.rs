@@ -19,7 +19,7 @@ use tracing::info;
 use crate::{
     context::Shared,
     guard::NodeView,
-    peer::{CHUNK_BYTES, CHUNK_RECORDS},
+    peer::{CHUNK_BYTES, CHUNK_RECORDS, rebuild::Rebuild},
     store::{Copy, DigestAt, Finish, Record, StoreError, Stray},
 };
 
@@ -99,10 +99,10 @@ impl FetchError {
 enum Purpose {
     /// A whole copy: throttled, and complete only with its marker.
     Copy,
-    /// A tail: everything up to its cut is then held.
-    Repair,
+    /// A tail from this position: everything up to its cut is then held.
+    Repair(Option<Position>),
     /// What a member holds of a reign that is refused: nothing follows about holes.
-    Fenced,
+    Fenced(Option<Position>),
 }
 
 /// How a stream of records ended.
@@ -112,6 +112,8 @@ struct End {
     fork: Option<Position>,
     /// The last chunk of a whole copy, not yet merged.
     records: Vec<Record>,
+    /// The source's collection floor.
+    collected: Option<Position>,
 }
 
 type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
@@ -306,7 +308,12 @@ impl Shared {
         };
         *begun = true;
         let copy = Copy::Staging(session);
-        let End { cut, records, .. } = self
+        let End {
+            cut,
+            records,
+            collected,
+            ..
+        } = self
             .drink(&source, stream, slot, copy, Purpose::Copy)
             .await?;
         let finish = Finish {
@@ -315,6 +322,7 @@ impl Shared {
             records,
             through: cut,
             completes: true,
+            collected,
         };
         self.store.finish(finish, turn).await?;
         Ok(cut)
@@ -345,19 +353,14 @@ impl Shared {
             Copy::Staging(session) => session.0,
             Copy::Live | Copy::Retained(_) => 0,
         };
-        let request = v1::TailRequest {
-            stamp: Some(source.stamp.clone()),
-            session,
-            slot: slot.0,
-            from: from.map(Into::into),
-        };
-        let read = Read::Tail(request.clone());
-        let stream = match self.batched(&source, read).await? {
-            Some((outcome, _)) => source.chunk(outcome)?,
-            None => source.chunks(self.asked(&source)?.tail(request).await)?,
-        };
-        let End { cut, fork, records } = self
-            .drink(&source, stream, slot, copy, Purpose::Repair)
+        let stream = self.tail(&source, slot, copy, session, from).await?;
+        let End {
+            cut,
+            fork,
+            records,
+            collected,
+        } = self
+            .drink(&source, stream, slot, copy, Purpose::Repair(from))
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
         if joins {
@@ -372,9 +375,53 @@ impl Shared {
             records,
             through: cut,
             completes: false,
+            collected,
         };
         self.store.finish(finish, None).await?;
         Ok(cut)
+    }
+
+    async fn tail(
+        self: &Arc<Self>,
+        source: &Source,
+        slot: Slot,
+        copy: Copy,
+        session: u64,
+        from: Option<Position>,
+    ) -> Result<Chunks, FetchError> {
+        let request = v1::TailRequest {
+            stamp: Some(source.stamp.clone()),
+            session,
+            slot: slot.0,
+            from: from.map(Into::into),
+            collected: self.store.inner().collected(slot, copy).map(Into::into),
+        };
+        match self.batched(source, Read::Tail(request.clone())).await? {
+            Some((outcome, _)) => source.chunk(outcome),
+            None => source.chunks(self.asked(source)?.tail(request).await),
+        }
+    }
+
+    /// The collection floor of the owner of a slot that this node gains.
+    pub(crate) async fn floor_of_owner(
+        self: &Arc<Self>,
+        slot: Slot,
+        session: SessionId,
+    ) -> Result<Option<Position>, FetchError> {
+        let source = self.source(slot)?;
+        // A tail from a later term is empty.
+        let from = Some(Position::new(source.term().next(), 0));
+        let asked = async {
+            let copy = Copy::Staging(session);
+            let mut stream = self.tail(&source, slot, copy, session.0, from).await?;
+            let chunk = stream.try_next().await;
+            let chunk = chunk.map_err(|status| source.answered(&status))?;
+            Ok(chunk
+                .ok_or_else(|| source.torn())?
+                .collected
+                .map(Into::into))
+        };
+        self.of_its_owner(slot, asked).await
     }
 
     /// Gives up every record of an older reign above `above` that the owner does not hold so. Costs
@@ -489,8 +536,21 @@ impl Shared {
             Some((outcome, _)) => source.chunk(outcome)?,
             None => source.chunks(self.asked(&source)?.fenced_tail(request).await)?,
         };
-        self.drink(&source, stream, slot, Copy::Live, Purpose::Fenced)
+        let End { collected, .. } = self
+            .drink(&source, stream, slot, Copy::Live, Purpose::Fenced(from))
             .await?;
+        if let Some(floor) = collected.filter(|_| collected > from) {
+            // The replica was rebuilt, so it now holds everything up to the floor.
+            let finish = Finish {
+                slot,
+                copy: Copy::Live,
+                records: Vec::new(),
+                through: floor,
+                completes: false,
+                collected,
+            };
+            self.store.finish(finish, None).await?;
+        }
         Ok(())
     }
 
@@ -504,6 +564,7 @@ impl Shared {
         purpose: Purpose,
     ) -> Result<End, FetchError> {
         let wrong = |error| source.misspoke(error);
+        let mut rebuild = None;
         loop {
             let chunk = stream
                 .try_next()
@@ -512,7 +573,7 @@ impl Shared {
             let chunk = chunk.ok_or_else(|| source.torn())?;
             let cut = chunk.cut.map(Position::from);
             if let Some(cut) = cut
-                && purpose != Purpose::Fenced
+                && !matches!(purpose, Purpose::Fenced(_))
             {
                 source.of_its_reign(cut)?;
             }
@@ -527,6 +588,15 @@ impl Shared {
                 let zone = source.other_zone.as_ref();
                 self.throttles.take_in(zone, bytes).await;
             }
+            let collected = chunk.collected.map(Position::from);
+            if let Purpose::Repair(from) | Purpose::Fenced(from) = purpose
+                && let Some(floor) = collected.filter(|_| collected > from && rebuild.is_none())
+            {
+                rebuild = Some(Rebuild::begin(self, slot, copy, floor).await?);
+            }
+            if let Some(rebuild) = &mut rebuild {
+                rebuild.compare(&records);
+            }
             let mut last = Vec::new();
             if purpose == Purpose::Copy && cut.is_some() {
                 last = records;
@@ -540,9 +610,13 @@ impl Shared {
                 self.metrics.copied_bytes.inc_by(bytes as u64);
             }
             if let Some(cut) = cut {
+                if let Some(rebuild) = rebuild {
+                    rebuild.end(self).await?;
+                }
                 let fork = chunk.fork.map(Position::from);
                 return Ok(End {
                     cut,
+                    collected,
                     fork,
                     records: last,
                 });

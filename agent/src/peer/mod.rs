@@ -10,14 +10,14 @@ use annulus_proto::{
     convert::{self, PeerStamp},
     v1::{self, peer_server},
 };
-use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
-use tokio::sync::mpsc;
+use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    context::{HeldNames, Shared, board::LIVE, throttle::Turn},
-    guard::{Refusal, SourceStamp},
+    context::{CatchUp, HeldNames, Shared, board::LIVE, throttle::Turn},
+    guard::{NodeView, Refusal, SourceStamp},
     peer::detour::PeerServer,
     store::{
         Copy, Cut, DigestAt, RangeStore, Record, StoreError,
@@ -30,13 +30,18 @@ mod batch;
 pub(crate) mod detour;
 pub(crate) mod fetch;
 pub(crate) mod probe;
+mod rebuild;
 mod sender;
 pub(crate) mod shadow;
+mod source;
+mod stage;
 
 /// Most payload bytes of one chunk, unless a single record is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
 /// Most records of one chunk.
 pub const CHUNK_RECORDS: usize = 1_000;
+/// Most slots of one `Collect` request.
+pub(crate) const COLLECT_SLOTS: usize = 256;
 
 /// See [`crate::Agent::peer_service`].
 #[derive(Clone, Debug)]
@@ -131,20 +136,14 @@ impl PeerService {
         &self,
         held: HeldNames,
         copy: Option<Turn>,
-        open: impl FnOnce(&dyn RangeStore) -> Result<(Cut, Option<Position>), StoreError>
-        + Send
-        + 'static,
+        open: impl FnOnce(&dyn RangeStore) -> source::Opened + Send + 'static,
     ) -> Result<Response<Chunks>, Status> {
         let meter = self.meter(copy);
         self.answer(held, move |store, out| {
-            let (cut, fork) = open(store)?;
+            let (cut, header) = open(store)?;
             send_chunks(cut, |chunk: Vec<Record>, cut: Option<Position>| {
                 meter.pass(chunk.iter().map(Record::payload_bytes).sum());
-                out(v1::RecordChunk {
-                    records: chunk.into_iter().map(message).collect(),
-                    cut: cut.map(Into::into),
-                    fork: cut.and(fork).map(Into::into),
-                })
+                out(header.chunk(chunk, cut))
             })
         })
         .await
@@ -391,12 +390,21 @@ fn checked_depth(depth: u32) -> Result<u32, Status> {
     Ok(depth)
 }
 
-fn message(record: Record) -> v1::Record {
+pub(crate) fn message(record: Record) -> v1::Record {
     v1::Record {
         key: record.key,
         version: Some(record.version.into()),
         value: record.value,
     }
+}
+
+/// The handle of the member that sent a request.
+fn member(view: &NodeView, sender: &SourceStamp) -> Result<Handle, Status> {
+    let member = (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(&sender.node));
+    let member = member.filter(|member| member.incarnation == sender.incarnation);
+    member.map(|member| member.handle).ok_or_else(|| {
+        Status::failed_precondition(format!("{} is not a member of the ring", sender.node))
+    })
 }
 
 fn refused(refusal: &Refusal) -> Status {
@@ -448,26 +456,20 @@ impl peer_server::Peer for PeerService {
         let turn = self.shared.throttles.turn_out().await;
         let (_, held) = self.judge(stamp, slot, session, true).await?;
         self.stream(held, Some(turn), move |store| {
-            Ok((store.read_cut(Slot(slot))?, None))
+            source::whole(store, Slot(slot))
         })
         .await
     }
 
     async fn tail(&self, request: Request<v1::TailRequest>) -> Result<Response<Chunks>, Status> {
         sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
-        let v1::TailRequest {
-            stamp,
-            session,
-            slot,
-            from,
-        } = request.into_inner();
-        let (_, held) = self.judge(stamp, slot, session, false).await?;
-        let from = from.map(Position::from);
-        let slot = Slot(slot);
-        self.stream(held, None, move |store| {
-            Ok((store.tail(slot, from)?, store.fork(slot)?))
-        })
-        .await
+        let mut request = request.into_inner();
+        let stamp = request.stamp.take();
+        let (_, held) = self
+            .judge(stamp, request.slot, request.session, false)
+            .await?;
+        self.stream(held, None, move |store| source::tail(store, &request))
+            .await
     }
 
     async fn fenced_tail(
@@ -485,9 +487,8 @@ impl peer_server::Peer for PeerService {
         // No conversion begins beside a wave.
         let held = self.shared.coordinates.hold().await;
         self.admit_fenced(Slot(slot), source, wave).await?;
-        let from = from.map(Position::from);
         self.stream(held, None, move |store| {
-            Ok((store.tail(Slot(slot), from)?, None))
+            source::above(store, Slot(slot), from)
         })
         .await
     }
@@ -554,16 +555,15 @@ impl peer_server::Peer for PeerService {
         let scan = self.shared.scans.acquire().await;
         let _scan = scan.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let leaves = move |store: &dyn RangeStore| {
-            let cut = store.read_cut(Slot(slot))?;
-            let leaves = Leaves::of(cut.records, depth)?;
-            Ok((cut.position, leaves.to_bytes()))
+            let (cut, header) = source::whole(store, Slot(slot))?;
+            Ok(v1::LeavesResponse {
+                sums: Leaves::of(cut.records, depth)?.to_bytes(),
+                cut: Some(cut.position.into()),
+                collected: header.collected.map(Into::into),
+            })
         };
         let answered = self.shared.store.call(leaves).await;
-        let (cut, sums) = answered.map_err(|error| broken(&error))?;
-        Ok(Response::new(v1::LeavesResponse {
-            sums,
-            cut: Some(cut.into()),
-        }))
+        answered.map(Response::new).map_err(|error| broken(&error))
     }
 
     async fn compare(
@@ -632,6 +632,59 @@ impl peer_server::Peer for PeerService {
             .await
             .map_err(|error| broken(&error))?;
         report_digest(&self.shared, session, slot, asker, adopted, at).map(Response::new)
+    }
+
+    async fn stage(
+        &self,
+        request: Request<v1::StageRequest>,
+    ) -> Result<Response<v1::StageResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
+        let mut request = request.into_inner();
+        let sender = self.source_stamp(request.stamp.take(), 0, false)?;
+        self.shared.stage(sender, request).await.map(Response::new)
+    }
+
+    async fn collect(
+        &self,
+        request: Request<v1::CollectRequest>,
+    ) -> Result<Response<v1::CollectResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
+        let v1::CollectRequest {
+            stamp,
+            slots,
+            verify,
+        } = request.into_inner();
+        let sender = self.source_stamp(stamp, 0, false)?;
+        if slots.len() > COLLECT_SLOTS {
+            return Err(Status::invalid_argument(format!(
+                "the request has {} slots, expected at most {COLLECT_SLOTS}",
+                slots.len()
+            )));
+        }
+        if !self.shared.store.inner().can_collect() {
+            return Err(Status::unimplemented(
+                "this store does not collect tombstones",
+            ));
+        }
+        let awaited = self.shared.guard.await_epoch(&sender).await;
+        awaited.map_err(|refusal| refused(&refusal))?;
+        let view = self.shared.guard.view();
+        let owner = member(&view, &sender)?;
+        let is_owned = |slot: &Slot| {
+            view.sets(*slot).owner() == Some(owner) && view.last_change(*slot) <= sender.epoch
+        };
+        let (done, caught_up) = oneshot::channel();
+        let catch_up = CatchUp {
+            slots: slots.into_iter().map(Slot).filter(is_owned).collect(),
+            verify,
+            done,
+        };
+        // If the task has ended, the request is dropped and the next line reports that.
+        drop(self.shared.catch_ups.send(catch_up).await);
+        let slots = caught_up.await;
+        let slots = slots.map_err(|_| Status::unavailable("this node is shutting down"))?;
+        let slots = slots.into_iter().map(|slot| slot.0).collect();
+        Ok(Response::new(v1::CollectResponse { slots }))
     }
 
     async fn read_batch(

@@ -28,7 +28,7 @@ pub use health::Health;
 pub use usage::Usage;
 
 /// One key at one version. A record without a value is a tombstone: kept, copied and digested
-/// like any other, or a deleted key could come back.
+/// like any other until [`RangeStore::collect`], or a deleted key could come back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The key's bytes, as the client gave them.
@@ -195,6 +195,8 @@ pub struct Finish {
     pub through: Position,
     /// Whether this completes a staging replica.
     pub completes: bool,
+    /// The source's collection floor, to apply after the records.
+    pub collected: Option<Position>,
 }
 
 /// Receives the result of [`RangeStore::finish`], on any thread. Does not block.
@@ -278,8 +280,8 @@ pub trait RangeStore: Send + Sync + 'static {
         cut: Position,
     ) -> Result<(), StoreError>;
 
-    /// [`RangeStore::merge`], and [`RangeStore::mark_complete`] if `completes` is set. Calls `done`
-    /// once both are durable or have failed.
+    /// [`RangeStore::merge`], then [`RangeStore::mark_complete`] if `completes` is set, then
+    /// [`RangeStore::collect`] if `collected` is set. Calls `done` once all are durable or have failed.
     ///
     /// A store with group commit should queue the work and return at once. The agent then goes on to
     /// other slots, and they share a sync. Later writes must not overtake the queued work.
@@ -290,8 +292,9 @@ pub trait RangeStore: Send + Sync + 'static {
             records,
             through,
             completes,
+            collected,
         } = finish;
-        done(match copy {
+        let stored = match copy {
             Copy::Staging(session) if completes => {
                 let merged = if records.is_empty() {
                     Ok(())
@@ -301,7 +304,11 @@ pub trait RangeStore: Send + Sync + 'static {
                 merged.and_then(|()| self.mark_complete(slot, session, through))
             }
             _ => self.merge(slot, copy, records, Some(through)),
-        });
+        };
+        done(stored.and_then(|()| match collected {
+            Some(floor) => self.collect(copy, &[(slot, floor)]),
+            None => Ok(()),
+        }));
     }
 
     /// The copy's digest over all records with versions up to `cut`; `None`: at its own watermark,
@@ -501,5 +508,84 @@ pub trait RangeStore: Send + Sync + 'static {
     fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {
         let _ = (session, slot);
         None
+    }
+
+    /// Whether the store implements [`RangeStore::stage`], [`RangeStore::cut_over`] and
+    /// [`RangeStore::records`]. A durable ring changes its hash only if all its stores do. Must not block.
+    fn can_repartition(&self) -> bool {
+        false
+    }
+
+    /// Stores records in the session's staging replicas, each in the given slot, numbered under the
+    /// new hash. The newest version of a key wins. The records come from many old slots, so
+    /// **different keys may share a version**, and no watermark moves.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if a slot has no such staging replica.
+    fn stage(&self, session: SessionId, records: Vec<(Slot, Record)>) -> Result<(), StoreError> {
+        let _ = (session, records);
+        Err(unsupported("stage records"))
+    }
+
+    /// Atomically retains all live replicas under `session`, and makes its staging replicas live with
+    /// the watermark (`term`, 0). Does nothing if the session has no staging replica. Serving stops
+    /// meanwhile, so this must not touch records.
+    ///
+    /// Afterward, only a tail from `None` must include the staged records.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`].
+    fn cut_over(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
+        let _ = (session, term);
+        Err(unsupported("cut over"))
+    }
+
+    /// Whether the store implements [`RangeStore::newest_tombstone`], [`RangeStore::collect`],
+    /// [`RangeStore::collected`] and [`RangeStore::restore`]. Must not block.
+    fn can_collect(&self) -> bool {
+        false
+    }
+
+    /// A position at or above every tombstone of the live replica, and not above its watermark
+    /// unless records are. `None` if it has no tombstone. Called for every owned slot, up to twice a second.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] without a live replica.
+    fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
+        let _ = slot;
+        Ok(None)
+    }
+
+    /// Raises each replica's *collection floor* to the given position, but not above its watermark.
+    /// Tombstones up to the floor vanish at once from every read and digest, and
+    /// [`RangeStore::merge`] and replicated writes ignore records up to it: a late put must not
+    /// bring back a key whose tombstone is gone. Slots without such a replica are skipped.
+    ///
+    /// # Errors
+    /// [`StoreError::Backend`].
+    fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
+        let _ = (copy, floors);
+        Ok(())
+    }
+
+    /// A replica's collection floor. It stays through promotion, retention and splits. Must not block.
+    fn collected(&self, slot: Slot, copy: Copy) -> Option<Position> {
+        let _ = (slot, copy);
+        None
+    }
+
+    /// As [`RangeStore::merge`], also below the collection floor. Repairs a damaged replica.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if there is no such replica.
+    fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
+        self.merge(slot, copy, records, None)
+    }
+}
+
+fn unsupported(doing: &'static str) -> StoreError {
+    StoreError::Backend {
+        doing,
+        source: "this store does not implement repartitioning".into(),
     }
 }

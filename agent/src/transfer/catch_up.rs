@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Copies repaired or compared at once. They share syncs.
-const AT_ONCE: usize = 128;
+pub(super) const AT_ONCE: usize = 128;
 /// Between a new view and the look at live copies. Ranges that it handed over get their new owner's first writes
 /// now; those would wait for the disk behind the repair that joins the reign.
 const CALM: std::time::Duration = std::time::Duration::from_millis(25);
@@ -204,17 +204,22 @@ async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, B
     }
 }
 
+/// Fetches the owner's tail, and with it the owner's collection floor.
+pub(super) async fn catch_up(shared: &Arc<Shared>, slot: Slot) -> Result<(), FetchError> {
+    let mark = shared
+        .store
+        .call(move |store| store.watermark(slot, Copy::Live));
+    shared.repair(slot, Copy::Live, mark.await?.held).await?;
+    Ok(())
+}
+
 /// Whether the comparison was made and both sides are equal.
-async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchError> {
+pub(super) async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchError> {
     let adopted = shared.board.adopted_epoch();
     // A member that missed the last writes has no hole that would show it: at its own watermark it
     // would equal the owner, and lack what was acknowledged without it.
-    let held = shared
-        .store
-        .call(move |store| store.watermark(slot, Copy::Live))
-        .await?
-        .held;
-    shared.repair(slot, Copy::Live, held).await?;
+    catch_up(shared, slot).await?;
+    let floor = shared.store.inner().collected(slot, Copy::Live);
     let scan = shared.scans.acquire().await;
     let here = shared
         .store
@@ -235,6 +240,11 @@ async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchErro
         Err(error) => return Err(error),
     };
     if here != there {
+        catch_up(shared, slot).await?;
+        if shared.store.inner().collected(slot, Copy::Live) != floor {
+            // The owner collected tombstones between the two digests.
+            return Ok(false);
+        }
         let epoch = shared.guard.view().epoch();
         error!(
             %slot, %epoch, cut = %here.cut,

@@ -11,7 +11,11 @@ use tokio_util::{
     task::TaskTracker,
 };
 
-use crate::{context::Shared, store::Holding, types::directive::Wave};
+use crate::{
+    context::{Shared, intake::Intake},
+    store::Holding,
+    types::directive::Wave,
+};
 
 mod catch_up;
 mod cleanup;
@@ -19,17 +23,21 @@ mod copy;
 mod failover;
 mod handover;
 mod repair;
+pub(crate) mod repartition;
+mod tombstones;
 mod usage;
 mod wake;
 
 pub(crate) use catch_up::tend;
 pub(crate) use cleanup::release;
+pub(crate) use tombstones::{collect, serve_catch_ups};
 pub(crate) use usage::weigh;
 
 /// The tasks of the running session and wave.
 pub(crate) struct Work {
     shared: Arc<Shared>,
     session: Option<Running>,
+    repartition: Option<(CancellationToken, tokio::task::JoinHandle<Option<()>>)>,
     /// Dropping a guard ends its task.
     waves: BTreeMap<u64, (Wave, DropGuard)>,
     tasks: TaskTracker,
@@ -47,6 +55,7 @@ impl Work {
         Self {
             shared,
             session: None,
+            repartition: None,
             waves: BTreeMap::new(),
             tasks: TaskTracker::new(),
         }
@@ -94,8 +103,25 @@ impl Work {
         running.gains.insert(slot, task);
     }
 
+    /// Starts this node's part in a repartition. No session may be open.
+    pub(crate) fn repartition(&mut self, intake: Intake) {
+        let (intake, stop) = (Arc::new(intake), self.shared.stop.child_token());
+        self.shared.intake.store(Some(intake.clone()));
+        let work = Box::pin(repartition::run(self.shared.clone(), intake));
+        let task = self
+            .tasks
+            .spawn(stop.clone().run_until_cancelled_owned(work));
+        self.repartition = Some((stop, task));
+    }
+
     /// Ends the tasks of the running session and waits until they are gone.
     pub(crate) async fn close_session(&mut self) {
+        if let Some((stop, task)) = self.repartition.take() {
+            self.shared.intake.store(None);
+            stop.cancel();
+            let _over = task.await;
+            self.shared.board.repartition(None, false);
+        }
         if let Some(running) = self.session.take() {
             running.stop.cancel();
             for (_, task) in running.gains {

@@ -13,7 +13,7 @@ use crate::{
         fetch::{FetchError, Source, record},
     },
     store::{
-        Copy, Record, StoreError, Stray,
+        Copy, Finish, Record, StoreError, Stray,
         tree::{Leaves, MAX_DEPTH, Told, leaf_of},
     },
 };
@@ -32,6 +32,8 @@ pub(crate) struct Mended {
     pub given_up: u64,
     /// Some of their keys, for people.
     pub named: Vec<String>,
+    /// The owner's collection floor.
+    collected: Option<Position>,
 }
 
 impl Mended {
@@ -96,6 +98,7 @@ impl Shared {
             fetched: 0,
             given_up: 0,
             named: Vec::new(),
+            collected: there.collected.map(Into::into),
         };
         for leaves in here.questions(unlike) {
             let told = self.told(slot, copy, here.depth(), leaves.clone()).await?;
@@ -109,6 +112,12 @@ impl Shared {
             };
             self.ask(&source, slot, copy, question, &told, &mut mended)
                 .await?;
+        }
+        if let Some(floor) = mended.collected {
+            let collect = self
+                .store
+                .call(move |store| store.collect(copy, &[(slot, floor)]));
+            collect.await?;
         }
         self.metrics.mended.inc_by(mended.fetched + mended.given_up);
         Ok(Some(mended))
@@ -191,7 +200,7 @@ impl Shared {
             self.store
                 .call(move |store| {
                     if !missing.is_empty() {
-                        store.merge(slot, copy, missing, None)?;
+                        store.restore(slot, copy, missing)?;
                     }
                     if !strays.is_empty() {
                         store.give_up(slot, copy, strays)?;
@@ -204,8 +213,8 @@ impl Shared {
     }
 
     /// Begins an empty staging copy with what this node kept of the range, then takes what differs
-    /// from the owner, and marks it complete. The cut; none: the store cannot list what it kept,
-    /// and nothing was done.
+    /// from the owner, and marks it complete. The cut; none: the store cannot list what it kept, or
+    /// that predates a tombstone collection, and nothing was done.
     pub(crate) async fn seed(
         self: &Arc<Self>,
         slot: Slot,
@@ -214,16 +223,25 @@ impl Shared {
     ) -> Result<Option<(Position, Mended)>, FetchError> {
         let copy = Copy::Staging(session);
         let source = self.source(slot)?;
+        let floor = match self.store.inner().can_collect() {
+            true => self.floor_of_owner(slot, session).await?,
+            false => None,
+        };
         let _turn = self.throttles.turn_in(&source.node).await;
+        let view = self.guard.view();
         let begun = self
             .store
             .call(move |store| {
+                if floor.is_some() && store.watermark(slot, Copy::Retained(kept))?.held < floor {
+                    return Ok(false);
+                }
                 let Some(records) = store.records(slot, Copy::Retained(kept))? else {
                     return Ok(false);
                 };
                 let mut some = Vec::new();
                 for record in records {
-                    some.push(record?);
+                    // A replica that a repartition retained holds the keys of other slots.
+                    some.extend(Some(record?).filter(|one| view.slot(&one.key) == Some(slot)));
                     if some.len() == CHUNK_RECORDS {
                         store.merge(slot, copy, std::mem::take(&mut some), None)?;
                     }
@@ -261,10 +279,15 @@ impl Shared {
         let Some(mended) = self.mend(slot, Copy::Staging(session)).await? else {
             return Ok(None);
         };
-        let cut = mended.cut;
-        self.store
-            .call(move |store| store.mark_complete(slot, session, cut))
-            .await?;
+        let finish = Finish {
+            slot,
+            copy: Copy::Staging(session),
+            records: Vec::new(),
+            through: mended.cut,
+            completes: true,
+            collected: mended.collected,
+        };
+        self.store.finish(finish, None).await?;
         Ok(Some(mended))
     }
 }

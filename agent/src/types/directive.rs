@@ -1,6 +1,9 @@
 //! The leader's instructions to one node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
@@ -37,4 +40,6 @@ pub(crate) struct Directive {
     pub permits: Vec<(SessionId, Vec<Slot>)>,
     /// Begin no copy.
     pub paused: bool,
+    /// The age at which a tombstone may be collected; `None` if none may be.
+    pub tombstone_grace: Option<Duration>,
 }

@@ -4,5 +4,6 @@ pub mod config;
 pub(crate) mod directive;
 pub mod metrics;
 pub(crate) mod policy;
+pub(crate) mod repartition;
 pub mod simulated;
 pub(crate) mod status;

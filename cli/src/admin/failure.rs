@@ -93,7 +93,12 @@ fn next_step(reason: &str, message: &str) -> String {
         }
         "RingHasMembers" => "to delete it anyway, run `annulus ring delete RING --yes --force`",
         "NodesAbsent" => "`annulus ring recover RING` lists them and shows how to use --absent",
-        "SingleReplica" => "add replicas with `annulus ring replication RING --rf 3`",
+        "SingleReplica" => "raise the level with `annulus cluster upgrade finalize`",
+        "NotDurable" if message.contains("repartition") => {
+            "a cache ring keeps its seed, and changes its hash without a plan: \
+             `annulus ring convert RING --hash HASH`"
+        }
+        "NotDurable" => "create the cache ring without the setting",
         "NotACache" => "create the ring with --kind cache, or omit the setting",
         "TooFewNodes" => "start more nodes, or pass --accept to bootstrap with fewer replicas",
         "TooFewZones" => "start nodes in more zones, or pass --accept to bootstrap anyway",

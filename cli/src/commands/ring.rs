@@ -34,6 +34,7 @@ mod convert;
 mod dump;
 mod housekeeping;
 mod recover;
+mod repartition;
 
 pub use convert::ConvertArgs;
 
@@ -102,11 +103,15 @@ pub enum RingCommand {
         #[command(flatten)]
         args: ReplicationArgs,
     },
-    /// Change the layout, double the slot count, or change a cache ring's hash function
+    /// Change the layout, the hash function or the seed, or double the slot count
     ///
-    /// A layout change moves data under traffic. With --double or --hash, all nodes briefly stop
-    /// serving. A durable ring cannot change its hash function.
-    #[command(after_help = "Example:\n  annulus ring convert users --layout tokens --tokens 128")]
+    /// A layout change moves data under traffic. With --hash or --seed, a durable ring copies all
+    /// its data under traffic, and then all nodes briefly stop serving. With --double, and with
+    /// --hash on a cache ring, they stop at once.
+    #[command(
+        after_help = "Examples:\n  annulus ring convert users --layout tokens --tokens 128\n  \
+                            annulus ring convert users --hash siphash-2-4 --seed 7 --dry-run"
+    )]
     Convert(ConvertArgs),
     /// Pin slots to a node, overriding automatic balancing
     #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]

@@ -8,7 +8,8 @@ use crate::{
         hints,
         views::{
             ChangeView, ClusterView, EpochCountView, FreshnessView, NodeView, PinView,
-            RingSkewView, RingView, ServerView, TransitionView, WarmUpView, WaveView,
+            RepartitionView, RingSkewView, RingView, ServerView, TransitionView, WarmUpView,
+            WaveView,
         },
     },
 };
@@ -49,6 +50,21 @@ impl From<v1::ClusterStatus> for ClusterView {
             servers: status.servers.into_iter().map(server).collect(),
             unknown_rings: status.unknown_rings,
             rings: status.rings.into_iter().map(RingView::from).collect(),
+        }
+    }
+}
+
+impl From<v1::RepartitionStatus> for RepartitionView {
+    fn from(status: v1::RepartitionStatus) -> Self {
+        let target = status.target.unwrap_or_default();
+        Self {
+            hash: target.hash,
+            seed: target.seed.into(),
+            phase: status.phase,
+            copied_percent: status.copied_percent,
+            verified_percent: status.verified_percent,
+            copied_bytes: status.copied_bytes.into(),
+            waiting_for: status.waiting_for,
         }
     }
 }
@@ -104,6 +120,7 @@ impl From<v1::RingStatus> for RingView {
             batches: ring.batches.max(ring.wave.is_some().into()),
             converting_since_epoch: ring.converting_since_epoch.into(),
             converted_epoch: ring.converted_epoch.into(),
+            repartition: ring.repartition.map(Into::into),
             soak_ms: ring.soak_ms.into(),
             recovery: ring.recovery,
             paused: ring.paused,

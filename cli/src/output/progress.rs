@@ -15,8 +15,8 @@ use crate::{
     exit::{Failure, Result},
     input::{DEFAULT_ENDPOINTS, Global},
     output::{
-        render::Output,
-        views::{ChangeView, RingView},
+        render::{Output, size},
+        views::{ChangeView, RepartitionView, RingView},
     },
 };
 
@@ -54,8 +54,21 @@ pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
 }
 
 /// Waits until the conversion that `begun` began took effect, in the epoch that is answered,
-/// and until the slots are where the layout assigns them.
+/// and until the slots are where the layout assigns them. Ctrl-C ends only the waiting.
 pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
+    tokio::select! {
+        converted = until_converted(admin, ring, begun) => converted,
+        interrupted = tokio::signal::ctrl_c() => {
+            interrupted?;
+            Err(Failure::unknown(
+                format!("stopped waiting; the conversion of ring {ring} continues"),
+                format!("follow it with `annulus status {ring}`"),
+            ))
+        }
+    }
+}
+
+async fn until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
     let mut meter = None;
     let mut every = tokio::time::interval(ASK_EVERY);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -82,10 +95,14 @@ pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u
         }
         if status.converting_since_epoch.0 != begun {
             return Err(Failure::failed(
-                "the conversion was canceled because a node did not stop serving in time; \
-                 the ring is unchanged",
+                "the conversion was aborted, or a node did not stop serving in time; the ring is \
+                 unchanged",
                 "check the nodes with `annulus status`, then retry",
             ));
+        }
+        if let Some(running) = &status.repartition {
+            let meter = meter.get_or_insert_with(Meter::new);
+            meter.repartition(running, status.paused.is_some());
         }
     }
 }
@@ -149,6 +166,8 @@ pub fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
 struct Meter {
     bar: Option<ProgressBar>,
     last: Option<(Instant, String)>,
+    /// What a plain line counts, if anything.
+    unit: Option<&'static str>,
 }
 
 impl Meter {
@@ -163,7 +182,11 @@ impl Meter {
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
-        Self { bar, last: None }
+        Self {
+            bar,
+            last: None,
+            unit: Some("copies"),
+        }
     }
 
     fn show(&mut self, prefix: &str, state: &str, ring: &RingView) {
@@ -190,6 +213,30 @@ impl Meter {
         self.line(prefix, copies, message);
     }
 
+    fn repartition(&mut self, running: &RepartitionView, paused: bool) {
+        let (copied, verified) = (running.copied_percent, running.verified_percent);
+        let mut message = format!(
+            "{}; {copied}% copied ({}), {verified}% verified",
+            running.phase.replace('_', " "),
+            size(running.copied_bytes.0)
+        );
+        if paused {
+            message.push_str("; the ring is paused");
+        }
+        message.extend(
+            running
+                .waiting_for
+                .first()
+                .map(|sentence| format!("; {sentence}")),
+        );
+        self.unit = None;
+        self.line(
+            "repartition",
+            (u64::from(copied + verified) / 2, 100),
+            message,
+        );
+    }
+
     fn no_answer(&mut self, change: u64, why: &str) {
         let first = why.lines().next().unwrap_or_default().to_owned();
         self.line(
@@ -212,7 +259,8 @@ impl Meter {
             *last != message && (at.elapsed() >= PLAIN_EVERY || step_of(last) != step_of(&message))
         });
         if news {
-            eprintln!("{prefix}: {message}; {done}/{all} copies");
+            let count = self.unit.map(|unit| format!("; {done}/{all} {unit}"));
+            eprintln!("{prefix}: {message}{}", count.unwrap_or_default());
             self.last = Some((Instant::now(), message));
         }
     }

@@ -143,6 +143,8 @@ pub struct RingView {
     pub converting_since_epoch: Wide,
     /// The epoch of the last conversion; 0 = never.
     pub converted_epoch: Wide,
+    /// The running change of a durable ring's hash or seed.
+    pub repartition: Option<RepartitionView>,
     /// How long the old lists get every write after a switch, in ms.
     pub soak_ms: Wide,
     /// How long a loser keeps its copy, in ms.
@@ -183,6 +185,25 @@ pub struct RingView {
     pub watchers_at: Vec<EpochCountView>,
     /// Nodes by adopted epoch; only the leader knows.
     pub nodes_at: Vec<EpochCountView>,
+}
+
+/// A running change of a durable ring's hash or seed.
+#[derive(Clone, Debug, Serialize)]
+pub struct RepartitionView {
+    /// The new hash function.
+    pub hash: String,
+    /// The new seed.
+    pub seed: Wide,
+    /// `copying`, `verifying`, `catching_up` or `stopped`.
+    pub phase: String,
+    /// Of the work of all nodes.
+    pub copied_percent: u32,
+    /// Of the work of all nodes.
+    pub verified_percent: u32,
+    /// Received by the nodes since they last started.
+    pub copied_bytes: Wide,
+    /// What delays it besides its own work.
+    pub waiting_for: Vec<String>,
 }
 
 /// Slots pinned to one node in one way.

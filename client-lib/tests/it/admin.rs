@@ -301,6 +301,18 @@ impl v1::admin_server::Admin for Admin {
     ) -> Answer<v1::MutationResponse> {
         self.mutate(request.into_inner().request_id)
     }
+    async fn plan_repartition(
+        &self,
+        _: Request<v1::PlanRepartitionRequest>,
+    ) -> Answer<v1::RepartitionPlan> {
+        Err(Status::unimplemented(""))
+    }
+    async fn abort_repartition(
+        &self,
+        request: Request<v1::AbortRepartitionRequest>,
+    ) -> Answer<v1::MutationResponse> {
+        self.mutate(request.into_inner().request_id)
+    }
     async fn set_retention(
         &self,
         request: Request<v1::SetRetentionRequest>,

@@ -43,7 +43,7 @@ use super::{
     lineage::{self, Claim, Screened},
     load,
     pass_on::{Call, explain},
-    reports,
+    repartition, reports,
     status::ApiError,
 };
 use crate::{
@@ -621,6 +621,8 @@ impl Session {
                 }),
                 converting: known.conversion.is_some(),
                 converted_epoch: known.converted.0,
+                repartition: known.repartition.as_ref().map(repartition::target),
+                cutover: known.cutover.map(repartition::cutover),
                 begun_empty: begun_empty(known),
                 retained: retained(known, &self.hello.node_id),
                 manifest: self

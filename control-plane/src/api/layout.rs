@@ -74,11 +74,11 @@ pub(super) fn conversion(
         });
     }
     let to = strategy(current, request.layout.as_deref(), request.tokens)?;
-    let stops_ring = hash.is_some() || request.double;
+    let stops_ring = hash.is_some() || request.seed.is_some() || request.double;
     if stops_ring && to != current {
         return Err(ApiError::field(
             "layout",
-            "cannot change together with the hash or the slot count; convert in two steps",
+            "cannot change together with the hash, the seed or the slot count; convert in two steps",
         ));
     }
     if stops_ring && request.expected_layout_epoch.is_some() {

@@ -12,6 +12,7 @@ mod layout;
 mod lineage;
 mod load;
 pub(crate) mod pass_on;
+mod repartition;
 mod reports;
 mod show;
 pub(crate) mod status;

@@ -79,13 +79,19 @@ pub(super) fn report(
             .map(succeeded)
             .collect::<Result<_, _>>()?,
         hits: message.hits.map(hits).transpose()?,
+        can_repartition: message.can_repartition,
+        repartition: message.repartition.map(super::repartition::progress),
     })
 }
 
-/// The message is shortened and made safe to print on one line of a terminal.
-pub(super) fn problem(problem: v1::Problem) -> Problem {
+/// A node's message, shortened and made safe to print on one line of a terminal.
+pub(super) fn printable(message: &str) -> String {
     const MAX_CHARS: usize = 512;
-    let printable = |c: char| if c.is_control() { ' ' } else { c };
+    let safe = |c: char| if c.is_control() { ' ' } else { c };
+    message.chars().take(MAX_CHARS).map(safe).collect()
+}
+
+pub(super) fn problem(problem: v1::Problem) -> Problem {
     Problem {
         severity: match problem.severity() {
             v1::problem::Severity::Unspecified | v1::problem::Severity::Warning => {
@@ -94,12 +100,7 @@ pub(super) fn problem(problem: v1::Problem) -> Problem {
             v1::problem::Severity::Blocked => Severity::Blocked,
             v1::problem::Severity::Down => Severity::Down,
         },
-        message: problem
-            .message
-            .chars()
-            .take(MAX_CHARS)
-            .map(printable)
-            .collect(),
+        message: printable(&problem.message),
     }
 }
 
@@ -230,6 +231,7 @@ pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive
         down_ms: ring.config.liveness.down_ms,
         waves_over: directive.waves_over.0,
         paused: directive.paused,
+        tombstone_grace_ms: directive.tombstone_grace_ms,
         joint: directive
             .joint
             .into_iter()

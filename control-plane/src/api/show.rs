@@ -123,7 +123,11 @@ pub(super) fn ring(
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
             batches: count(ring.waves.len()),
-            converting_since_epoch: ring.conversion.as_ref().map_or(0, |one| one.begun.0),
+            // A caller that waits for its conversion must see one epoch from start to end.
+            converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
+                .or(ring.conversion.as_ref().map(|one| one.begun))
+                .map_or(0, |begun| begun.0),
+            repartition: super::repartition::status(name.as_str(), ring, reports, now_ms),
             converted_epoch: ring.converted.0,
             adoption: adoption(context, name, ring.epoch),
             layout: ring.config.strategy.name().to_owned(),
@@ -506,6 +510,10 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::Convert { .. } => "convert",
         RingCommand::FinishConversion { .. } => "finish_conversion",
         RingCommand::AbortConversion { .. } => "abort_conversion",
+        RingCommand::Repartition { .. } => "repartition",
+        RingCommand::BeginCutover { .. } => "begin_cutover",
+        RingCommand::AbortRepartition => "abort_repartition",
+        RingCommand::Unseal { .. } => "unseal",
         RingCommand::Start { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",

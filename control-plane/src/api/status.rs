@@ -163,6 +163,9 @@ pub(crate) enum ApiError {
     /// No peer has reached an initial member at its advertised address.
     #[error("{0}")]
     NodeUnreachable(String),
+    /// A repartition would fill a node's disk.
+    #[error("{0}")]
+    NotEnoughSpace(String),
     /// The servers' layout may be outdated.
     #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
     Recovering { ring: RingName, reason: String },
@@ -237,6 +240,7 @@ impl ApiError {
             | Self::LeaderTooOld(_)
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
+            | Self::NotEnoughSpace(_)
             | Self::WrongCluster { .. }
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
             Self::UnknownEpoch { .. } => Code::NotFound,
@@ -292,6 +296,7 @@ impl ApiError {
             Self::UpgradeBlocked(_) => "UpgradeBlocked",
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
+            Self::NotEnoughSpace(_) => "NotEnoughSpace",
             Self::Servers(error) => error.name(),
             Self::Recovering { .. } => "Recovering",
             Self::WrongCluster { .. } => "WrongCluster",
@@ -422,6 +427,9 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TooManyTokens { .. }
         | Rejection::NotAtRest { .. }
         | Rejection::Converting
+        | Rejection::Repartitioning
+        | Rejection::NotRepartitioning
+        | Rejection::CannotRepartition { .. }
         | Rejection::NotConverting { .. }
         | Rejection::NotMaintained { .. }
         | Rejection::TooManyAway { .. }

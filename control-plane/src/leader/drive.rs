@@ -471,6 +471,7 @@ fn may_wait(command: &RingCommand) -> bool {
         RingCommand::Start { .. }
         | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
+        | RingCommand::BeginCutover { .. }
         | RingCommand::Availability { .. }
         | RingCommand::HandOver(HandOver::Begin { .. }) => true,
         RingCommand::HandOvers(steps) => matches!(steps[..], [HandOver::Begin { .. }, ..]),
@@ -490,6 +491,9 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Convert { .. }
         | RingCommand::FinishConversion { .. }
         | RingCommand::AbortConversion { .. }
+        | RingCommand::Repartition { .. }
+        | RingCommand::AbortRepartition
+        | RingCommand::Unseal { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle
         | RingCommand::Delete { .. }

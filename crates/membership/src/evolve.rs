@@ -97,7 +97,13 @@ impl State {
     fn evolve_cluster(&mut self, event: &Event) {
         match event {
             Event::Initialised { cluster_id } => self.cluster_id = Some(*cluster_id),
-            Event::LevelRaised { level } => self.feature_level = *level,
+            Event::LevelRaised { level } => {
+                self.feature_level = *level;
+                let rules = self.rules();
+                for ring in self.rings.values_mut() {
+                    ring.moves_single_replicas = rules.moves_single_replicas;
+                }
+            }
             Event::ServerRetired { id } => {
                 self.retired_servers.insert(*id);
             }
@@ -185,6 +191,9 @@ impl RingState {
             ancestors: BTreeMap::new(),
             deleted_generation: Generation(0),
             incarnation_floor: Incarnation(0),
+            repartition: None,
+            cutover: None,
+            moves_single_replicas: false,
         }
     }
 
@@ -209,6 +218,17 @@ impl RingState {
                 }
             }
             Event::Adopted { ring } => self.clone_from(ring),
+            Event::RepartitionBegun(repartition) => {
+                self.last_transition = TransitionId(repartition.session.0);
+                self.repartition = Some(repartition.clone());
+            }
+            Event::RepartitionAborted => self.repartition = None,
+            Event::Unsealed => {
+                self.enter(Step::Verified, now_ms);
+                for slot in self.transition.iter().flat_map(|one| one.target.keys()) {
+                    self.last_changes[slot.index()] = self.epoch;
+                }
+            }
             Event::TimesSet { soak_ms, grace_ms } => {
                 self.config.soak_ms = *soak_ms;
                 self.config.grace_ms = *grace_ms;
@@ -353,6 +373,9 @@ impl RingState {
                 copies.for_each(|copies| copies.discarded = true);
             }
             Event::Permitted { copies } => {
+                if let Some(cutover) = &mut self.cutover {
+                    cutover.proven = true;
+                }
                 if let Some(known) = self.retained_mut(copies) {
                     for slot in &copies.slots {
                         known.kept.remove(slot);
@@ -408,7 +431,7 @@ impl RingState {
                     since_ms: wall_ms,
                 });
             }
-            Event::Converted => self.convert(),
+            Event::Converted => self.convert(now_ms),
             Event::ConversionAborted => {
                 self.last_changes.fill(self.epoch);
                 self.conversion = None;
@@ -530,7 +553,7 @@ impl RingState {
             }
         }
         if matches!(step, Step::Switched | Step::FlippingBack) {
-            // On a cache ring the owner may change here, and with it the reign.
+            // The owner changes here on a cache ring, and where no replica stays.
             for (slot, new) in &transition.target {
                 if new.first() != self.slots.list(*slot).first() {
                     self.reigns[slot.index()] = self.epoch;

@@ -36,11 +36,11 @@ mod rules;
 pub use model::{access, audit, command, event, outcome, pins, rejection, spans, state};
 pub use query::{kept, told, view};
 pub use reconcile::{due, greet, reports, wanted};
-pub use rules::{burial, conversion, evidence, expected, fold, restart};
+pub use rules::{burial, conversion, evidence, expected, fold, repartition, restart};
 
 use model::{members, packed};
 use reconcile::{batches, chores};
-use rules::{cache, chain, preflight, strategy, window};
+use rules::{cache, chain, preflight, single, strategy, window};
 
 pub use cache::WarmUp;
 pub use chain::Chain;
@@ -59,6 +59,7 @@ pub use plan::{Plan, PlanId, plan_command};
 pub use query::risk::{check_abort, slots_at_risk};
 pub use recovery::Recovery;
 pub use rejection::{EvidenceFault, LayoutFault, PermitFault, Rejection, TargetFault, WaveFault};
+pub use repartition::{Cutover, Repartition};
 pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
 pub use restart::{Blocked, Restart};
 pub use rules::liveness::{LIVENESS_MS, Liveness};

@@ -207,6 +207,22 @@ impl Told<'_> {
             .collect()
     }
 
+    /// The slots that this node seals for the joint step, with their ownership terms: those of a
+    /// durable ring that it owns and that keep no replica. Its J is then their last position.
+    #[must_use]
+    pub fn sealed(&self, own: Handle) -> Vec<(Slot, Epoch)> {
+        let joint = self.snapshot.transition.iter();
+        let joint = joint.filter(|one| one.step == Step::Joint && !self.is_cache);
+        let slots = joint.flat_map(|one| &one.target).map(|change| change.slot);
+        slots
+            .filter(|slot| {
+                let sets = self.snapshot.sets(*slot);
+                sets.owner() == Some(own) && sets.replaces_all()
+            })
+            .map(|slot| (slot, self.reigns[slot.index()]))
+            .collect()
+    }
+
     /// What to do before the node serves under the epoch. `ever_held`: a copy was opened in this
     /// incarnation, so that a missing one is a loss and never made up for by an empty one, but where a
     /// range began anew after the epoch that this node has `acked`.
@@ -287,8 +303,8 @@ impl Told<'_> {
             let whole = |session: &SessionId| cache || held.staging[&(*session, slot)].complete;
             if let Some(session) = staged.filter(whole) {
                 plan.promote.entry(session).or_default().push(slot);
-                if owner && cache {
-                    // Made owner by the switch itself, with whatever entries came.
+                if owner {
+                    // Made owner by the switch itself.
                     plan.begin.push((slot, reign));
                 }
             } else if !ever_held && sets.old.contains(&own) {

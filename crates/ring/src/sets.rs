@@ -206,6 +206,12 @@ impl<'a> RangeSets<'a> {
         held < usize::from(quorums.new.w)
     }
 
+    /// Whether no replica stays, so that the switch itself changes the owner.
+    #[must_use]
+    pub fn replaces_all(&self) -> bool {
+        !self.old.is_empty() && !self.old.iter().any(|handle| self.new.contains(handle))
+    }
+
     /// N minus O, in N's order.
     pub fn gainers(&self) -> impl Iterator<Item = Handle> + use<'a> {
         let old = self.old;

@@ -90,7 +90,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
         (
             "annulus.v1.Peer",
             "Pull" | "Tail" | "Digest" | "FencedTail" | "Sift" | "Leaves" | "Compare" | "Shadow"
-            | "Identify" | "ReadBatch",
+            | "Identify" | "ReadBatch" | "Stage" | "Collect",
         )
         | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
             unbuffered(&[Node], Scope::NodeRing)
@@ -112,7 +112,7 @@ fn admin(method: &str) -> Option<Policy> {
         "GetRing" => read(VIEWERS, Scope::RingInField2),
         "OkToRestart" | "GetSlotsAtRisk" | "ListChanges" | "WaitChange" | "ListPlans"
         | "GetPlan" | "ExplainRange" | "ExplainChange" | "WhyKept" | "ListEpochs"
-        | "GetRecovery" => read(VIEWERS, Scope::RingInField1),
+        | "GetRecovery" | "PlanRepartition" => read(VIEWERS, Scope::RingInField1),
 
         "ListAudit" => read(OPERATORS, Scope::Handler),
         "CreateRing" | "FoundRing" | "JoinNode" | "DrainNode" | "ReplaceNode" | "RemoveNode"
@@ -120,7 +120,7 @@ fn admin(method: &str) -> Option<Policy> {
         | "PinRanges" | "UnpinRanges" | "MaintainNode" | "AbortChange" | "SettleTransition"
         | "PauseRing" | "HoldRing" | "DiscardRetained" | "SetAutoRemove" | "SetLiveness"
         | "DeleteRing" | "ForgetNode" | "SetRetention" | "MakePlan" | "CommitPlan" | "DropPlan"
-        | "AdoptRing" => change(OPERATORS, Scope::RingInField2),
+        | "AdoptRing" | "AbortRepartition" => change(OPERATORS, Scope::RingInField2),
 
         "ListRevoked" => read(&[Admin], Scope::Cluster),
         "InitCluster" | "FinalizeUpgrade" | "VerifyState" | "AddServer" | "RemoveServer"

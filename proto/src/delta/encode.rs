@@ -18,7 +18,8 @@ pub fn between(base: Held<'_>, new: Held<'_>) -> Option<v1::Delta> {
     let shape = |snapshot: &Snapshot| {
         let slots = &snapshot.layout.slots;
         let of = (snapshot.cluster_id, snapshot.generation, snapshot.format);
-        (of, slots.bits(), slots.rf())
+        let hash = (snapshot.layout.hash, snapshot.layout.seed);
+        (of, hash, slots.bits(), slots.rf())
     };
     if shape(from) != shape(to) || from.ring != to.ring || base.bytes.format != new.bytes.format {
         return None;

@@ -1,8 +1,8 @@
-//! Another hash, or twice as many slots: every copy gets another name while nobody serves.
+//! Another hash, or twice as many slots: every replica is renumbered while no node serves.
 //!
 //! ```text
-//!   nobody is served, nothing is in flight --> tasks end, names are let go
-//!     --> the store splits its copies (or drops them) --> the new cut is remembered --> the view
+//!   nothing is admitted or in flight --> tasks end --> the store promotes a repartition's staging,
+//!     splits its replicas, or drops a cache's entries --> the new numbering is saved --> the view
 //! ```
 //!
 //! A step that failed, or that a restart cut short, is done again: the store knows whether it did
@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use annulus_ring::{SessionId, Slot, copies::Held};
-use tracing::info;
+use tracing::{error, info};
 
 use super::{Adopter, StepError};
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     guard::NodeView,
     identity::CircleCut,
     store::{RangeStore, StoreError},
-    types::directive::Directive,
+    types::{directive::Directive, repartition::Cutover},
 };
 
 /// The session under which a cache drops what it cannot find any more. No transition has its number.
@@ -34,10 +34,16 @@ fn cut(view: &View) -> CircleCut {
 }
 
 impl Adopter {
-    /// How the copies here are named, where that is otherwise than in the view.
+    /// How the replicas here are numbered, if `view` needs them converted.
     pub(super) fn former_cut(&self, view: &View) -> Option<CircleCut> {
         let known = self.shared.identity.get().cut;
-        known.filter(|known| *known != cut(view))
+        known.filter(|known| *known != cut(view) || self.new_cutover(view).is_some())
+    }
+
+    /// A cutover that this node has neither acknowledged nor applied since it started.
+    fn new_cutover(&self, view: &View) -> Option<Cutover> {
+        view.cutover
+            .filter(|cutover| self.acked().max(self.epoch()) < cutover.epoch)
     }
 
     /// Remembers how slots are named, before the first copy is opened.
@@ -56,7 +62,12 @@ impl Adopter {
         (self.drain, self.seals) = Default::default();
         let _alone = self.shared.coordinates.change().await;
         let to = cut(view);
-        if from.hash != to.hash {
+        if let Some(cutover) = self.new_cutover(view) {
+            let stopped = self.acked() >= cutover.stopped;
+            let switch = move |store: &dyn RangeStore| cut_over(store, cutover, stopped);
+            self.shared.store.call_alone(switch).await?;
+        }
+        if from.hash != to.hash && view.terms.is_cache() {
             self.shared.store.call_alone(drop_all).await?;
         } else if from.slot_bits > to.slot_bits {
             return Err(StepError::Merged {
@@ -74,10 +85,11 @@ impl Adopter {
             self.shared.store.call_alone(split).await?;
         }
         info!(epoch = %view.epoch(), hash = %to.hash, slot_bits = to.slot_bits, "converted replicas to the new slot layout");
-        // Seals are of reigns that are over, and of slots that are no more.
+        // Older seals name slots that no longer exist. Newer ones come from before a restart.
+        let converted = view.converted;
         self.remember(move |known| {
             known.cut = Some(to);
-            known.seals.clear();
+            (known.seals).retain(|_, slots| slots.iter().all(|(_, term)| *term >= converted));
         })
         .await?;
         self.shared.board.forget_slots();
@@ -90,16 +102,36 @@ impl Adopter {
         self.swap(view).await
     }
 
-    /// Nothing is admitted for a client, and nothing that was is in flight.
+    /// Admits nothing, not even a late replicated write, and waits for what is in flight.
     async fn serve_nobody(&mut self) {
         let guard = &self.shared.guard;
         let (now, slots) = (guard.view(), guard.slots());
         let closed = guard.adopt(NodeView {
             converting: true,
+            own: None,
             ..(*now).clone()
         });
         guard.drained(slots, closed.seq).await;
     }
+}
+
+/// `stopped` is whether this directory acknowledged the stop, as every member did.
+fn cut_over(store: &dyn RangeStore, cutover: Cutover, stopped: bool) -> Result<(), StoreError> {
+    if stopped {
+        // A registered node that is not a member acknowledges epochs too, whatever its store.
+        return match store.can_repartition() {
+            true => store.cut_over(cutover.session, cutover.epoch),
+            false => Ok(()),
+        };
+    }
+    // A node that joined later holds nothing. Any other directory was restored from an older copy:
+    // its staging is incomplete, and its live replicas follow the old hash.
+    let live = Vec::from_iter(Held::from(store.holdings()?).live.into_keys());
+    if live.is_empty() {
+        return Ok(());
+    }
+    error!(epoch = %cutover.epoch, "the data directory predates a hash change; remove this node and join it again with an empty directory");
+    store.retain(cutover.session, &live)
 }
 
 /// Entries of a cache whose keys are looked for elsewhere now.

@@ -19,7 +19,7 @@ use std::{
 
 use annulus_ring::{
     Epoch, Handle, Position, SessionId, Slot, Step,
-    copies::{Held, changed_since},
+    copies::{Held, changed_since, live_slots},
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
@@ -30,8 +30,8 @@ use crate::{
     guard::NodeView,
     identity::IdentityError,
     store::StoreError,
-    transfer::Work,
-    types::{directive::Directive, simulated},
+    transfer::{Work, repartition},
+    types::{directive::Directive, repartition::Repartition, simulated},
 };
 
 mod convert;
@@ -59,6 +59,8 @@ pub(crate) enum StepError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Snapshot(#[from] annulus_ring::SnapshotError),
     #[error(
         "this node stores 2^{from} slots but the ring has 2^{to}, and slots cannot be merged; check \
          that the data directory belongs to this ring"
@@ -381,12 +383,16 @@ impl Adopter {
         let drained = self.shared.guard.drained_of(self.drains.clone());
         // A write that was stamped anew under this very epoch would land when its key has another range.
         let guard = &self.shared.guard;
-        let quiet = view.converting.then(|| guard.quiet(guard.slots()));
+        let closed = match own {
+            _ if view.converting => guard.slots(),
+            // J is the last position only if no write is left.
+            Some(own) => Vec::from_iter(view.told().sealed(own).into_iter().map(|(slot, _)| slot)),
+            None => Vec::new(),
+        };
+        let quiet = guard.quiet(closed);
         self.drain = Some(Box::pin(async move {
             drained.await;
-            if let Some(quiet) = quiet {
-                quiet.await;
-            }
+            quiet.await;
         }));
         let was_member = self
             .current
@@ -487,6 +493,8 @@ impl Adopter {
 
     fn node_view(&self, view: &View, own: Option<Handle>) -> NodeView {
         let known = self.shared.identity.get();
+        let mut seals = known.sealed();
+        seals.extend(own.into_iter().flat_map(|own| view.told().sealed(own)));
         NodeView {
             seq: 0,
             ring: known.ring.clone(),
@@ -496,7 +504,7 @@ impl Adopter {
             reigns: view.reigns.clone(),
             last_changes: view.last_changes.clone(),
             own,
-            seals: Arc::new(known.sealed()),
+            seals: Arc::new(seals),
             unheld: self.unheld.clone(),
             converting: view.converting,
             converted: view.converted,
@@ -661,7 +669,8 @@ impl Adopter {
         let transition = &view.lookup.snapshot().transition;
         let session = transition
             .as_ref()
-            .map(|transition| SessionId::from(transition.id));
+            .map(|transition| SessionId::from(transition.id))
+            .or(view.repartition.map(|running| running.session));
         let step = transition.as_ref().map(|transition| transition.step);
         if self.reconciled == Some((session, step, own)) {
             return Ok(());
@@ -686,7 +695,29 @@ impl Adopter {
         } else {
             self.work.close_session().await;
         }
+        match (view.repartition, own) {
+            (Some(running), Some(own)) => self.open_repartition(running, &view, own).await?,
+            _ => repartition::marks::remove(&self.shared.config.dir),
+        }
         self.reconciled = Some((session, step, own));
+        Ok(())
+    }
+
+    async fn open_repartition(
+        &mut self,
+        running: Repartition,
+        view: &View,
+        own: Handle,
+    ) -> Result<(), StepError> {
+        let hosted = live_slots(view.lookup.snapshot(), own);
+        let (session, slots) = (running.session, hosted.clone());
+        self.shared
+            .store
+            .call(move |store| store.open_staging(session, 1, &slots))
+            .await?;
+        info!(%session, hash = %running.hash, seed = running.seed, "staging records under the new hash");
+        let intake = repartition::open(&self.shared, running, &view.lookup, hosted).await?;
+        self.work.repartition(intake);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Answers a batch of reads with one call to the store.
 
 use annulus_proto::v1::{self, slot_read::Read, slot_result::Outcome};
-use annulus_ring::{Epoch, Position, Slot};
+use annulus_ring::{Epoch, Slot};
 use futures::future::join_all;
 use tonic::Status;
 
@@ -10,8 +10,8 @@ use crate::{
     context::{Shared, throttle::reads::Kind},
     guard::SourceStamp,
     peer::{
-        CHUNK_BYTES, PeerService, broken, checked_session, message, refused, report_digest,
-        required_cut, send_chunks,
+        CHUNK_BYTES, PeerService, broken, checked_session, refused, report_digest, required_cut,
+        send_chunks, source,
     },
     store::{Copy, Cut, RangeStore, Record, StoreError},
 };
@@ -136,11 +136,10 @@ impl Admitted {
             return Ok(None);
         }
         let failed = |error| broken(&error);
-        let tail = |from: Option<v1::Position>| store.tail(slot, from.map(Position::from));
-        let (cut, fork) = match read {
-            Read::Pull(_) => (store.read_cut(slot), None),
-            Read::Tail(request) => (tail(request.from), store.fork(slot).map_err(failed)?),
-            Read::FencedTail(request) => (tail(request.from), None),
+        let opened = match read {
+            Read::Pull(_) => source::whole(store, slot),
+            Read::Tail(request) => source::tail(store, &request),
+            Read::FencedTail(request) => source::above(store, slot, request.from),
             Read::Digest(request) => {
                 let at = store.digest(slot, Copy::Live, Some(required_cut(request.cut)?));
                 let at = at.map_err(failed)?;
@@ -149,7 +148,7 @@ impl Admitted {
                 return Ok(Some(Outcome::Digest(digest)));
             }
         };
-        let chunk = cut.and_then(|cut| only_chunk(cut, fork, tally));
+        let chunk = opened.and_then(|(cut, header)| only_chunk(cut, header, tally));
         Ok(chunk.map_err(failed)?.map(Outcome::Records))
     }
 }
@@ -157,7 +156,7 @@ impl Admitted {
 /// All records of `cut`, if they fit in one chunk.
 fn only_chunk(
     cut: Cut,
-    fork: Option<Position>,
+    header: source::Header,
     tally: &mut Tally,
 ) -> Result<Option<v1::RecordChunk>, StoreError> {
     let mut only = None;
@@ -166,11 +165,7 @@ fn only_chunk(
         tally.read += (bytes + records.len() * RECORD_OVERHEAD) as u64;
         if end.is_some() && bytes <= CHUNK_BYTES {
             tally.sent += bytes;
-            only = Some(v1::RecordChunk {
-                records: records.into_iter().map(message).collect(),
-                cut: end.map(Into::into),
-                fork: fork.map(Into::into),
-            });
+            only = Some(header.chunk(records, end));
         }
         false
     })?;

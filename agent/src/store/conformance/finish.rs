@@ -32,6 +32,7 @@ fn start(
         records,
         through: at(1, 5),
         completes,
+        collected: None,
     };
     store.finish(finish, Box::new(move |result| drop(done.send(result))));
     outcome

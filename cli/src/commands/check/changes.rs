@@ -44,6 +44,11 @@ pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) 
                 format!("movement is paused: {reason}"),
                 remedy,
             );
+        } else if let Some(why) =
+            (ring.repartition.as_ref()).and_then(|one| one.waiting_for.first())
+        {
+            let remedy = "resolve the cause, or run `annulus ring convert RING --abort`";
+            check.add(Warning, "repartition_blocked", name, why.clone(), remedy);
         } else if is_waiting(ring) {
             ages.push(async move { (ring, idle_time(admin, ring).await) });
         }

@@ -73,6 +73,18 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             "the ring already has this hash and layout",
             latest(view, &["layout"], ""),
         ),
+        (RingCommand::Convert(args), "Repartitioning") => {
+            let running = view.repartition.as_ref()?;
+            let hash = args.hash.as_ref().unwrap_or(&view.hash);
+            let seed = args.seed.unwrap_or(view.seed.0);
+            if (hash, seed) != (&running.hash, running.seed.0) {
+                return None;
+            }
+            same("the ring is already changing to this hash and seed", None)
+        }
+        (RingCommand::Convert(_), "NotRepartitioning") => {
+            same("the ring is not changing its hash or seed", None)
+        }
         (RingCommand::Pin { node, .. }, "SamePins") => same(
             format!("the slots are already pinned to {node}"),
             latest(view, &["pin"], node.as_str()),

@@ -5,26 +5,43 @@ use annulus_proto::v1::{self, MutationResponse};
 use annulus_ring::{RingName, Strategy};
 use clap::{ArgGroup, Args};
 
-use super::print_done;
+use super::{print_done, repartition};
 use crate::{
     commands::follow::{Asked, ChangeArgs, follow},
     exit::Result,
-    input::{Global, values::token_count},
-    output::{hints, progress},
+    input::{
+        Global,
+        values::{parse_nonzero_rate, token_count},
+    },
+    output::{hints, progress, render::Output},
 };
 
 /// `annulus ring convert`.
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("what").required(true).multiple(true))]
+#[command(group = ArgGroup::new("keys").multiple(true))]
 pub struct ConvertArgs {
     /// Ring name
     pub ring: RingName,
     /// Split every slot in two; with the slots layout, no data moves
     #[arg(long, group = "what", conflicts_with = "expect_layout")]
     pub double: bool,
-    /// New hash function (cache rings only)
-    #[arg(long, group = "what", conflicts_with = "expect_layout")]
+    /// New hash function
+    #[arg(long, groups = ["what", "keys"], conflicts_with = "expect_layout")]
     pub hash: Option<String>,
+    /// New hash seed (durable rings only)
+    #[arg(long, groups = ["what", "keys"], conflicts_with = "expect_layout")]
+    pub seed: Option<u64>,
+    /// Show the bytes, time and disk space of a durable ring's new hash or seed, and change nothing
+    #[arg(long, requires = "keys", conflicts_with_all = ["double", "layout", "tokens", "detach"])]
+    pub dry_run: bool,
+    /// With --dry-run: estimate the time at this many bytes per second per node, such as 50MB
+    /// [default: each node's own limit]
+    #[arg(long, requires = "dry_run", value_name = "RATE", value_parser = parse_nonzero_rate)]
+    pub throttle: Option<u64>,
+    /// Cancel a running change of the hash or seed
+    #[arg(long, group = "what", conflicts_with_all = ["keys", "double", "layout", "tokens", "expect_layout"])]
+    pub abort: bool,
     /// New layout: slots, tokens, rendezvous, or jump (cache rings only)
     #[arg(long, group = "what")]
     pub layout: Option<String>,
@@ -37,11 +54,18 @@ pub struct ConvertArgs {
 }
 
 pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs) -> Result {
+    if args.dry_run {
+        return repartition::plan(global, admin, args).await;
+    }
     let ring = args.ring;
+    if args.abort {
+        return repartition::abort(global, admin, &ring).await;
+    }
     let request = v1::ConvertRequest {
         request_id: admin.request_id(),
         ring: ring.to_string(),
         hash: args.hash,
+        seed: args.seed,
         layout: args.layout.clone(),
         double: args.double,
         tokens: args.tokens,
@@ -71,10 +95,19 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
         &hints::notes(&accepted, &ring),
     );
     let epoch = progress::wait_until_converted(admin, &ring, accepted.epoch).await?;
+    // The notes were printed above.
+    let notes = match global.output {
+        Output::Table => Vec::new(),
+        _ => accepted.notes.clone(),
+    };
     print_done(
         global,
         &ring,
         "converted",
-        &MutationResponse { epoch, ..accepted },
+        &MutationResponse {
+            epoch,
+            notes,
+            ..accepted
+        },
     )
 }

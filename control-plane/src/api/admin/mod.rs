@@ -11,6 +11,7 @@ mod explain;
 mod node;
 mod plan;
 mod recovery;
+mod repartition;
 mod ring;
 mod servers;
 mod service;

@@ -65,13 +65,27 @@ pub(super) async fn convert(
         .freshness(call, v1::ReadMode::Linearizable.into())
         .await?;
     let (outcome, current) = admin.context.node.shared().read(|state, _| {
-        let current = state.rings.get(&name).map(layout::eventual);
+        let ring = state.rings.get(&name);
+        let current = ring.map(|ring| (layout::eventual(ring), ring.config.clone()));
         (state.answer(request_id).cloned(), current)
     });
     if let Some(outcome) = outcome {
         return answer(outcome, &name);
     }
-    let command = layout::conversion(current.ok_or_else(|| unknown_ring(&name))?, &request)?;
+    let (strategy, config) = current.ok_or_else(|| unknown_ring(&name))?;
+    let command = layout::conversion(strategy, &request)?;
+    if let RingCommand::Convert {
+        hash, layout: None, ..
+    } = command
+    {
+        let new_seed = request.seed.is_some_and(|seed| seed != config.seed);
+        let new_hash = hash.is_some_and(|hash| hash != config.hash);
+        // At level 1 the state machine rejects a new hash, with the reason name that 0.1.0 gave.
+        let copies = !config.is_cache() && !admin.context.node.shared().level().is_first();
+        if new_seed || (new_hash && copies) {
+            return super::repartition::start(admin, call, request_id, name, hash, request).await;
+        }
+    }
     admin.propose(call, request_id, name, command).await
 }
 

@@ -4,8 +4,8 @@ use annulus_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, ring, servers,
-    upgrade, verify,
+    Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, repartition,
+    ring, servers, upgrade, verify,
 };
 use crate::api::pass_on::Call;
 
@@ -97,6 +97,7 @@ service! {
         explain_range(ExplainRangeRequest) -> ExplainRangeResponse = explain::range;
         explain_change(ExplainChangeRequest) -> ExplainChangeResponse = explain::change;
         why_kept(WhyKeptRequest) -> WhyKeptResponse = explain::retained;
+        plan_repartition(PlanRepartitionRequest) -> RepartitionPlan = repartition::plan;
     }
     // The same signature. The service audits rejections, and the handler audits success.
     changes {
@@ -140,5 +141,6 @@ service! {
         settle_transition(SettleRequest) = node::settle;
         commit_plan(PlanRequest) = plan::commit;
         drop_plan(PlanRequest) = plan::discard;
+        abort_repartition(AbortRepartitionRequest) = repartition::abort;
     }
 }

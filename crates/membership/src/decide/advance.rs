@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_ring::{Handle, NodeId, SessionId, Step, TransitionId};
+use annulus_ring::{Epoch, Handle, NodeId, SessionId, Step, TransitionId};
 
 use super::Decision;
 use crate::{
@@ -94,6 +94,19 @@ fn overtaken(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
     waiting.map(|(id, _)| Event::ChangeDone { id: *id })
 }
 
+pub(super) fn unseal(ring: &RingState, entered: Epoch) -> Result<Decision, Rejection> {
+    match (ring.sealed_transition(), &ring.transition) {
+        (Some(sealed), _) if sealed.step_epoch == entered => Ok(vec![Event::Unsealed].into()),
+        (_, Some(running)) => Err(Rejection::WrongStep {
+            expected: Step::Joint,
+            found: running.step,
+        }),
+        (_, None) => Err(Rejection::NoTransition {
+            transition: ring.last_transition,
+        }),
+    }
+}
+
 pub(super) fn settle(ring: &RingState) -> Result<Decision, Rejection> {
     match &ring.transition {
         Some(transition) if transition.step == Step::Switched => {
@@ -112,10 +125,10 @@ pub(crate) fn soak_left_ms(ring: &RingState, transition: &TransitionState, now_m
     (transition.step_since_ms + ring.config.soak_ms).saturating_sub(now_ms)
 }
 
-/// Ranges whose owner leaves and has not handed over yet. None of a cache ring, where the switch
-/// itself makes the first of the new list owner.
+/// Ranges whose owner leaves and has not handed over yet. None on a cache ring or with one replica,
+/// where the switch itself makes the first of the new list owner.
 pub(crate) fn leaving_owners(ring: &RingState, transition: &TransitionState) -> u32 {
-    if ring.config.is_cache() {
+    if ring.config.is_cache() || ring.seals_at_switch() {
         return 0;
     }
     let leaving = transition.target.iter().filter(|(slot, new)| {

@@ -54,7 +54,7 @@ pub(super) fn begin(
     }
     let reassigns = double && !ring.config.strategy.is_slots();
     if reassigns {
-        if ring.config.replication.rf == 1 && !ring.config.is_cache() {
+        if ring.config.replication.rf == 1 && !ring.may_replace_all(1) {
             return Err(Rejection::SingleReplica);
         }
         let doubled = RingConfig {
@@ -93,7 +93,7 @@ pub(super) fn begin(
 }
 
 /// Nothing moves, waits or is handed over: all of that names slots.
-fn at_rest(ring: &RingState) -> Result<(), Rejection> {
+pub(super) fn at_rest(ring: &RingState) -> Result<(), Rejection> {
     let what = if let Some(transition) = &ring.transition {
         format!("transition {} is running", transition.id)
     } else if let Some(wave) = ring.waves.first() {
@@ -128,6 +128,9 @@ fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<()
         let member = ring.members.get(&one.node);
         if member.is_none_or(|member| member.incarnation != one.incarnation) {
             return Err(EvidenceFault::Incarnation(one.node.clone()));
+        }
+        if (ring.repartition.as_ref()).is_some_and(|running| running.session != one.session) {
+            return Err(EvidenceFault::Session(one.node.clone()));
         }
         if one.acked_epoch < begun {
             let node = one.node.clone();

@@ -17,6 +17,7 @@ mod maintain;
 mod permit;
 mod plan;
 mod register;
+mod repartition;
 mod replan;
 mod start;
 mod target;
@@ -163,7 +164,11 @@ impl State {
                     .rings
                     .get(name)
                     .ok_or_else(|| Rejection::UnknownRing { ring: name.clone() })?;
-                decide_ring(self, name, ring, command)
+                let decide = || decide_ring(self, name, ring, command);
+                match ring.repartition {
+                    Some(_) if ring.recovery.is_none() => repartition::restrict(command, decide),
+                    _ => decide(),
+                }
             }
         }
     }
@@ -253,6 +258,14 @@ fn decide_ring(
             convert::finish(ring, *begun, evidence)
         }
         RingCommand::AbortConversion { begun } => convert::abort(ring, *begun),
+        RingCommand::Repartition {
+            hash,
+            seed,
+            capable,
+        } => repartition::begin(name, ring, *hash, *seed, capable),
+        RingCommand::BeginCutover { session } => repartition::stop(ring, *session),
+        RingCommand::AbortRepartition => repartition::abort(ring),
+        RingCommand::Unseal { entered } => advance::unseal(ring, *entered),
         RingCommand::Start {
             changes,
             base_layout_epoch,
@@ -336,6 +349,9 @@ fn names_slots(command: &RingCommand) -> bool {
         RingCommand::Change { .. }
         | RingCommand::ChangeBySteps { .. }
         | RingCommand::Convert { .. }
+        | RingCommand::Repartition { .. }
+        | RingCommand::BeginCutover { .. }
+        | RingCommand::Unseal { .. }
         | RingCommand::Start { .. }
         | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }
@@ -353,6 +369,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::SetService { .. }
         | RingCommand::FinishConversion { .. }
         | RingCommand::AbortConversion { .. }
+        | RingCommand::AbortRepartition
         | RingCommand::Abort { .. }
         | RingCommand::Replan { .. }
         | RingCommand::Settle

@@ -29,7 +29,7 @@ pub(super) fn decide(
     burial::is_down(ring, member)?;
     // Of a member that stays, the next target would be the same.
     let is_going = transition.joining.contains(without) || ring.buried(without);
-    if !is_going || !transition.lists(member.handle) {
+    if !is_going || !ring.moves_with(member.handle) {
         return Err(Rejection::NothingToReplan {
             node: without.clone(),
         });

@@ -76,7 +76,8 @@ pub(super) fn check(
     (all_change, pins_yield): (bool, bool),
     target: &[SlotChange],
 ) -> Result<(), Rejection> {
-    let whole = Whole::over(candidates, rules.rf.unwrap_or(ring.config.replication.rf));
+    let rf = rules.rf.unwrap_or(ring.config.replication.rf);
+    let whole = Whole::over(candidates, rf);
     let Whole {
         zones,
         length,
@@ -130,15 +131,15 @@ pub(super) fn check(
             return fault(reason);
         }
         if let Some(missing) = unpinned(slot, new)
-            && !(pins_yield && !ring.config.is_cache() && whole.hinder(&pinned[&slot], old))
+            && !(pins_yield && !ring.may_replace_all(rf) && whole.hinder(&pinned[&slot], old))
         {
             return fault(TargetFault::Unpinned(missing.0));
         }
         let owner_rule = match old.first() {
             None => true,
             Some(owner) if new.contains(owner) => new[0] == *owner,
-            // With rf 1 nobody stays: the switch hands a cache's range to who never had it.
-            Some(_) if ring.config.is_cache() => {
+            // If no replica stays, the switch makes an incoming one the owner.
+            Some(_) if ring.may_replace_all(rf) => {
                 old.contains(&new[0]) || !old.iter().any(|held| new.contains(held))
             }
             Some(_) => old.contains(&new[0]),

@@ -276,6 +276,27 @@ pub enum RingCommand {
         /// The epoch that began it.
         begun: Epoch,
     },
+    /// Starts copying a durable ring's data to its places under another hash or seed.
+    Repartition {
+        /// `None` keeps the hash function.
+        hash: Option<HashName>,
+        /// `None` keeps the seed.
+        seed: Option<u64>,
+        /// The members whose agents declared support, sorted.
+        capable: Vec<NodeId>,
+    },
+    /// Stops the ring for a repartition's cutover. `FinishConversion` or `AbortConversion` follows.
+    BeginCutover {
+        /// The repartition.
+        session: SessionId,
+    },
+    /// Cancels the running repartition.
+    AbortRepartition,
+    /// Returns from a joint step that has sealed slots to the step before it.
+    Unseal {
+        /// The epoch that entered the joint step.
+        entered: Epoch,
+    },
     /// Folds queued changes into one transition.
     Start {
         /// The changes folded, in order of acceptance: those that wait and may go on, or some of them.

@@ -62,6 +62,7 @@ impl State {
         RingState {
             generation,
             deleted_generation,
+            moves_single_replicas: self.rules().moves_single_replicas,
             ..RingState::new(config)
         }
     }

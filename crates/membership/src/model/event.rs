@@ -9,7 +9,7 @@ use annulus_ring::{
 
 use crate::{
     Afterwards, Change, ChangeId, Coordinates, CopySet, Liveness, Plan, PlanId, Registered,
-    Rejection, Requorum, RingConfig, RingState, Wave, WaveId,
+    Rejection, Repartition, Requorum, RingConfig, RingState, Wave, WaveId,
     access::Revocation,
     audit::{Action, Verdict},
 };
@@ -222,6 +222,12 @@ pub enum Event {
     Converted,
     /// It was given up.
     ConversionAborted,
+    /// Nodes start to stage their data under another hash.
+    RepartitionBegun(Repartition),
+    /// The repartition was canceled.
+    RepartitionAborted,
+    /// The transition is back at the verified step.
+    Unsealed,
     /// A plan is kept.
     PlanStored {
         /// Its number.
@@ -326,6 +332,9 @@ impl Event {
             | Self::Converted
             | Self::Adopted { .. }
             | Self::ConversionAborted
+            | Self::RepartitionBegun(_)
+            | Self::RepartitionAborted
+            | Self::Unsealed
             | Self::MemberRemoved { .. } => true,
             Self::EndpointChanged { node, .. } | Self::ServiceChanged { node, .. } => member(node),
             Self::Initialised { .. }

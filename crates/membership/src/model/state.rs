@@ -13,9 +13,9 @@ use annulus_ring::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    Birth, Burial, Chain, Change, ChangeId, Conversion, DeletedRings, Members, Outcome, Pins, Plan,
-    PlanId, Recovery, Registration, Rejection, RequestId, RingConfig, WaveId, Waves,
-    access::Revocations, audit::Trail,
+    Birth, Burial, Chain, Change, ChangeId, Conversion, Cutover, DeletedRings, Members, Outcome,
+    Pins, Plan, PlanId, Recovery, Registration, Rejection, Repartition, RequestId, RingConfig,
+    WaveId, Waves, access::Revocations, audit::Trail,
 };
 
 /// Everything the control plane has decided.
@@ -177,6 +177,15 @@ pub struct RingState {
     /// Incarnations up to this one may have been given to nodes that the roster lacks.
     #[serde(default, skip_serializing_if = "Incarnation::is_zero")]
     pub incarnation_floor: Incarnation,
+    /// The running change of a durable ring's hash or seed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repartition: Option<Repartition>,
+    /// The end of the last repartition that completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cutover: Option<Cutover>,
+    /// Whether a durable ring with rf 1 may move slots. Follows from the feature level.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moves_single_replicas: bool,
 }
 
 /// An operator's word that a member will be stopped for a while.

@@ -12,6 +12,7 @@
 
 mod estimate;
 mod lists;
+pub mod repartition;
 mod report;
 mod undo;
 mod warn;

@@ -81,7 +81,8 @@ impl Chores {
             .retained
             .iter()
             .filter(|copies| grace_over(state, ring, copies));
-        let mut is_kept = vec![false; ring.slots.slot_count()];
+        let all = ring.unproven_since().is_some() && over.clone().next().is_some();
+        let mut is_kept = vec![all; ring.slots.slot_count()];
         let kept = over.flat_map(|copies| &copies.kept);
         kept.for_each(|slot| is_kept[slot.index()] = true);
         for slot in ring.slots.slots().filter(|slot| is_kept[slot.index()]) {

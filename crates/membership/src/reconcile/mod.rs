@@ -7,4 +7,5 @@ pub mod greet;
 mod probes;
 mod problems;
 pub mod reports;
+mod stops;
 pub mod wanted;

@@ -16,7 +16,7 @@ pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
     ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
-    restart,
+    repartition::Progress, restart,
 };
 
 /// A little more than the heartbeat interval, in ms.
@@ -44,8 +44,9 @@ pub struct Reports {
     last_permit_ms: u64,
     /// When this leader first looked: everybody has a full window from then.
     office_since_ms: Option<u64>,
-    /// The running conversion, and since when this leader sees it.
-    converting_since: Option<(Epoch, u64)>,
+    pub(crate) stops: super::stops::Stops,
+    /// A cutover's epoch, and the first slot that has not been verified since.
+    pub(crate) proven_until: (Epoch, u32),
     /// The ring's last conversion: what a node says of slots under an older epoch is of others.
     converted: Epoch,
     /// Members that were silent for too long, or were lately.
@@ -149,6 +150,10 @@ pub struct NodeReport {
     pub unreached: Vec<(NodeId, String)>,
     /// As gainer of a cache ring: the session, and its hits of 1,000 lookups.
     pub hits: Option<(SessionId, u16)>,
+    /// Its store can change the hash.
+    pub can_repartition: bool,
+    /// Its part in the running repartition.
+    pub repartition: Option<Progress>,
 }
 
 /// What live copies hold, all together.
@@ -225,6 +230,10 @@ pub struct Report {
     pub unreached: Vec<(NodeId, String)>,
     /// See [`NodeReport::hits`].
     pub hits: Option<(SessionId, u16)>,
+    /// See [`NodeReport::can_repartition`].
+    pub can_repartition: bool,
+    /// See [`NodeReport::repartition`].
+    pub repartition: Option<Progress>,
 }
 
 /// One slot of a report: each field given replaces what was known.
@@ -288,6 +297,7 @@ impl NodeReport {
             free_bytes: self.free_bytes,
             held: self.held,
             copy_bytes_per_second: self.copy_bytes_per_second,
+            can_repartition: self.can_repartition,
             ..Self::default()
         };
     }
@@ -399,6 +409,8 @@ impl Reports {
         known.behind = report.behind;
         known.unreached = report.unreached;
         known.hits = report.hits;
+        known.can_repartition = report.can_repartition;
+        known.repartition = report.repartition;
     }
 
     /// Looks at the state: what has ended is forgotten, and what each node should do now is found.
@@ -414,11 +426,7 @@ impl Reports {
             report.fenced.retain(open);
             report.succeeded.retain(|id, _| open(id));
         }
-        match (&ring.conversion, self.converting_since) {
-            (Some(running), Some((begun, _))) if running.begun == begun => {}
-            (Some(running), _) => self.converting_since = Some((running.begun, now_ms)),
-            (None, _) => self.converting_since = None,
-        }
+        self.stops.see(ring, now_ms);
         if ring.converted != self.converted {
             self.converted = ring.converted;
             // A link that was opened since may be there before this look, and speaks of the new slots.
@@ -638,12 +646,6 @@ impl Reports {
     /// How long this leader has seen that a change takes a member for dead.
     pub(crate) fn buried_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
         let since = self.buried_since.get(&change).copied().unwrap_or(now_ms);
-        now_ms.saturating_sub(since)
-    }
-
-    /// How long this leader has seen the running conversion.
-    pub(crate) fn converting_ms(&self, now_ms: u64) -> u64 {
-        let since = self.converting_since.map_or(now_ms, |(_, since)| since);
         now_ms.saturating_sub(since)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     decide::{leaving_owners, soak_left_ms},
     due::{Missing, auto_remove, current, failover, gather, unverified_joiners},
     evidence::Proof,
-    window,
+    repartition, single, window,
 };
 
 /// How many running batches a status names.
@@ -38,6 +38,8 @@ pub struct Directive {
     pub permits: Vec<(SessionId, Vec<Slot>)>,
     /// Copy nothing for now; writes and repairs go on.
     pub paused: bool,
+    /// The age at which an owner may collect a tombstone, in ms; `None` if it must collect none.
+    pub tombstone_grace_ms: Option<u64>,
 }
 
 /// One node's part in a running batch.
@@ -91,7 +93,13 @@ pub fn directive(
         .first()
         .map_or(ring.last_wave, |oldest| WaveId(oldest.id.0 - 1));
     let concurrent = state.rules().concurrent_batches;
+    let collects = state.rules().collects_tombstones
+        && !ring.config.is_cache()
+        && ring.paused.is_none()
+        && ring.held.is_none()
+        && ring.repartition.is_none();
     Directive {
+        tombstone_grace_ms: collects.then_some(ring.config.grace_ms),
         everyone_adopted: reports.everyone_adopted(),
         waves: waves.collect(),
         last_wave: if concurrent {
@@ -138,6 +146,14 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
             "movement is paused ({}); continue with `annulus ring resume RING`",
             brake.reason
         ));
+    }
+    if let Some(running) = &ring.repartition {
+        let done = repartition::summary(ring, running, Some(reports));
+        sentences.push(format!(
+            "the ring is changing to hash {} with seed {}: {}% copied, {}% verified",
+            running.hash, running.seed, done.copied_percent, done.verified_percent
+        ));
+        sentences.extend(repartition::obstacles(ring, reports, now_ms));
     }
     if let Some(running) = &ring.conversion {
         let owing = conversion::gather(ring, running, reports).1;
@@ -288,6 +304,7 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         sentences.extend(leaving(ring, transition, reports, now_ms));
         return sentences;
     }
+    sentences.extend(single::delay(ring, transition, reports, now_ms));
     if transition.step == Step::Switched {
         let left_ms = soak_left_ms(ring, transition, state.ring_time_ms);
         if left_ms > 0 {
@@ -305,6 +322,20 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     for gap in evidence.err().into_iter().flatten() {
         let heard = heard(reports.node(&gap.node), now_ms);
         let node = &gap.node;
+        let is_down = |member: &Member| member.availability == Availability::Down;
+        if transition.step == Step::Switched
+            && ring.seals_at_switch()
+            && (ring.members.get(node))
+                .is_some_and(|one| is_down(one) && transition.lists(one.handle))
+            && !is_running(reports, node, now_ms)
+        {
+            sentences.push(format!(
+                "{node} is down, and would be the only replica of the slots that moved; restart it, \
+                 or roll back with `annulus node abort RING {}`",
+                (transition.changes.first()).map_or("CHANGE".to_owned(), ToString::to_string)
+            ));
+            continue;
+        }
         if ring.buried(node) && ring.config.safety_window_ms.is_some() {
             // Said above.
             continue;
@@ -317,14 +348,13 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
             ));
             continue;
         }
-        let down = |member: &Member| member.availability == Availability::Down;
         // It is waited for without end: nothing but its return or an operator's word helps.
-        let gone = if ring.members.get(node).is_some_and(down) && !is_running(reports, node, now_ms)
-        {
-            format!("; if it is permanently lost, run `annulus node remove RING {node} --dead`")
-        } else {
-            String::new()
-        };
+        let gone =
+            if ring.members.get(node).is_some_and(is_down) && !is_running(reports, node, now_ms) {
+                format!("; if it is permanently lost, run `annulus node remove RING {node} --dead`")
+            } else {
+                String::new()
+            };
         sentences.push(match gap.what {
             Missing::Link => {
                 format!("waiting for {node} to report, {heard}; check its agent{gone}")

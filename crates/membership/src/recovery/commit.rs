@@ -117,6 +117,7 @@ pub(crate) fn adopt(
             since_ms: state.wall_ms,
         });
     }
+    adopted.moves_single_replicas = state.rules().moves_single_replicas;
     adopted.published_at_ms = state.wall_ms;
     Ok(Decision {
         events: vec![Event::Adopted { ring: adopted }],

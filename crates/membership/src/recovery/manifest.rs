@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{cannot_adopt, roster::Roster};
 use crate::{
-    Chain, ChangeId, ChangeRecord, Conversion, Pins, PlanId, Rejection, RetainedCopies, RingConfig,
-    RingState, TransitionState,
+    Chain, ChangeId, ChangeRecord, Conversion, Cutover, Pins, PlanId, Rejection, Repartition,
+    RetainedCopies, RingConfig, RingState, TransitionState,
 };
 
 /// A view as a node has persisted it.
@@ -54,6 +54,10 @@ struct Manifest {
     chain: Option<Chain>,
     ancestors: BTreeMap<Generation, Epoch>,
     deleted_generation: Generation,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    repartition: Option<Repartition>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cutover: Option<Cutover>,
 }
 
 /// Node, incarnation, session, the epoch that ended it, and the gaps between successive slots.
@@ -144,6 +148,8 @@ impl RingState {
             chain: self.chain.clone(),
             ancestors: self.ancestors.clone(),
             deleted_generation: self.deleted_generation,
+            repartition: self.repartition.clone(),
+            cutover: self.cutover,
         };
         serde_json::to_vec(&manifest).expect("the state is serializable")
     }
@@ -215,6 +221,10 @@ impl HeldView {
             ancestors: manifest.ancestors,
             deleted_generation: manifest.deleted_generation,
             incarnation_floor: Incarnation(0),
+            repartition: manifest.repartition,
+            cutover: manifest.cutover,
+            // Set from the feature level when the ring is adopted.
+            moves_single_replicas: false,
         };
         ring.members.extend(snapshot.members.iter().cloned());
         manifest.roster.restore(&mut ring, &self.services);

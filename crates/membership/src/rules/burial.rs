@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot};
+use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot, Step};
 
 use crate::{
     Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected, fold,
@@ -236,7 +236,12 @@ impl Doubt {
         let mut doubt = Self::default();
         for slot in ring.slots.slots() {
             let list = ring.slots.list(slot);
-            if !list.contains(&dead.handle) {
+            // From the switch on, the new owner of a single replica holds every acknowledged write.
+            let sets = ring.sets(slot);
+            let moved = sets.step == Some(Step::Switched)
+                && sets.replaces_all()
+                && up.contains(&sets.new[0]);
+            if !list.contains(&dead.handle) || moved {
                 continue;
             }
             match list.iter().filter(|handle| up.contains(handle)).count() {

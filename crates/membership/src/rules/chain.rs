@@ -43,13 +43,13 @@ pub(crate) fn next_link(
     fold: &Fold,
     goal: &[SlotChange],
 ) -> Result<(Vec<SlotChange>, u8), Rejection> {
-    if ring.config.is_cache() || !fold.is_prescribed(ring) {
-        return Ok((goal.to_vec(), 0));
-    }
     let replication = fold
         .afterwards
         .replication
         .unwrap_or(ring.config.replication);
+    if ring.may_replace_all(replication.rf) || !fold.is_prescribed(ring) {
+        return Ok((goal.to_vec(), 0));
+    }
     let whole = Whole::over(&fold.candidates, replication.rf);
     let mut chained = ring
         .chain

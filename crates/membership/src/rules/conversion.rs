@@ -8,14 +8,15 @@
 //!
 //! Under the old coordinates a request names one range of a key, under the new ones another. So no
 //! two nodes may ever serve under different ones: everybody stops, then everybody goes on. Where
-//! slots are split, each child keeps the list and the records of its parent; where the hash is
-//! another, which only cache rings may have, every node begins cold.
+//! slots are split, each child keeps the list and the records of its parent; where a cache
+//! ring's hash changes, every node begins cold. A durable ring stops in the same way for the cutover
+//! of a [`crate::repartition`].
 
 use annulus_ring::{Availability, Epoch, HashName, Slot};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    NodeEvidence, Reports, RingCommand, RingState,
+    NodeEvidence, NodeReport, Reports, RingCommand, RingState,
     due::{Gap, Missing, current},
     pins::Pins,
 };
@@ -54,14 +55,16 @@ impl RingState {
     }
 
     /// The running conversion takes effect, under the epoch that is set already.
-    pub(crate) fn convert(&mut self) {
-        let Some(Conversion { to, .. }) = self.conversion.take() else {
+    pub(crate) fn convert(&mut self, now_ms: u64) {
+        let Some(Conversion { to, begun, .. }) = self.conversion.take() else {
             return;
         };
         if to.slot_bits > self.config.slot_bits {
             self.split();
         }
-        if to.hash != self.config.hash {
+        if let Some(repartition) = self.repartition.take() {
+            self.cut_over(&repartition, begun, now_ms);
+        } else if to.hash != self.config.hash {
             // Their entries are of keys that are looked for elsewhere now; nobody keeps them.
             self.retained.clear();
         }
@@ -111,24 +114,28 @@ pub(crate) fn due(
     if gaps.is_empty() {
         return Some(RingCommand::FinishConversion { begun, evidence });
     }
-    let over = reports.converting_ms(now_ms) > CONVERSION_BUDGET_MS;
+    let over = reports.stops.running_ms(now_ms) > CONVERSION_BUDGET_MS;
     over.then_some(RingCommand::AbortConversion { begun })
 }
 
-/// Who serves nobody by now, and who is still to say so.
+/// Who serves nobody by now, and who is still to say so. In a repartition, a node must also have
+/// flushed its streams.
 pub(crate) fn gather(
     ring: &RingState,
     conversion: &Conversion,
     reports: &Reports,
 ) -> (Vec<NodeEvidence>, Vec<Gap>) {
     let (mut evidence, mut gaps) = (Vec::new(), Vec::new());
+    let session = ring.repartition.as_ref().map(|one| one.session);
+    let stopped = |report: &NodeReport| {
+        report.adopted >= conversion.begun
+            && session.is_none_or(|session| report.is_synced(session, conversion.begun))
+    };
     for node in ring.members.keys() {
         let report = current(ring, reports, node);
         let missing = match report {
             Some(report) if !report.linked => Some(Missing::Link),
-            Some(report) if report.adopted < conversion.begun => {
-                Some(Missing::Ack(conversion.begun))
-            }
+            Some(report) if !stopped(report) => Some(Missing::Ack(conversion.begun)),
             Some(_) => None,
             None => Some(Missing::Link),
         };
@@ -137,7 +144,7 @@ pub(crate) fn gather(
             (Some(report), None) => evidence.push(NodeEvidence {
                 node,
                 incarnation: report.incarnation,
-                session: Default::default(),
+                session: session.unwrap_or_default(),
                 acked_epoch: report.adopted,
                 hit_permille: None,
             }),

@@ -150,9 +150,13 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
             }
         }
         Step::Switched => {
+            // The end would leave slots with a dead node alone, while a rollback still saves them.
+            let needed = ring.seals_at_switch().then(|| named(holders.clone()));
             holders.extend(losers);
+            let mut nodes = without_the_dead(ring, transition, named(holders));
+            nodes.extend(needed.into_iter().flatten());
             Barrier {
-                nodes: without_the_dead(ring, transition, named(holders)),
+                nodes,
                 ..Barrier::default()
             }
         }

@@ -88,7 +88,12 @@ pub(crate) fn fold_of<'a>(
     let mut leaving = BTreeSet::new();
     // Those that leave, and those of weight 0: they give up every range.
     let mut vacating = BTreeSet::new();
+    let mut is_closed = false;
     for (id, change) in changes.iter().copied() {
+        let alone = ring.runs_alone(change);
+        if is_closed || (alone && !(fold.accepted.is_empty() && buried.is_empty())) {
+            continue;
+        }
         // A node cannot come and go in one transition, nor come with two weights: what is asked of
         // it after its join waits for the next one.
         let vacated = vacated(&expected, change);
@@ -115,6 +120,7 @@ pub(crate) fn fold_of<'a>(
             Ok(()) => {
                 apply(ring, &mut expected, change);
                 fold.accepted.push(id);
+                is_closed = alone;
                 vacating.extend(vacated.iter().cloned());
                 joining.extend(change.joiner().cloned());
                 match change {
@@ -203,12 +209,12 @@ impl Fold {
     /// takes a replacement for one, and may move a small list away whole. Whether it could.
     fn lead_by_holders(&self, ring: &RingState, rules: &Rules, table: &mut SlotTable) -> bool {
         let mut all = true;
+        let may_replace_all = ring.may_replace_all(table.rf());
         for slot in ring.slots.slots() {
             let old = ring.slots.list(slot);
             let mut list = List::from_slice(table.list(slot));
             let is_led_by_a_holder = match (old.first(), list.first()) {
-                // Of a cache ring: nobody stays.
-                _ if ring.config.is_cache() && !old.iter().any(|held| list.contains(held)) => true,
+                _ if may_replace_all && !old.iter().any(|held| list.contains(held)) => true,
                 (Some(owner), Some(first)) if list.contains(owner) => first == owner,
                 (Some(_), Some(first)) => old.contains(first),
                 _ => true,
@@ -350,7 +356,7 @@ fn vacated(expected: &Expected, change: &Change) -> Vec<NodeId> {
 
 /// A slot that lists only these members. O(slots x rf).
 fn emptied<'a>(ring: &RingState, leaving: impl Iterator<Item = &'a NodeId>) -> Option<Slot> {
-    if ring.config.is_cache() {
+    if ring.may_replace_all(1) {
         // Its ranges may pass to nodes that never had them.
         return None;
     }
@@ -583,7 +589,8 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
 
 fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(), Rejection> {
     let grows = matches!(change, Change::Replication { .. });
-    if expected.replication.rf == 1 && ring.founded && !grows && !ring.config.is_cache() {
+    let moves = ring.config.is_cache() || ring.moves_single_replicas;
+    if expected.replication.rf == 1 && ring.founded && !grows && !moves {
         return Err(Rejection::SingleReplica);
     }
     match change {

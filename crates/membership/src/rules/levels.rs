@@ -24,6 +24,10 @@ pub(crate) struct Rules {
     pub(crate) skips_stopped_cache_owners: bool,
     /// Whether the leader runs batches concurrently, through [`RingCommand::HandOvers`].
     pub(crate) concurrent_batches: bool,
+    /// Whether durable rings with rf 1 move slots. Copied to each ring, where preflight checks read it.
+    pub(crate) moves_single_replicas: bool,
+    /// Whether owners are told to collect tombstones.
+    pub(crate) collects_tombstones: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -32,10 +36,14 @@ const LEVEL_1: Rules = Rules {
     placement_version: 1,
     skips_stopped_cache_owners: false,
     concurrent_batches: false,
+    moves_single_replicas: false,
+    collects_tombstones: false,
 };
 const LEVEL_2: Rules = Rules {
     skips_stopped_cache_owners: true,
     concurrent_batches: true,
+    moves_single_replicas: true,
+    collects_tombstones: true,
     ..LEVEL_1
 };
 const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2];
@@ -102,6 +110,10 @@ impl RingCommand {
             | Self::Forget { .. }
             | Self::Delete { .. }
             | Self::BeginRecovery { .. }
+            | Self::Repartition { .. }
+            | Self::BeginCutover { .. }
+            | Self::AbortRepartition
+            | Self::Unseal { .. }
             | Self::Adopt(_) => FeatureLevel(2),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()

@@ -10,6 +10,8 @@ pub mod fold;
 mod levels;
 pub(crate) mod liveness;
 pub(crate) mod preflight;
+pub mod repartition;
 pub mod restart;
+pub(crate) mod single;
 pub(crate) mod strategy;
 pub(crate) mod window;

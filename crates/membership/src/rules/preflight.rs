@@ -66,8 +66,8 @@ pub(crate) fn opens_a_zone(
 }
 
 /// Of a member that is replaced, others hold the ranges too once every change before this one is
-/// done. Lists name min(rf, nodes with weight) members, so only a node that alone has weight (and
-/// with rf 1, which is refused on its own) holds them by itself.
+/// done. Lists name min(rf, nodes with weight) members, so only a node that alone has weight holds
+/// them by itself. With rf 1, no other holder is needed.
 pub(crate) fn leaves_a_holder(
     ring: &RingState,
     expected: &Expected,
@@ -78,7 +78,8 @@ pub(crate) fn leaves_a_holder(
     };
     let known = expected.members.get(node);
     let alone = known.is_some_and(|one| one.1.get() > 0) && expected.weighty() == 1;
-    if alone && ring.founded && !ring.config.is_cache() {
+    let single = ring.moves_single_replicas && expected.replication.rf == 1;
+    if alone && ring.founded && !ring.config.is_cache() && !single {
         return Err(Rejection::ReplacesOnlyHolder {
             node: node.clone(),
             by: by.clone(),

@@ -190,7 +190,8 @@ requests! {
         serve_when_isolated, safety_window_ms, hash_tags, accept
     }
     FoundRingRequest in ring { accept, nodes }
-    ConvertRequest in ring { hash, layout, tokens, double }
+    ConvertRequest in ring { hash, seed, layout, tokens, double }
+    AbortRepartitionRequest in ring {}
     AdoptRingRequest in ring { absent }
     DeleteRingRequest in ring { force }
     SetReplicationRequest in ring { rf, w, r, accept }

@@ -54,8 +54,8 @@ pub(super) fn not_convertible(what: &str) -> String {
     match what.strip_prefix("layout slots to ") {
         Some(layout) => unknown(layout).to_string(),
         None => format!(
-            "cannot convert a durable ring from {what}: every key would move; create a second ring, \
-             copy the data, and switch your clients to it"
+            "cannot convert a durable ring from {what} at feature level 1; run \
+             `annulus cluster upgrade finalize` first"
         ),
     }
 }

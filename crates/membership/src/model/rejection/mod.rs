@@ -70,7 +70,7 @@ pub enum Rejection {
         setting: String,
     },
     /// A setting that only durable rings have.
-    #[error("{setting} applies only to durable rings; create the cache ring without it")]
+    #[error("{setting} applies only to durable rings, and this is a cache ring")]
     NotDurable {
         /// Which.
         setting: String,
@@ -97,8 +97,8 @@ pub enum Rejection {
         /// As given.
         found: u16,
     },
-    /// rf 1 has no replica to move from one list to another safely yet.
-    #[error("a ring with rf 1 cannot move slots until its replication factor is raised")]
+    /// A durable ring with one replica, at feature level 1.
+    #[error("a durable ring with rf 1 cannot move slots at feature level 1")]
     SingleReplica,
     /// Founding twice.
     #[error("ring {ring} is already bootstrapped; add a node with `annulus node join {ring} NODE`")]
@@ -574,6 +574,24 @@ pub enum Rejection {
     NotAtRest {
         /// What is not.
         what: String,
+    },
+    /// The command would change the replica sets that a repartition is filling.
+    #[error(
+        "the ring is changing its hash; wait for the cutover, or cancel the change with \
+         `annulus ring convert RING --abort`"
+    )]
+    Repartitioning,
+    /// No repartition is running, or another one is.
+    #[error("the ring is not changing its hash or seed")]
+    NotRepartitioning,
+    /// A member's agent has not declared support.
+    #[error(
+        "{node} has not declared that its store can change the hash; check that it is connected, \
+         and that its store implements repartitioning"
+    )]
+    CannotRepartition {
+        /// The first such member.
+        node: NodeId,
     },
     /// Slots get other names just now.
     #[error("the ring is being converted; retry shortly")]

@@ -57,6 +57,9 @@ pub(super) fn permit(
     if ring.held.is_some() {
         return None;
     }
+    if !cutover_is_proven(ring, reports) {
+        return None;
+    }
     for copies in &ring.retained {
         if copies.kept.is_empty() || !grace_over(state, ring, copies) {
             continue;
@@ -85,6 +88,19 @@ pub(super) fn permit(
         });
     }
     None
+}
+
+/// Whether every slot was verified at some time since the last cutover.
+fn cutover_is_proven(ring: &RingState, reports: &mut Reports) -> bool {
+    let Some(since) = ring.unproven_since() else {
+        return true;
+    };
+    let (of, next) = reports.proven_until;
+    let first = if of == since { next } else { 0 };
+    let mut slots = (first..ring.slots.slot_count() as u32).map(Slot);
+    let unproven = slots.find(|slot| verified(ring, reports, *slot, since).is_none());
+    reports.proven_until = (since, unproven.map_or(u32::MAX, |slot| slot.0));
+    unproven.is_none()
 }
 
 pub(crate) fn grace_over(state: &State, ring: &RingState, copies: &RetainedCopies) -> bool {

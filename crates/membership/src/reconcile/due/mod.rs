@@ -24,7 +24,7 @@ use crate::{
     Command, Founder, HandOver, MAX_TICK_MS, MAX_WAVES, NodeReport, Rejection, Reports,
     RingCommand, RingState, State, TransitionState, burial, cache, chain, conversion,
     decide::{collected, leaving_owners, soak_left_ms},
-    fold, strategy, window,
+    fold, repartition, single, strategy, window,
 };
 
 /// How long a failover may wait for refusals and tails before another successor is tried, in ms.
@@ -92,7 +92,11 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
     delete::released(ring, reports)
         .or_else(|| auto_remove::due(ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
-        .or_else(|| tidy::tidy(state, ring, reports, now_ms))
+        .or_else(|| match ring.repartition {
+            // Each new owner would have its slots verified again.
+            Some(_) => repartition::due(ring, reports, now_ms),
+            None => tidy::tidy(state, ring, reports, now_ms),
+        })
         .map(Next::Propose)
 }
 
@@ -119,6 +123,7 @@ fn under_way(
     if let Some(command) = window::due(ring, reports, now_ms)
         .or_else(|| start_batches(state, ring, failover::due(state, ring, reports, now_ms)))
         .or_else(|| replan(ring, reports, now_ms))
+        .or_else(|| single::unseal(ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(command));
     }
@@ -332,7 +337,7 @@ fn replan(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingComman
             && down_ms.is_some_and(|down| down >= REPLAN_AFTER_MS);
         member.availability == Availability::Down
             && (silent || ring.buried(&member.node_id))
-            && transition.lists(member.handle)
+            && ring.moves_with(member.handle)
     })?;
     Some(RingCommand::Replan {
         transition: transition.id,
@@ -365,6 +370,7 @@ fn transition_due(
     }
     if unverified_joiners(transition, reports).next().is_some()
         || reports.blocking_problems(ring, transition).next().is_some()
+        || single::delay(ring, transition, reports, now_ms).is_some()
     {
         return None;
     }

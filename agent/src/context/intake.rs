@@ -1,0 +1,232 @@
+//! What this node has received in a repartition, by slot under the old hash.
+//!
+//! ```text
+//!   Open --a cut with a digest--> Claimed --the stored records match--> Verified --tails--.
+//!    ^                               | they differ: delete them            |  ^-----------'
+//!    '-------------------------------'<-- a new owner, or a restart -------'
+//! ```
+//!
+//! Only `Verified` vouches for the data, and it is never persisted. A mark merely saves resending.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use annulus_proto::v1::{self, staged_slot};
+use annulus_ring::{Epoch, Handle, Lookup, Position, SessionId, Slot, admission::NodeView};
+use tokio::sync::{Notify, RwLock};
+
+use crate::{store::DigestAt, types::simulated};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Check {
+    #[default]
+    Open,
+    Claimed(DigestAt),
+    Verified,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Received {
+    /// The owner has sent every record up to here.
+    mark: Option<Position>,
+    check: Check,
+}
+
+impl Received {
+    /// A new owner may lack unacknowledged records that its predecessor sent.
+    fn check_in(&self, term: Epoch) -> Check {
+        match self.mark {
+            Some(mark) if mark.reign == term => self.check,
+            _ => Check::Open,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    revision: u64,
+    slots: Vec<Received>,
+    marks_changed: bool,
+    copied_bytes: u64,
+    /// The epoch under which this node's own streams are current.
+    sent: Epoch,
+    send_error: String,
+    verify_error: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct Intake {
+    pub session: SessionId,
+    /// Locates keys under the new hash.
+    pub target: Lookup,
+    /// This node's slots, which are the same under both hashes.
+    pub hosted: Vec<Slot>,
+    /// Held shared from the admission of records until they are stored. A verification takes it
+    /// once, so that no records of a former owner are still on their way.
+    pub writes: Arc<RwLock<()>>,
+    pub claimed: Notify,
+    state: Mutex<State>,
+}
+
+impl Intake {
+    /// `marks` has one entry per slot.
+    pub(crate) fn new(
+        session: SessionId,
+        target: Lookup,
+        hosted: Vec<Slot>,
+        marks: Vec<Option<Position>>,
+    ) -> Self {
+        let received = |mark| Received {
+            mark,
+            check: Check::Open,
+        };
+        let state = State {
+            // Differs between processes, and is never 0.
+            revision: (simulated::unique() as u64 >> 1) + 1,
+            slots: marks.into_iter().map(received).collect(),
+            ..State::default()
+        };
+        Self {
+            session,
+            target,
+            hosted,
+            writes: Arc::default(),
+            claimed: Notify::new(),
+            state: Mutex::new(state),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The states of `sender`'s slots, if its `revision` is outdated.
+    pub(crate) fn news(
+        &self,
+        view: &NodeView,
+        sender: Handle,
+        revision: u64,
+    ) -> Option<v1::StageResponse> {
+        let state = self.state();
+        if revision == state.revision {
+            return None;
+        }
+        let slots = (0..).map(Slot).zip(&state.slots);
+        let slots = slots.filter(|(slot, _)| view.sets(*slot).owner() == Some(sender));
+        let slots = slots.filter_map(|(slot, received)| {
+            let state = match received.check {
+                Check::Open => staged_slot::State::Unspecified,
+                Check::Claimed(_) => staged_slot::State::Verifying,
+                Check::Verified => staged_slot::State::Verified,
+            };
+            Some(v1::StagedSlot {
+                slot: slot.0,
+                mark: Some(received.mark?.into()),
+                state: state.into(),
+            })
+        });
+        Some(v1::StageResponse {
+            revision: state.revision,
+            slots: slots.collect(),
+        })
+    }
+
+    /// Notes a request whose records are durable. The cuts count only under the current revision.
+    pub(crate) fn stored(
+        &self,
+        revision: u64,
+        bytes: u64,
+        cuts: Vec<(Slot, Position, Option<DigestAt>)>,
+    ) {
+        let mut state = self.state();
+        state.copied_bytes += bytes;
+        if revision != state.revision {
+            return;
+        }
+        state.marks_changed |= !cuts.is_empty();
+        for (slot, position, digest) in cuts {
+            let received = &mut state.slots[slot.index()];
+            if let Some(digest) = digest {
+                (received.mark, received.check) = (Some(position), Check::Claimed(digest));
+                self.claimed.notify_one();
+            } else if received.check_in(position.reign) == Check::Verified {
+                received.mark = received.mark.max(Some(position));
+            }
+        }
+    }
+
+    /// The digests to verify. Empty while any slot is open, because a verification reads everything.
+    pub(crate) fn claims(&self, view: &NodeView) -> BTreeMap<Slot, DigestAt> {
+        let mut claims = BTreeMap::new();
+        for (slot, received) in (0..).map(Slot).zip(&self.state().slots) {
+            match received.check_in(view.reign(slot)) {
+                Check::Open => return BTreeMap::new(),
+                Check::Claimed(digest) => claims.extend([(slot, digest)]),
+                Check::Verified => {}
+            }
+        }
+        claims
+    }
+
+    /// Ends a verification. The records of slots that did not match have been deleted.
+    pub(crate) fn conclude(
+        &self,
+        claims: BTreeMap<Slot, DigestAt>,
+        matched: impl Fn(Slot) -> bool,
+    ) {
+        let mut state = self.state();
+        for (slot, digest) in claims {
+            let received = &mut state.slots[slot.index()];
+            if !matched(slot) {
+                *received = Received::default();
+            } else if received.check == Check::Claimed(digest) {
+                received.check = Check::Verified;
+            }
+        }
+        state.revision += 1;
+        state.marks_changed = true;
+    }
+
+    /// All marks, if any changed since the last call.
+    pub(crate) fn changed_marks(&self) -> Option<Vec<Option<Position>>> {
+        let mut state = self.state();
+        let changed = std::mem::take(&mut state.marks_changed);
+        changed.then(|| state.slots.iter().map(|one| one.mark).collect())
+    }
+
+    /// Notes the epoch under which this node's streams are current (0 if they are not), and any error.
+    pub(crate) fn sent(&self, epoch: Epoch, error: String) {
+        let mut state = self.state();
+        (state.sent, state.send_error) = (epoch, error);
+    }
+
+    pub(crate) fn verify_failed(&self, error: String) {
+        self.state().verify_error = error;
+    }
+
+    /// Passes the current progress to `report`, under a lock that keeps reports in order. O(slots).
+    pub(crate) fn report(&self, view: &NodeView, report: impl FnOnce(v1::RepartitionProgress)) {
+        let state = self.state();
+        let (mut copied_slots, mut verified_slots) = (0, 0);
+        for (slot, received) in (0..).map(Slot).zip(&state.slots) {
+            // A member without slots receives nothing.
+            let verified =
+                self.hosted.is_empty() || received.check_in(view.reign(slot)) == Check::Verified;
+            copied_slots += u32::from(verified || received.mark.is_some());
+            verified_slots += u32::from(verified);
+        }
+        let synced = state.sent == view.epoch() && verified_slots as usize == state.slots.len();
+        let errors = [&state.verify_error, &state.send_error];
+        let error = errors.into_iter().find(|error| !error.is_empty());
+        report(v1::RepartitionProgress {
+            session: self.session.0,
+            copied_slots,
+            verified_slots,
+            copied_bytes: state.copied_bytes,
+            synced_epoch: if synced { state.sent.0 } else { 0 },
+            error: error.cloned().unwrap_or_default(),
+        });
+    }
+}

@@ -1,0 +1,33 @@
+//! Saves how far each old slot was received, so that a restart does not copy everything again.
+//!
+//! The file may be outdated or lost. Verification does not depend on it.
+
+use std::{fs, io, io::Write as _, path::Path};
+
+use annulus_ring::{Epoch, Position, SessionId};
+
+const FILE: &str = "repartition";
+const TEMPORARY: &str = "repartition.new";
+
+/// The session, and each slot's (term, sequence number).
+type Saved = (u64, Vec<Option<(u64, u64)>>);
+
+pub(super) fn load(dir: &Path, session: SessionId) -> Option<Vec<Option<Position>>> {
+    let (of, marks): Saved = serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()?;
+    let position = |(term, seq)| Position::new(Epoch(term), seq);
+    (of == session.0).then(|| marks.into_iter().map(|mark| mark.map(position)).collect())
+}
+
+pub(super) fn save(dir: &Path, session: SessionId, marks: &[Option<Position>]) -> io::Result<()> {
+    let marks = marks.iter().map(|mark| mark.map(|at| (at.reign.0, at.seq)));
+    let bytes = serde_json::to_vec::<Saved>(&(session.0, marks.collect()))?;
+    annulus_util::write_atomically(&dir.join(FILE), &dir.join(TEMPORARY), |file| {
+        file.write_all(&bytes)
+    })?;
+    Ok(())
+}
+
+/// A file that stays behind is harmless, because it names its session.
+pub(crate) fn remove(dir: &Path) {
+    drop(fs::remove_file(dir.join(FILE)));
+}

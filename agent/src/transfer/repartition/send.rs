@@ -1,0 +1,368 @@
+//! Streams the records of owned slots to their replicas under the new hash, in rounds.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use annulus_client::explain;
+use annulus_proto::v1::{self, staged_slot::State};
+use annulus_ring::{Epoch, Handle, Position, SessionId, Slot};
+use futures::StreamExt;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{
+    read::{Outbox, Reader, Want, Wants},
+    report,
+};
+use crate::{
+    context::{Shared, intake::Intake},
+    guard::{NodeView, SourceStamp},
+    peer::message,
+    store::{Copy, StoreError, digest::Sum},
+};
+
+/// The pause between rounds. The cutover flushes about this much of the write load.
+const ROUND: Duration = Duration::from_millis(100);
+/// How often an idle receiver is asked whether it has verified its slots or restarted.
+const POLL: Duration = Duration::from_secs(1);
+/// The same once it has verified them all.
+const POLL_VERIFIED: Duration = Duration::from_secs(5);
+/// The pause after a failed request.
+const RETRY: Duration = Duration::from_millis(500);
+/// A round that read no more than this is short enough to run while the ring is stopped.
+const CURRENT_BYTES: usize = 2 << 20;
+/// A batch is this many requests' worth, at most 32 MiB. Larger ones sort better, and a crash repeats more.
+const REQUESTS_PER_BATCH: usize = 64;
+const REQUEST_RECORDS: usize = 4_096;
+const RECEIVERS_AT_ONCE: usize = 16;
+
+/// The sender's end of the stream to one node.
+struct Stream {
+    /// 0 until the receiver has listed its slots, and after a failure.
+    revision: u64,
+    /// The receiver durably holds each slot's records up to the position.
+    slots: BTreeMap<Slot, (Position, State)>,
+    /// Marks that advanced without a record for this receiver. They go with the next request.
+    untold: BTreeMap<u32, v1::StagedCut>,
+    contacted: Option<Instant>,
+    error: Option<String>,
+}
+
+pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
+    let (mut views, mut status) = (shared.guard.changes(), shared.status.subscribe());
+    let mut sender = Sender {
+        shared,
+        intake,
+        view: shared.guard.view(),
+        owned: Vec::new(),
+        streams: BTreeMap::new(),
+    };
+    loop {
+        views.mark_unchanged();
+        // Read before the watermarks: once a stop is acknowledged, they no longer move.
+        let acknowledged = status.borrow_and_update().adopted;
+        sender.follow(shared.guard.view());
+        let (epoch, stopped) = (sender.view.epoch(), sender.view.converting);
+        let (current, error) = match sender.round().await {
+            Ok(current) => (
+                current,
+                sender.streams.values().find_map(|one| one.error.clone()),
+            ),
+            Err(error) => (false, Some(error.to_string())),
+        };
+        let current = current && error.is_none() && (!stopped || acknowledged >= epoch);
+        intake.sent(
+            if current { epoch } else { Epoch(0) },
+            error.unwrap_or_default(),
+        );
+        report(shared, intake);
+        tokio::select! {
+            biased;
+            Ok(()) = views.changed() => {}
+            Ok(()) = status.changed() => {}
+            () = tokio::time::sleep(ROUND) => {}
+        }
+    }
+}
+
+struct Sender<'a> {
+    shared: &'a Arc<Shared>,
+    intake: &'a Arc<Intake>,
+    view: Arc<NodeView>,
+    /// With their ownership terms.
+    owned: Vec<(Slot, Epoch)>,
+    streams: BTreeMap<Handle, Stream>,
+}
+
+impl Sender<'_> {
+    /// Starts all streams again if this node's slots or terms have changed.
+    fn follow(&mut self, view: Arc<NodeView>) {
+        if view.seq == self.view.seq && !self.streams.is_empty() {
+            return;
+        }
+        let slots = || (0..).map(Slot).take(view.slot_count());
+        let owned = slots().filter(|slot| view.owns(*slot));
+        let owned = Vec::from_iter(owned.map(|slot| (slot, view.reign(slot))));
+        if owned != self.owned {
+            let receivers: BTreeSet<&Handle> =
+                slots().flat_map(|slot| view.sets(slot).old).collect();
+            let streams = receivers.into_iter().filter(|_| !owned.is_empty());
+            self.streams = streams.map(|handle| (*handle, Stream::new())).collect();
+            self.owned = owned;
+        }
+        self.view = view;
+    }
+
+    /// Sends what the receivers lack. Returns whether all of them are verified and current.
+    async fn round(&mut self) -> Result<bool, StoreError> {
+        let stopped = self.view.converting;
+        let polled = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| stream.is_due(stopped));
+        let polls = polled
+            .map(|(handle, _)| (*handle, Outbox::default()))
+            .collect();
+        self.deliver(polls, true).await;
+        let (slots, mut current) = self.wanted().await?;
+        let mut reader = Reader::new(self.view.clone(), self.intake.clone(), slots);
+        let limit = self.shared.throttles.batch_bytes(true) as usize * REQUESTS_PER_BATCH;
+        let was_paused = self.shared.directive.borrow().paused;
+        // A stream whose receiver listed its slots again no longer matches this round's wants.
+        let revisions: BTreeMap<Handle, u64> = self
+            .streams
+            .iter()
+            .map(|(handle, one)| (*handle, one.revision))
+            .collect();
+        while !reader.is_done() {
+            let read = self.shared.store.call(move |store| {
+                let outboxes = reader.batch(store, limit)?;
+                Ok((reader, outboxes))
+            });
+            let mut outboxes;
+            (reader, outboxes) = read.await?;
+            outboxes.retain(|handle, _| self.streams[handle].revision == revisions[handle]);
+            self.deliver(outboxes, false).await;
+            if self.shared.guard.view().epoch() != self.view.epoch()
+                || self.shared.directive.borrow().paused != was_paused
+            {
+                return Ok(false);
+            }
+        }
+        current &= (self.streams.iter()).all(|(handle, one)| one.revision == revisions[handle]);
+        Ok(current && !reader.skipped && (stopped || reader.bytes <= CURRENT_BYTES))
+    }
+
+    /// The slots to read, and whether nothing but tails is missing.
+    async fn wanted(&self) -> Result<(Vec<(Slot, Wants)>, bool), StoreError> {
+        let slots: Vec<Slot> = self.owned.iter().map(|(slot, _)| *slot).collect();
+        let positions = self.shared.store.call(move |store| {
+            let of = |slot| {
+                Ok((
+                    store.last_position(slot)?,
+                    store.collected(slot, Copy::Live),
+                ))
+            };
+            slots.into_iter().map(of).collect::<Result<Vec<_>, _>>()
+        });
+        let positions = positions.await?;
+        let copies = !self.shared.directive.borrow().paused && !self.view.converting;
+        let mut only_tails = self.streams.values().all(|stream| stream.revision != 0);
+        let mut wanted = Vec::new();
+        for (&(slot, term), (last, floor)) in self.owned.iter().zip(positions) {
+            let mut wants = Wants::new();
+            for (handle, stream) in self.streams.iter().filter(|(_, one)| one.revision != 0) {
+                let known = stream.slots.get(&slot).copied();
+                let above = known.map(|(mark, _)| mark);
+                let digest = match known.filter(|(mark, _)| mark.reign == term) {
+                    Some((mark, _)) if mark > last => {
+                        return Err(StoreError::Damaged {
+                            slot,
+                            what: format!("the replica, which has sent {mark} but ends at {last},"),
+                        });
+                    }
+                    Some((mark, State::Verified)) if mark == last => continue,
+                    Some((_, State::Verified)) if above >= floor => None,
+                    Some((_, State::Verifying)) => {
+                        only_tails = false;
+                        continue;
+                    }
+                    _ => Some(Sum::new()),
+                };
+                only_tails &= digest.is_none();
+                if digest.is_none() || copies {
+                    wants.insert(*handle, Want { above, digest });
+                }
+            }
+            if !wants.is_empty() {
+                wanted.push((slot, wants));
+            }
+        }
+        Ok((wanted, only_tails))
+    }
+
+    async fn deliver(&mut self, mut outboxes: BTreeMap<Handle, Outbox>, poll: bool) {
+        let route = |to| Route {
+            shared: self.shared,
+            view: &self.view,
+            session: self.intake.session,
+            to,
+        };
+        let mut sends = Vec::new();
+        for (handle, stream) in &mut self.streams {
+            if let Some(outbox) = outboxes.remove(handle) {
+                sends.push(stream.send(route(*handle), outbox, poll));
+            }
+        }
+        // Senders start at different receivers.
+        let first = self.view.own.map_or(0, |own| own.index()) % sends.len().max(1);
+        sends.rotate_left(first);
+        let sends = futures::stream::iter(sends).buffer_unordered(RECEIVERS_AT_ONCE);
+        sends.collect::<()>().await;
+    }
+}
+
+impl Stream {
+    fn new() -> Self {
+        Self {
+            revision: 0,
+            slots: BTreeMap::new(),
+            untold: BTreeMap::new(),
+            contacted: None,
+            error: None,
+        }
+    }
+
+    fn is_due(&self, stopped: bool) -> bool {
+        let idle = self.contacted.map_or(Duration::MAX, |at| at.elapsed());
+        if self.revision == 0 {
+            return idle >= RETRY;
+        }
+        let verifies = || {
+            self.slots
+                .values()
+                .any(|(_, state)| *state == State::Verifying)
+        };
+        !stopped && idle >= POLL && (idle >= POLL_VERIFIED || verifies())
+    }
+
+    /// Sends the records, and then the cuts that they complete.
+    async fn send(&mut self, route: Route<'_>, outbox: Outbox, poll: bool) {
+        let Outbox { records, cuts } = outbox;
+        let is_needed = poll || !records.is_empty() || cuts.iter().any(|cut| cut.digest.is_some());
+        // A failure resets the stream, so these count only if everything arrives.
+        for cut in cuts {
+            let state = match cut.digest {
+                Some(_) => State::Verifying,
+                None => State::Verified,
+            };
+            let position = cut.position.map(Position::from).unwrap_or_default();
+            self.slots.insert(Slot(cut.slot), (position, state));
+            self.untold.insert(cut.slot, cut);
+        }
+        if !is_needed {
+            return;
+        }
+        let limit = route.shared.throttles.batch_bytes(true) as usize;
+        let mut records = records.into_iter().peekable();
+        loop {
+            let mut request = v1::StageRequest {
+                revision: self.revision,
+                ..v1::StageRequest::default()
+            };
+            let mut bytes = 0;
+            while bytes <= limit
+                && request.records.len() < REQUEST_RECORDS
+                && let Some(staged) = records.next()
+            {
+                let size = staged.record.payload_bytes();
+                bytes += size;
+                request.copy_bytes += if staged.is_copy { size as u64 } else { 0 };
+                request.records.push(message(staged.record));
+            }
+            let is_last = records.peek().is_none();
+            if is_last {
+                request.cuts = std::mem::take(&mut self.untold).into_values().collect();
+            }
+            let response = route.call(request).await;
+            route.shared.metrics.served_bytes.inc_by(bytes as u64);
+            if !self.take(response) || is_last {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the receiver stored the request.
+    fn take(&mut self, response: Result<v1::StageResponse, String>) -> bool {
+        let failed_before = self.error.take().is_some();
+        self.contacted = Some(Instant::now());
+        let response = match response {
+            Ok(response) if response.revision == self.revision => return true,
+            Ok(response) => response,
+            Err(error) => {
+                if !failed_before && self.revision != 0 {
+                    warn!(error, "repartition stream failed, retrying");
+                }
+                self.error = Some(error);
+                v1::StageResponse::default()
+            }
+        };
+        let known = |one: &v1::StagedSlot| Some((Slot(one.slot), (one.mark?.into(), one.state())));
+        self.revision = response.revision;
+        self.slots = response.slots.iter().filter_map(known).collect();
+        self.untold.clear();
+        false
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Route<'a> {
+    shared: &'a Shared,
+    view: &'a NodeView,
+    session: SessionId,
+    to: Handle,
+}
+
+impl Route<'_> {
+    async fn call(self, mut request: v1::StageRequest) -> Result<v1::StageResponse, String> {
+        let Self { shared, view, .. } = self;
+        let peer = view
+            .peer(self.to, None)
+            .ok_or("a replica is not a member")?;
+        let mut _turn = None;
+        if request.copy_bytes > 0 {
+            _turn = Some(shared.throttles.turn_out().await);
+            shared.throttles.take_out(request.copy_bytes as usize).await;
+        }
+        request.session = self.session.0;
+        let response = if view.own == Some(self.to) {
+            let sender = SourceStamp {
+                generation: view.generation(),
+                epoch: view.epoch(),
+                reign: Epoch(0),
+                session: None,
+                node: view.node.clone(),
+                incarnation: view.incarnation.unwrap_or_default(),
+                copies: false,
+            };
+            shared.stage(sender, request).await
+        } else {
+            request.stamp = Some(shared.stamp(view, Slot(0)));
+            let mut client = shared
+                .peer(&peer.endpoint)
+                .map_err(|error| error.to_string())?;
+            let response = client.stage(request).await;
+            response.map(tonic::Response::into_inner)
+        };
+        response.map_err(|status| {
+            format!(
+                "cannot send to {}: {}",
+                peer.node_id,
+                explain::status(&status)
+            )
+        })
+    }
+}

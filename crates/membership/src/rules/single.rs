@@ -1,0 +1,89 @@
+//! Moving the slots of a durable ring with one replica.
+//!
+//! No replica stays to take over first, so the switch itself changes the owner. The old owner seals
+//! its moving slots for the joint step, which makes J their last position. If that step stalls, the
+//! leader returns to the step before it and tries again later.
+
+use annulus_ring::{Availability, Handle, Step};
+
+use crate::{Change, Reports, RingCommand, RingState, TransitionState, due::current};
+
+/// How long the joint step may keep slots sealed, in ms.
+const SEAL_LIMIT_MS: u64 = 5_000;
+
+impl RingState {
+    /// Whether a transition that ends with `rf` replicas may keep none of a slot's current ones.
+    pub(crate) fn may_replace_all(&self, rf: u8) -> bool {
+        self.config.is_cache()
+            || (self.moves_single_replicas && self.config.replication.rf == 1 && rf == 1)
+    }
+
+    /// Whether `change` raises rf from 1 or lowers it to 1. It then needs a transition of its own,
+    /// because the changes before and after it move slots by different rules.
+    pub(crate) fn runs_alone(&self, change: &Change) -> bool {
+        let rf = self.config.replication.rf;
+        self.moves_single_replicas
+            && !self.config.is_cache()
+            && matches!(change, Change::Replication { to, .. } if rf == 1 || to.rf == 1)
+    }
+
+    /// Whether the running transition hands slots over at its switch. Either all its slots do, or none.
+    #[must_use]
+    pub fn seals_at_switch(&self) -> bool {
+        let first = self
+            .transition
+            .as_ref()
+            .and_then(|one| one.target.keys().next());
+        !self.config.is_cache() && first.is_some_and(|slot| self.sets(*slot).replaces_all())
+    }
+
+    /// Whether the running transition gives slots to `member`, or needs it as their only source.
+    pub(crate) fn moves_with(&self, member: Handle) -> bool {
+        self.transition.as_ref().is_some_and(|running| {
+            let mut old = running.target.keys().map(|slot| self.slots.list(*slot));
+            running.lists(member) || (self.seals_at_switch() && old.any(|list| list == [member]))
+        })
+    }
+
+    /// The running transition, if its joint step has sealed slots now.
+    pub(crate) fn sealed_transition(&self) -> Option<&TransitionState> {
+        let joint = self
+            .transition
+            .as_ref()
+            .filter(|one| one.step == Step::Joint);
+        joint.filter(|_| self.seals_at_switch())
+    }
+}
+
+/// Lifts the seal if the switch is late, or cannot come because the ring is paused.
+pub(crate) fn unseal(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    let entered = ring.sealed_transition()?.step_epoch;
+    (ring.paused.is_some() || reports.stops.running_ms(now_ms) > SEAL_LIMIT_MS)
+        .then_some(RingCommand::Unseal { entered })
+}
+
+/// Why slots must not be sealed yet, if the next step would seal them.
+pub(crate) fn delay(
+    ring: &RingState,
+    transition: &TransitionState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<String> {
+    if transition.step != Step::Verified || !ring.seals_at_switch() {
+        return None;
+    }
+    let mut absent = ring.members.values().filter(|member| {
+        member.availability == Availability::Down
+            || !current(ring, reports, &member.node_id).is_some_and(|report| report.linked)
+    });
+    if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
+        return Some(format!("the switch waits for {} to be up", member.node_id));
+    }
+    let retry_ms = reports.stops.retry_in_ms(now_ms);
+    (retry_ms > 0).then(|| {
+        format!(
+            "the handover at the switch did not finish in time; the next attempt is in {} s",
+            retry_ms.div_ceil(1000)
+        )
+    })
+}
