@@ -77,6 +77,16 @@ impl Metrics {
             "Jobs included in synced commits",
             store.stats().jobs,
         );
+        of.register(
+            "tombstones_collected",
+            "Collected tombstones deleted from disk",
+            store.swept_tombstones(),
+        );
+        of.register(
+            "compactions",
+            "Rewrites of the data file that returned disk space",
+            store.compactions(),
+        );
         of.register_with_unit(
             "commit_duration",
             "Time to commit a transaction, including fsync",

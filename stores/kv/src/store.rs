@@ -10,6 +10,8 @@
 //! stumble over a staging one.
 
 mod catalog;
+mod changes;
+mod compact;
 mod in_place;
 mod merge;
 mod ranges;
@@ -27,7 +29,7 @@ use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -35,13 +37,18 @@ use std::{
 
 use annulus_agent::store::{Copy, Record, StoreError};
 use annulus_ring::{Epoch, Position, Slot};
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::{
+    counter::Counter,
+    histogram::{Histogram, exponential_buckets},
+};
 use redb::{Database, ReadableDatabase, ReadableTable};
 use tokio::sync::watch;
 
 pub(crate) use self::writer::Done;
 use self::{
     catalog::{AreaId, Catalog, Role},
+    changes::Changes,
+    compact::Compactor,
     in_place::{InPlace, Pace},
     merge::{Merge, Outcome},
     scan::Reading,
@@ -151,8 +158,29 @@ impl From<StoreFault> for StoreError {
     }
 }
 
+/// The open database. A compaction replaces it.
+struct OpenFile {
+    database: Database,
+    /// Cloned by each reader that outlives its call.
+    readers: Arc<()>,
+}
+
+impl OpenFile {
+    fn new(database: Database) -> Arc<Self> {
+        let readers = Arc::default();
+        Arc::new(Self { database, readers })
+    }
+}
+
 /// What readers and the writer share.
 struct Shared {
+    file: RwLock<Arc<OpenFile>>,
+    /// Held during each write transaction. Set while a compaction runs.
+    changes: Mutex<Option<Changes>>,
+    /// The newest tombstone that each area held when it was scanned.
+    scanned_tombstones: Mutex<HashMap<AreaId, Option<Position>>>,
+    swept_tombstones: Counter,
+    compactions: Counter,
     /// As committed, never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
@@ -174,6 +202,29 @@ pub struct StoreStats {
 }
 
 impl Shared {
+    fn file(&self) -> Arc<OpenFile> {
+        self.file
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Call under [`Self::lock_writes`].
+    fn replace_file(&self, database: Database) -> Arc<OpenFile> {
+        let mut file = self.file.write().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut file, OpenFile::new(database))
+    }
+
+    fn lock_writes(&self) -> MutexGuard<'_, Option<Changes>> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn scanned_tombstones(&self) -> MutexGuard<'_, HashMap<AreaId, Option<Position>>> {
+        self.scanned_tombstones
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
         self.catalog.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -181,6 +232,7 @@ impl Shared {
     fn publish(&self, outcome: Outcome, jobs: usize) {
         self.stats.commits.inc();
         self.stats.jobs.inc_by(jobs as u64);
+        self.swept_tombstones.inc_by(outcome.swept);
         let mut catalog = self.catalog.write().unwrap_or_else(PoisonError::into_inner);
         for (id, area) in outcome.areas {
             match area {
@@ -190,7 +242,10 @@ impl Shared {
                     }
                     catalog.put(id, area);
                 }
-                None => catalog.remove(id),
+                None => {
+                    catalog.remove(id);
+                    self.scanned_tombstones().remove(&id);
+                }
             }
         }
     }
@@ -209,16 +264,16 @@ pub struct Store {
 }
 
 struct Inner {
-    // Dropped first: it ends the thread, which holds the other database handle.
+    // Dropped first: they end the threads, which keep the database open.
+    _compactor: Option<Compactor>,
     writer: Writer,
-    database: Arc<Database>,
     shared: Arc<Shared>,
     /// None: simulated.
     dir: Option<PathBuf>,
 }
 
 /// What writer and readers begin with.
-type Opened = (Arc<Database>, Catalog, Arc<Shared>);
+type Opened = (Catalog, Arc<Shared>);
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -260,13 +315,13 @@ impl Store {
                 path: SIMULATED.to_owned(),
                 source: Box::new(error.into()),
             })?;
-        let (database, catalog, shared) = Self::read(SIMULATED.to_owned(), database)?;
-        let desk = Desk::new(database.clone(), catalog, shared.clone());
+        let (catalog, shared) = Self::read(SIMULATED.to_owned(), database)?;
+        let desk = Desk::new(catalog, shared.clone());
         let writer = Writer::InPlace(InPlace::new(desk, Box::new(pace) as Pace));
         Ok(Self {
             inner: Arc::new(Inner {
+                _compactor: None,
                 writer,
-                database,
                 shared,
                 dir: None,
             }),
@@ -279,15 +334,16 @@ impl Store {
             path: dir.display().to_string(),
             source,
         };
-        let (database, catalog, shared) =
-            Self::read(dir.join(FILE).display().to_string(), database)?;
+        let (catalog, shared) = Self::read(dir.join(FILE).display().to_string(), database)?;
+        // Only now that the file is locked: another process may be compacting it.
+        drop(std::fs::remove_file(dir.join(compact::PARTIAL_FILE)));
         // The new file's name must survive a power cut as well as its pages.
         annulus_util::sync_directory(dir).map_err(io)?;
-        let desk = Desk::new(database.clone(), catalog, shared.clone());
+        let desk = Desk::new(catalog, shared.clone());
         Ok(Self {
             inner: Arc::new(Inner {
+                _compactor: Some(Compactor::start(shared.clone(), dir.to_owned()).map_err(io)?),
                 writer: Writer::start(desk).map_err(io)?,
-                database,
                 shared,
                 dir: Some(dir.to_owned()),
             }),
@@ -310,6 +366,11 @@ impl Store {
                 area: area.0,
             })?;
         let shared = Arc::new(Shared {
+            file: RwLock::new(OpenFile::new(database)),
+            changes: Mutex::default(),
+            scanned_tombstones: Mutex::default(),
+            swept_tombstones: Counter::default(),
+            compactions: Counter::default(),
             catalog: RwLock::new(catalog.clone()),
             undo: Undo::default(),
             broken: OnceLock::new(),
@@ -318,7 +379,7 @@ impl Store {
             commit_seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 16)),
             repairs_late: OnceLock::new(),
         });
-        Ok((Arc::new(database), catalog, shared))
+        Ok((catalog, shared))
     }
 
     fn writer(&self) -> &Writer {
@@ -344,7 +405,7 @@ impl Store {
 
     fn reading(&self, slot: Slot, copy: Copy) -> Result<Reading, StoreError> {
         self.check()?;
-        Reading::open(&self.inner.database, &self.inner.shared, slot, copy)
+        Reading::open(&self.inner.shared, slot, copy)
     }
 
     /// For tests: from now on, what a repair brings to a complete copy is taken in that much later.
@@ -362,6 +423,14 @@ impl Store {
 
     pub(crate) fn commit_seconds(&self) -> Histogram {
         self.inner.shared.commit_seconds.clone()
+    }
+
+    pub(crate) fn swept_tombstones(&self) -> Counter {
+        self.inner.shared.swept_tombstones.clone()
+    }
+
+    pub(crate) fn compactions(&self) -> Counter {
+        self.inner.shared.compactions.clone()
     }
 
     /// Done when the engine failed: the process should end, and recover when started again.
@@ -389,7 +458,7 @@ impl Store {
 
     fn get_of(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.check()?;
-        scan::get(&self.inner.database, &self.inner.shared, slot, copy, key)
+        scan::get(&self.inner.shared, slot, copy, key)
     }
 
     /// How many keys with a value the live copy of a slot has. Reads all of them.
@@ -408,7 +477,7 @@ impl Store {
     #[cfg(test)]
     fn rows(&self) -> u64 {
         use redb::ReadableTableMetadata;
-        let txn = self.inner.database.begin_read().unwrap();
+        let txn = self.shared().file().database.begin_read().unwrap();
         let records = txn.open_table(RECORDS).unwrap().len().unwrap();
         records + txn.open_table(VERSIONS).unwrap().len().unwrap()
     }
@@ -467,6 +536,7 @@ impl Store {
             through: None,
             completes: false,
             acknowledged,
+            collected: None,
         };
         self.inner.writer.submit(Work::Merge(merge), done)
     }
@@ -499,6 +569,11 @@ impl Store {
             .await
             .unwrap_or_else(|_| Err(StoreFault::closed().into()))
     }
+}
+
+fn free_bytes(dir: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(dir).ok()?;
+    Some(disk.f_bavail * disk.f_frsize)
 }
 
 fn builder() -> redb::Builder {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use annulus_agent::store::{Copy, Held, Holding, Watermark};
+use annulus_agent::store::{Copy, Held, Holding, Record, Watermark};
 use annulus_ring::{Position, SessionId, Slot};
 
 /// Number of an area on disk; never reused.
@@ -48,6 +48,12 @@ pub(super) struct Area {
     pub acknowledged: Option<Position>,
     /// What its records hold; none: written before this was counted.
     pub size: Option<Held>,
+    /// The collection floor: tombstones up to here are hidden, and deleted by and by.
+    pub collected: Option<Position>,
+    /// Hidden tombstones may still be on disk.
+    pub unswept: bool,
+    /// The newest tombstone stored since the file was opened.
+    pub newest_tombstone: Option<Position>,
     /// Positions above `held` that were taken in: first of a run -> last seq of it.
     above: BTreeMap<Position, u64>,
 }
@@ -64,6 +70,9 @@ impl Area {
             fork: None,
             acknowledged: None,
             size: Some(Held::default()),
+            collected: None,
+            unswept: false,
+            newest_tombstone: None,
             above: BTreeMap::new(),
         }
     }
@@ -105,15 +114,19 @@ impl Area {
         self.absorb();
     }
 
-    /// A record was stored in the place of another, if there was one: (payload bytes, is a key).
-    pub fn weigh(&mut self, stored: (u64, bool), replaced: Option<(u64, bool)>) {
-        let Some(size) = &mut self.size else { return };
-        let (bytes, is_key) = stored;
-        size.bytes += bytes;
-        size.keys += u64::from(is_key);
-        if let Some((bytes, is_key)) = replaced {
-            size.bytes = size.bytes.saturating_sub(bytes);
-            size.keys = size.keys.saturating_sub(u64::from(is_key));
+    /// Counts a record that was stored.
+    pub fn count(&mut self, key: &[u8], value: Option<&[u8]>) {
+        if let Some(size) = &mut self.size {
+            size.bytes += payload(key, value);
+            size.keys += u64::from(value.is_some());
+        }
+    }
+
+    /// Counts a record that was replaced or deleted.
+    pub fn discount(&mut self, key: &[u8], value: Option<&[u8]>) {
+        if let Some(size) = &mut self.size {
+            size.bytes = size.bytes.saturating_sub(payload(key, value));
+            size.keys = size.keys.saturating_sub(u64::from(value.is_some()));
         }
     }
 
@@ -142,6 +155,15 @@ impl Area {
     }
 }
 
+fn payload(key: &[u8], value: Option<&[u8]>) -> u64 {
+    (key.len() + value.map_or(0, <[u8]>::len)) as u64
+}
+
+/// Whether a record is a tombstone that the collection floor `collected` hides.
+pub(super) fn is_collected(collected: Option<Position>, record: &Record) -> bool {
+    record.value.is_none() && Some(record.version) <= collected
+}
+
 /// All areas, and which of them a slot's copies are.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
@@ -150,11 +172,18 @@ pub(super) struct Catalog {
     staging: HashMap<Slot, SessionId>,
     /// Indexed because every commit looks for one.
     dropped: BTreeSet<AreaId>,
+    /// Areas with hidden tombstones on disk, each with the key at which their sweep continues.
+    pub unswept: BTreeMap<AreaId, Vec<u8>>,
 }
 
 impl Catalog {
     /// Adds an area, or puts it in the place of its former state.
     pub fn put(&mut self, id: AreaId, area: Area) {
+        if area.unswept && area.role != Role::Dropped {
+            self.unswept.entry(id).or_default();
+        } else {
+            self.unswept.remove(&id);
+        }
         // Most updates only move the watermark, which no index depends on.
         if let Some(known) = self.areas.get_mut(&id)
             && (known.slot, known.role) == (area.slot, area.role)
@@ -254,6 +283,16 @@ impl Catalog {
                     keys: sum.keys + size.keys,
                 })
             })
+    }
+
+    /// The payload bytes and the number of all areas. `None` while dropped areas await deletion,
+    /// or if an area is not counted.
+    pub fn footprint(&self) -> Option<(u64, u64)> {
+        let bytes = self.areas.values().map(|area| Some(area.size?.bytes));
+        let bytes = bytes
+            .sum::<Option<u64>>()
+            .filter(|_| self.dropped.is_empty())?;
+        Some((bytes, self.areas.len() as u64))
     }
 
     pub fn holdings(&self) -> Vec<Holding> {

@@ -11,9 +11,13 @@ use redb::{ReadableTable, Table, WriteTransaction};
 
 use super::{
     catalog::{Area, AreaId, Catalog, Role},
+    changes::{Changes, Tracked},
     tables::{self, AREAS, META, NEXT_AREA_KEY, RECORDS, SLOT_BITS_KEY, VERSIONS},
     undo::{Delta, Noted},
 };
+
+mod repartition;
+mod tombstones;
 
 /// Records deleted of dropped areas in one transaction.
 const DROP_PIECE: usize = 512;
@@ -34,12 +38,14 @@ impl<E: Into<redb::Error>> From<E> for Fault {
 
 /// An open write transaction with its tables, and the catalog as it will be after the commit.
 pub(super) struct Batch<'txn> {
-    records: Table<'txn, &'static [u8], &'static [u8]>,
-    versions: Table<'txn, &'static [u8], &'static [u8]>,
+    records: Tracked<'txn>,
+    versions: Tracked<'txn>,
     areas: Table<'txn, u64, &'static [u8]>,
     meta: Table<'txn, &'static str, u64>,
     catalog: &'txn mut Catalog,
     touched: BTreeMap<AreaId, Touched>,
+    /// Tombstones deleted from disk.
+    swept: u64,
 }
 
 /// What the transaction did to one area.
@@ -58,6 +64,8 @@ pub(super) struct Outcome {
     pub areas: Vec<(AreaId, Option<Area>)>,
     /// To be noted before it is durable.
     pub noted: Vec<Noted>,
+    /// Tombstones deleted from disk.
+    pub swept: u64,
 }
 
 /// Records for one copy, and how far it got with them.
@@ -69,16 +77,22 @@ pub(super) struct Merge {
     /// Also sets the complete-copy marker.
     pub completes: bool,
     pub acknowledged: Option<Position>,
+    /// The collection floor, raised after the rest.
+    pub collected: Option<Position>,
 }
 
 impl<'txn> Batch<'txn> {
+    /// While a compaction runs, the keys of changed rows are added to `changes`.
     pub fn open(
         txn: &'txn WriteTransaction,
         catalog: &'txn mut Catalog,
+        changes: Option<&'txn mut Changes>,
     ) -> Result<Self, redb::Error> {
+        let (records, versions) = changes.map(|[one, other]| (one, other)).unzip();
         Ok(Self {
-            records: txn.open_table(RECORDS)?,
-            versions: txn.open_table(VERSIONS)?,
+            records: Tracked::new(txn.open_table(RECORDS)?, records),
+            versions: Tracked::new(txn.open_table(VERSIONS)?, versions),
+            swept: 0,
             areas: txn.open_table(AREAS)?,
             meta: txn.open_table(META)?,
             catalog,
@@ -91,6 +105,7 @@ impl<'txn> Batch<'txn> {
         let mut outcome = Outcome {
             areas: Vec::new(),
             noted: Vec::new(),
+            swept: self.swept,
         };
         for (id, touched) in self.touched {
             if touched.removed {
@@ -152,19 +167,21 @@ impl<'txn> Batch<'txn> {
         }
     }
 
+    /// The digest changed without a write, so earlier cuts can no longer be reconstructed.
+    fn forget_cuts(&mut self, id: AreaId) {
+        let floor = self.touch(id).highest();
+        self.touched.get_mut(&id).expect("touched above").floor = floor;
+    }
+
     /// Takes records in: the newest version of a key wins, whatever the order of arrival.
-    pub fn merge(&mut self, merge: Merge) -> Result<(), Fault> {
+    pub fn merge(&mut self, mut merge: Merge) -> Result<(), Fault> {
         let id = self.find(merge.slot, merge.copy)?;
-        let live = merge.copy == Copy::Live;
-        self.touch(id);
-        for record in &merge.records {
-            let delta = self.store(id, record, live)?;
-            self.touch(id).took(record.version);
-            if live {
-                let touched = self.touched.get_mut(&id).expect("touched above");
-                touched.deltas.push((record.version, delta));
-            }
-        }
+        // The area holds all of these, unless a tombstone replaced them and was collected.
+        let collected = self.touch(id).collected;
+        merge
+            .records
+            .retain(|record| Some(record.version) > collected);
+        self.take_in(id, &merge.records)?;
         self.touch(id).complete |= merge.completes;
         if let Some(through) = merge.through {
             self.jump(id, through);
@@ -172,40 +189,93 @@ impl<'txn> Batch<'txn> {
         if let Some(acknowledged) = merge.acknowledged {
             self.touch(id).acknowledge(acknowledged);
         }
+        if let Some(floor) = merge.collected {
+            self.raise_floor(id, floor);
+        }
         Ok(())
     }
 
-    /// Stores one record unless a newer one is there; answers what that did to the digest.
+    /// As [`Self::merge`], also below the collection floor.
+    pub fn restore(&mut self, slot: Slot, copy: Copy, records: &[Record]) -> Result<(), Fault> {
+        self.take_in(self.find(slot, copy)?, records)
+    }
+
+    fn take_in(&mut self, id: AreaId, records: &[Record]) -> Result<(), Fault> {
+        let live = self.touch(id).role == Role::Live;
+        for record in records {
+            let delta = self.store(id, record, live)?;
+            self.touch(id).took(record.version);
+            if live {
+                let touched = self.touched.get_mut(&id).expect("touched above");
+                touched.deltas.push((record.version, delta));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores and indexes one record unless a newer one is there. With `live`, returns what that
+    /// did to the digest.
     fn store(&mut self, id: AreaId, record: &Record, live: bool) -> Result<Delta, Fault> {
+        let Some(delta) = self.store_row(id, record, live)? else {
+            return Ok(Delta::default());
+        };
+        (self.versions).insert(&tables::version_key(id, record.version), &record.key)?;
+        Ok(delta)
+    }
+
+    /// As [`Self::store`], without the index. `None` if the record was not stored.
+    fn store_row(
+        &mut self,
+        id: AreaId,
+        record: &Record,
+        live: bool,
+    ) -> Result<Option<Delta>, Fault> {
+        self.touch(id);
+        let area = self.catalog.area_mut(id).expect("touched above");
+        let is_hidden =
+            |version, value: Option<&[u8]>| value.is_none() && Some(version) <= area.collected;
         let row_key = tables::record_key(id, &record.key);
         let mut delta = Delta::default();
-        let mut replaced = None;
-        if let Some(row) = self.records.get(row_key.as_slice())? {
-            let Some((version, value)) = tables::parse_row(row.value()) else {
-                let slot = self.catalog.area(id).map_or(Slot(0), |area| area.slot);
-                return Err(Fault::Refused(damaged(slot, &record.key)));
-            };
-            if version >= record.version {
-                return Ok(delta);
-            }
-            if live {
-                delta.removed = Some(digest::hash_parts(&record.key, version, value));
-            }
-            let bytes = record.key.len() + value.map_or(0, <[u8]>::len);
-            replaced = Some((bytes as u64, value.is_some()));
-            self.versions
-                .remove(tables::version_key(id, version).as_slice())?;
-        }
-        self.records
-            .insert(row_key.as_slice(), tables::record_row(record).as_slice())?;
-        let version_key = tables::version_key(id, record.version);
-        self.versions.insert(version_key.as_slice(), &*record.key)?;
-        if live {
+        if live && !is_hidden(record.version, record.value.as_deref()) {
             delta.added = Some(digest::hash(record));
         }
-        let stored = (record.payload_bytes() as u64, record.value.is_some());
-        self.touch(id).weigh(stored, replaced);
-        Ok(delta)
+        if let Some(row) = self.records.get(row_key.as_slice())? {
+            let Some((version, value)) = tables::parse_row(row.value()) else {
+                return Err(Fault::Refused(damaged(area.slot, &record.key)));
+            };
+            if version >= record.version {
+                return Ok(None);
+            }
+            if live && !is_hidden(version, value) {
+                delta.removed = Some(digest::hash_parts(&record.key, version, value));
+            }
+            area.discount(&record.key, value);
+            self.versions.remove(&tables::version_key(id, version))?;
+        }
+        self.records.insert(&row_key, &tables::record_row(record))?;
+        area.count(&record.key, record.value.as_deref());
+        if record.value.is_none() {
+            area.newest_tombstone = area.newest_tombstone.max(Some(record.version));
+        }
+        Ok(Some(delta))
+    }
+
+    /// Deletes the record of `key` if it has this version. Returns whether it did.
+    fn delete(&mut self, id: AreaId, key: &[u8], version: Position) -> Result<bool, Fault> {
+        self.touch(id);
+        let area = self.catalog.area_mut(id).expect("touched above");
+        let row_key = tables::record_key(id, key);
+        match self.records.get(row_key.as_slice())? {
+            None => return Ok(false),
+            Some(row) => match tables::parse_row(row.value()) {
+                None => return Err(Fault::Refused(damaged(area.slot, key))),
+                Some((held, _)) if held != version => return Ok(false),
+                Some((_, value)) => area.discount(key, value),
+            },
+        }
+        self.records.remove(&row_key)?;
+        self.versions.remove(&tables::version_key(id, version))?;
+        Ok(true)
     }
 
     fn create(&mut self, slot: Slot, role: Role, attempt: u32) -> Result<AreaId, Fault> {
@@ -289,28 +359,13 @@ impl<'txn> Batch<'txn> {
     pub fn give_up(&mut self, slot: Slot, copy: Copy, strays: &[Stray]) -> Result<(), Fault> {
         let id = self.find(slot, copy)?;
         for stray in strays {
-            let row_key = tables::record_key(id, &stray.key);
-            let held = match self.records.get(row_key.as_slice())? {
-                Some(row) => match tables::parse_row(row.value()) {
-                    Some((version, _)) => Some(version),
-                    None => return Err(Fault::Refused(damaged(slot, &stray.key))),
-                },
-                None => None,
-            };
-            if held != Some(stray.version) {
-                continue;
-            }
-            self.records.remove(row_key.as_slice())?;
-            self.versions
-                .remove(tables::version_key(id, stray.version).as_slice())?;
-            if let Some(instead) = &stray.instead {
+            if self.delete(id, &stray.key, stray.version)?
+                && let Some(instead) = &stray.instead
+            {
                 self.store(id, instead, false)?;
             }
         }
-        // The digest went back, which no later write undoes: earlier cuts cannot be told any more.
-        let area = self.touch(id);
-        let floor = area.highest();
-        self.touched.get_mut(&id).expect("touched above").floor = floor;
+        self.forget_cuts(id);
         Ok(())
     }
 
@@ -384,11 +439,7 @@ impl<'txn> Batch<'txn> {
             self.deal_out(id, area.slot, |key| {
                 halves[usize::from(slot_of(key) == odd)]
             })?;
-            for half in halves {
-                let area = self.touch(half);
-                let floor = area.highest();
-                self.touched.get_mut(&half).expect("touched above").floor = floor;
-            }
+            halves.into_iter().for_each(|half| self.forget_cuts(half));
         }
         Ok(())
     }
@@ -434,8 +485,9 @@ impl<'txn> Batch<'txn> {
         }
     }
 
-    /// Deletes a piece of what was dropped; false when nothing is left to delete.
+    /// Deletes a piece of what was dropped or collected; false when nothing is left to delete.
     pub fn sweep(&mut self) -> Result<bool, Fault> {
+        let tombstones = self.sweep_tombstones()?;
         let areas: Vec<AreaId> = self.catalog.dropped().take(DROP_PIECE).collect();
         let mut left = DROP_PIECE;
         for id in &areas {
@@ -444,7 +496,7 @@ impl<'txn> Batch<'txn> {
                 break;
             }
         }
-        Ok(!areas.is_empty())
+        Ok(tombstones || !areas.is_empty())
     }
 
     /// Deletes up to `left` rows of an area, and returns how many more may be deleted.
@@ -457,7 +509,7 @@ impl<'txn> Batch<'txn> {
                 .map(|row| row.map(|(key, _)| key.value().to_vec()))
                 .collect::<Result<_, _>>()?;
             for key in &piece {
-                table.remove(key.as_slice())?;
+                table.remove(key)?;
             }
             left -= piece.len();
         }

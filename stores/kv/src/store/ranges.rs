@@ -72,6 +72,7 @@ impl RangeStore for Store {
             through,
             completes: false,
             acknowledged: None,
+            collected: None,
         };
         self.writer().wait(Work::Merge(merge))
     }
@@ -85,6 +86,7 @@ impl RangeStore for Store {
             through: Some(finish.through),
             completes: finish.completes,
             acknowledged: None,
+            collected: finish.collected,
         };
         self.writer().queue(Work::Merge(merge), done);
     }
@@ -192,8 +194,70 @@ impl RangeStore for Store {
 
     fn free_bytes(&self) -> u64 {
         // What cannot be read is unknown, and 0 says so.
-        let disk = self.dir().and_then(|dir| rustix::fs::statvfs(dir).ok());
-        disk.map_or(0, |disk| disk.f_bavail * disk.f_frsize)
+        self.dir().and_then(super::free_bytes).unwrap_or(0)
+    }
+
+    fn can_repartition(&self) -> bool {
+        true
+    }
+
+    fn stage(&self, session: SessionId, records: Vec<(Slot, Record)>) -> Result<(), StoreError> {
+        self.carry_out(move |batch| batch.stage(session, &records))
+    }
+
+    fn cut_over(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
+        self.carry_out(move |batch| {
+            batch.cut_over(session, term);
+            Ok(())
+        })
+    }
+
+    fn can_collect(&self) -> bool {
+        true
+    }
+
+    /// Reads the whole replica when it is first asked after a start.
+    fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
+        let (shared, copy) = (self.shared(), Copy::Live);
+        let found = {
+            let catalog = shared.catalog();
+            let found = catalog
+                .find(slot, copy)
+                .and_then(|id| Some((id, catalog.area(id)?)));
+            found.map(|(id, area)| (id, area.newest_tombstone, area.collected))
+        };
+        let (id, stored, floor) = found.ok_or(StoreError::Missing { slot, copy })?;
+        let mut scanned = shared.scanned_tombstones().get(&id).copied();
+        if scanned.is_none() {
+            let (reading, mut newest) = (self.reading(slot, copy)?, None);
+            for record in reading.records()? {
+                let record = record?;
+                newest = newest.max(record.value.is_none().then_some(record.version));
+            }
+            shared.scanned_tombstones().insert(reading.id, newest);
+            scanned = Some(newest);
+        }
+        Ok(stored
+            .max(scanned.flatten())
+            .filter(|newest| Some(*newest) > floor))
+    }
+
+    fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
+        let floors = floors.to_vec();
+        self.carry_out(move |batch| {
+            batch.collect(copy, &floors);
+            Ok(())
+        })
+    }
+
+    fn collected(&self, slot: Slot, copy: Copy) -> Option<Position> {
+        let catalog = self.shared().catalog();
+        catalog.area(catalog.find(slot, copy)?)?.collected
+    }
+
+    fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
+        self.delay_repair(slot, copy);
+        self.carry_out(move |batch| batch.restore(slot, copy, &records))
     }
 
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {

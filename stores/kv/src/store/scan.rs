@@ -1,17 +1,18 @@
 //! Reading: one key, a whole copy at a cut, a tail, a digest. Each in one read transaction, which
 //! later writes do not touch.
 
+use std::sync::Arc;
+
 use annulus_agent::{
     digest::{self, Sum},
     store::{Copy, Cut, DigestAt, Record, StoreError, Versions},
 };
 use annulus_ring::{Position, Slot};
-use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadableDatabase};
+use redb::{ReadOnlyTable, ReadableDatabase};
 
 use super::{
     Shared, StoreFault,
-    catalog::{Area, AreaId},
+    catalog::{Area, AreaId, is_collected},
     merge::damaged,
     tables::{self, AREAS, RECORDS, VERSIONS},
 };
@@ -20,24 +21,22 @@ type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// One copy as it was at one moment.
 pub(super) struct Reading {
-    id: AreaId,
+    pub id: AreaId,
     /// As on disk at that moment: the watermark goes with the records.
     pub area: Area,
     records: Rows,
     versions: Rows,
+    /// Keeps the file open if a compaction replaces it.
+    reader: Arc<()>,
 }
 
 impl Reading {
-    pub fn open(
-        database: &Database,
-        shared: &Shared,
-        slot: Slot,
-        copy: Copy,
-    ) -> Result<Self, StoreError> {
+    pub fn open(shared: &Shared, slot: Slot, copy: Copy) -> Result<Self, StoreError> {
         let missing = || StoreError::Missing { slot, copy };
         let id = shared.catalog().find(slot, copy).ok_or_else(missing)?;
+        let file = shared.file();
         let open = || -> Result<_, redb::Error> {
-            let txn = database.begin_read()?;
+            let txn = file.database.begin_read()?;
             let area = txn.open_table(AREAS)?.get(id.0)?;
             let area = area.map(|row| tables::parse_area(row.value()));
             Ok((area, txn.open_table(RECORDS)?, txn.open_table(VERSIONS)?))
@@ -55,10 +54,12 @@ impl Reading {
             area,
             records,
             versions,
+            reader: file.readers.clone(),
         })
     }
 
-    pub fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
+    /// Also returns a collected tombstone that is still on disk.
+    fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         let row_key = tables::record_key(self.id, key);
         let row = self.records.get(row_key.as_slice()).map_err(fault)?;
         row.map(|row| {
@@ -92,11 +93,13 @@ impl Reading {
             .records
             .range(first.as_slice()..end.as_slice())
             .map_err(fault)?;
-        let slot = self.area.slot;
-        Ok(rows.map(move |row| {
+        let (slot, reader) = (self.area.slot, self.reader.clone());
+        let records = rows.map(move |row| {
+            let _open = &reader;
             let (key, row) = row.map_err(fault)?;
             tables::parse_record(key.value(), row.value()).ok_or_else(|| damaged(slot, key.value()))
-        }))
+        });
+        Ok(records.filter(uncollected(self.area.collected)))
     }
 
     /// Records with versions above `from`, in the order of versions.
@@ -110,11 +113,13 @@ impl Reading {
             .versions
             .range(first.as_slice()..end.as_slice())
             .map_err(fault)?;
-        Ok(rows.map(move |row| {
+        let visible = uncollected(self.area.collected);
+        let records = rows.map(move |row| {
             let (_, key) = row.map_err(fault)?;
             let key = key.value();
             self.get(key)?.ok_or_else(|| damaged(self.area.slot, key))
-        }))
+        });
+        Ok(records.filter(visible))
     }
 
     /// Versions above `from`, in order.
@@ -138,23 +143,12 @@ impl Reading {
         }))
     }
 
-    /// Keys and versions above `from`, in the order of versions.
+    /// Keys and versions above `from`.
     pub fn versions(self, from: Option<Position>) -> Result<Versions, StoreError> {
-        let first = self.first_above(from);
-        let (_, end) = tables::area_bounds(self.id);
-        let rows = self
-            .versions
-            .range(first.as_slice()..end.as_slice())
-            .map_err(fault)?;
-        let slot = self.area.slot;
-        Ok(Box::new(rows.map(move |row| {
-            let (version, key) = row.map_err(fault)?;
-            let key = Bytes::copy_from_slice(key.value());
-            match tables::parse_version_key(version.value()) {
-                Some(version) => Ok((key, version)),
-                None => Err(damaged(slot, &key)),
-            }
-        })))
+        let records = self.cut(from)?.records;
+        Ok(Box::new(
+            records.map(|record| record.map(|one| (one.key, one.version))),
+        ))
     }
 
     /// The first row of the version index above `from`.
@@ -223,22 +217,35 @@ impl Reading {
 
 /// The newest record of a key in a copy: the hot path, with one table and one lookup.
 pub(super) fn get(
-    database: &Database,
     shared: &Shared,
     slot: Slot,
     copy: Copy,
     key: &[u8],
 ) -> Result<Option<Record>, StoreError> {
     let missing = StoreError::Missing { slot, copy };
-    let id = shared.catalog().find(slot, copy).ok_or(missing)?;
+    let catalog = shared.catalog();
+    let id = catalog.find(slot, copy).ok_or(missing)?;
+    let collected = catalog.area(id).and_then(|area| area.collected);
+    drop(catalog);
+    let file = shared.file();
     let row_key = tables::record_key(id, key);
-    let open = || -> Result<Rows, redb::Error> { Ok(database.begin_read()?.open_table(RECORDS)?) };
+    let open =
+        || -> Result<Rows, redb::Error> { Ok(file.database.begin_read()?.open_table(RECORDS)?) };
     // The row is a view of a page, which only the table keeps from being written over: it must
     // outlive the row.
     let records = open().map_err(|error| StoreFault::engine("read", &error))?;
     let row = records.get(row_key.as_slice()).map_err(fault)?;
     row.map(|row| tables::parse_record(&row_key, row.value()).ok_or_else(|| damaged(slot, key)))
+        .filter(uncollected(collected))
         .transpose()
+}
+
+fn uncollected(floor: Option<Position>) -> impl Fn(&Result<Record, StoreError>) -> bool {
+    move |record| {
+        !record
+            .as_ref()
+            .is_ok_and(|record| is_collected(floor, record))
+    }
 }
 
 fn fault(error: redb::StorageError) -> StoreError {

@@ -2,10 +2,13 @@
 //!
 //! ```text
 //!   records   (area, key)        -> reign, seq, tombstone?, value
-//!   versions  (area, reign, seq) -> key          one row per record, superseded ones removed
-//!   areas     area               -> slot, role, watermark, marker, acknowledged
+//!   versions  (area, reign, seq) -> key          for tails; superseded rows are removed
+//!   areas     area               -> slot, role, watermark, marker, acknowledged, collection floor
 //!   meta      name               -> number
 //! ```
+//!
+//! Records that came through a repartition may share a version, so `versions` may lack them. They
+//! are older than every watermark of their area, so no tail needs them.
 //!
 //! Numbers are big-endian, so that the order of bytes is the order of areas and positions.
 
@@ -38,6 +41,13 @@ const TOMBSTONE: u8 = 1;
 const FORKLESS_ROW_BYTES: usize = 52;
 /// An area's row whose size is not counted.
 const UNCOUNTED_ROW_BYTES: usize = 69;
+/// An area's row without a collection floor.
+const UNCOLLECTED_ROW_BYTES: usize = 85;
+/// The size of an area that is not counted, in a row that has a collection floor.
+const UNCOUNTED: Held = Held {
+    bytes: u64::MAX,
+    keys: u64::MAX,
+};
 /// reign, seq, kind.
 const ROW_HEADER_BYTES: usize = 17;
 
@@ -126,7 +136,8 @@ fn parse_position(row: &[u8], at: usize) -> Option<Option<Position>> {
 }
 
 /// An area's row: slot 4, role 1, session 8, attempt 4, complete 1, watermark 17, acknowledged 17,
-/// fork 17, and, where it is counted, bytes 8 and keys 8.
+/// fork 17, and, where it is counted, bytes 8 and keys 8. After a collection, which needs feature
+/// level 2, also the floor 17 and unswept 1.
 pub(super) fn area_row(area: &Area) -> Vec<u8> {
     let (role, session) = match area.role {
         Role::Live => (0, 0),
@@ -143,9 +154,13 @@ pub(super) fn area_row(area: &Area) -> Vec<u8> {
     push_position(&mut row, area.held);
     push_position(&mut row, area.acknowledged);
     push_position(&mut row, area.fork);
-    if let Some(size) = area.size {
+    if let Some(size) = area.size.or(area.collected.map(|_| UNCOUNTED)) {
         row.extend_from_slice(&size.bytes.to_be_bytes());
         row.extend_from_slice(&size.keys.to_be_bytes());
+    }
+    if area.collected.is_some() {
+        push_position(&mut row, area.collected);
+        row.push(u8::from(area.unswept));
     }
     row
 }
@@ -176,6 +191,11 @@ pub(super) fn parse_area(row: &[u8]) -> Option<Area> {
     } else {
         None
     };
+    if row.len() > UNCOLLECTED_ROW_BYTES {
+        area.size = area.size.filter(|size| *size != UNCOUNTED);
+        area.collected = parse_position(row, UNCOLLECTED_ROW_BYTES)?;
+        area.unswept = *row.get(UNCOLLECTED_ROW_BYTES + 17)? != 0;
+    }
     Some(area)
 }
 
@@ -210,6 +230,12 @@ mod tests {
         area.size = None;
         let back = parse_area(&area_row(&area)).unwrap();
         assert_eq!(back.size, None, "a row of before this was counted");
+        (area.collected, area.unswept) = (Some(at), true);
+        let back = parse_area(&area_row(&area)).unwrap();
+        assert_eq!(
+            (back.size, back.collected, back.unswept),
+            (None, Some(at), true)
+        );
         let before_forks = parse_area(&area_row(&area)[..52]).unwrap();
         assert_eq!((before_forks.held, before_forks.fork), (area.held, None));
         assert_eq!(parse_version_key(&version_key(AreaId(1), at)), Some(at));

@@ -20,7 +20,7 @@ use std::{
 
 use annulus_agent::store::StoreError;
 use annulus_ring::{Epoch, Slot};
-use redb::{Database, Durability};
+use redb::Durability;
 
 use super::{
     Shared, StoreFault,
@@ -223,7 +223,6 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
 
 /// What writing needs; one writer has it.
 pub(super) struct Desk {
-    database: Arc<Database>,
     catalog: Catalog,
     shared: Arc<Shared>,
     /// There may be more to delete.
@@ -231,9 +230,8 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    pub fn new(database: Arc<Database>, catalog: Catalog, shared: Arc<Shared>) -> Self {
+    pub fn new(catalog: Catalog, shared: Arc<Shared>) -> Self {
         Self {
-            database,
             catalog,
             shared,
             sweeping: true,
@@ -250,13 +248,7 @@ impl Desk {
             if jobs.is_empty() && !(synced && self.sweeping) {
                 continue;
             }
-            match commit(
-                &self.database,
-                &mut self.catalog,
-                &self.shared,
-                jobs,
-                synced,
-            ) {
+            match commit(&mut self.catalog, &self.shared, jobs, synced) {
                 Ok((answers, outcome, more)) => {
                     if synced {
                         self.sweeping = more;
@@ -309,7 +301,6 @@ type Answers = Vec<(Done, Result<(), StoreError>)>;
 
 /// One transaction: all jobs, and with a sync a piece of what is to be deleted.
 fn commit(
-    database: &Database,
     catalog: &mut Catalog,
     shared: &Shared,
     jobs: Vec<Job>,
@@ -318,11 +309,15 @@ fn commit(
     let mut answers: Answers = Vec::with_capacity(jobs.len());
     let mut jobs = jobs.into_iter();
     let result = (|| -> Result<(Outcome, bool), Fault> {
-        let mut txn = database.begin_write()?;
+        let mut changes = shared.lock_writes();
+        if let Some(fault) = shared.broken.get() {
+            return Err(Fault::Refused(fault.clone().into()));
+        }
+        let mut txn = shared.file().database.begin_write()?;
         if !synced {
             txn.set_durability(Durability::None)?;
         }
-        let mut batch = Batch::open(&txn, catalog)?;
+        let mut batch = Batch::open(&txn, catalog, changes.as_mut())?;
         for job in jobs.by_ref() {
             let done = match job.work {
                 Work::Merge(merge) => batch.merge(merge),
@@ -384,6 +379,7 @@ mod tests {
             records: Vec::new(),
             through: None,
             completes: false,
+            collected: None,
             acknowledged: None,
         })
     }

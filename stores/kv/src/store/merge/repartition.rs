@@ -1,0 +1,36 @@
+//! Staging under another hash, and the cutover to it.
+
+use annulus_agent::store::{Copy, Record};
+use annulus_ring::{Epoch, Position, SessionId, Slot};
+
+use super::{Batch, Fault};
+use crate::store::catalog::{AreaId, Role};
+
+impl Batch<'_> {
+    /// The records are not indexed by version, because different keys may share one.
+    pub fn stage(&mut self, session: SessionId, records: &[(Slot, Record)]) -> Result<(), Fault> {
+        let areas = records
+            .iter()
+            .map(|(slot, _)| self.find(*slot, Copy::Staging(session)));
+        let areas: Vec<AreaId> = areas.collect::<Result<_, _>>()?;
+        for (id, (_, record)) in areas.into_iter().zip(records) {
+            self.store_row(id, record, false)?;
+        }
+        Ok(())
+    }
+
+    /// Rewrites one catalog row per replica, and no record.
+    pub fn cut_over(&mut self, session: SessionId, term: Epoch) {
+        let staged: Vec<AreaId> = self.catalog.with_role(Role::Staging(session)).collect();
+        if staged.is_empty() {
+            return;
+        }
+        for id in Vec::from_iter(self.catalog.with_role(Role::Live)) {
+            self.become_role(id, Role::Retained(session));
+        }
+        for id in staged {
+            self.become_role(id, Role::Live);
+            self.jump(id, Position::new(term, 0));
+        }
+    }
+}
