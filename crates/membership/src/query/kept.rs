@@ -154,6 +154,7 @@ pub fn why_kept(
 ) -> Vec<Kept> {
     let asked = |one: &Slot| slot.is_none_or(|slot| slot == *one);
     let room = Room::of(ring);
+    let unproven = cutover_lacks(ring, &room, reports);
     let mut all = Vec::new();
     for copies in &ring.retained {
         if node.is_some_and(|node| *node != copies.node) {
@@ -172,6 +173,9 @@ pub fn why_kept(
                 copies.since_epoch,
                 grace_left_ms,
             );
+            if lacks.is_empty() {
+                lacks.clone_from(&unproven);
+            }
             if lacks.is_empty() {
                 lacks.push(Lack::Due);
             }
@@ -199,6 +203,25 @@ pub fn why_kept(
     }
     all.sort_by(|one, other| (&one.node, one.session).cmp(&(&other.node, other.session)));
     all
+}
+
+/// What the first slot that has not been verified since the last cutover waits for. It delays every
+/// deletion.
+fn cutover_lacks(ring: &RingState, room: &Room, reports: &Reports) -> Vec<Lack> {
+    let Some(since) = ring.unproven_since() else {
+        return Vec::new();
+    };
+    let (of, next) = reports.proven_until;
+    let slots = ring
+        .slots
+        .slots()
+        .filter(|slot| of != since || slot.0 >= next);
+    let mut waits = slots.map(|slot| {
+        let mut waits = lacks(ring, room, reports, slot, since, 0);
+        waits.retain(|lack| *lack != Lack::TooFew);
+        waits
+    });
+    waits.find(|waits| !waits.is_empty()).unwrap_or_default()
 }
 
 fn lacks(
