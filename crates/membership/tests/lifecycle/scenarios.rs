@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
 use super::support::World;
 use annulus_membership::{
-    Burial, Change, ChangeId, NodeEvidence, Outcome, PinKind, PlanId, Rejection, RingCommand,
-    Spans, WarmUp, restart, why_kept,
+    Burial, Change, ChangeId, Command, NodeEvidence, Outcome, PinKind, PlanId, Rejection,
+    RingCommand, Spans, WarmUp, restart, why_kept,
 };
-use annulus_ring::{Epoch, NodeId, Replication, SessionId, Slot, Step, Weight, Zone};
+use annulus_ring::{Epoch, FeatureLevel, NodeId, Replication, SessionId, Slot, Step, Weight, Zone};
 
 struct Stage {
     world: Option<World>,
@@ -95,6 +95,22 @@ impl Stage {
                 layout: option("layout").map(str::to_owned),
                 double: words.contains(&"double"),
             }),
+            "upgrade" => {
+                let level = FeatureLevel::NEWEST;
+                self.world().apply(None, Command::RaiseLevel { level });
+                Ok(())
+            }
+            "repartition" => {
+                let members = self.world().ring_state().members.keys();
+                let capable = members.filter(|id| Some(id.as_str()) != option("incapable"));
+                let command = RingCommand::Repartition {
+                    capable: capable.cloned().collect(),
+                    hash: option("hash").map(|hash| hash.parse().unwrap()),
+                    seed: option("seed").map(number),
+                };
+                self.command(command)
+            }
+            "abort-repartition" => self.command(RingCommand::AbortRepartition),
             // On the word of these members, whatever it is.
             "finish" => {
                 let ring = self.world().ring_state().clone();
@@ -339,6 +355,7 @@ impl Stage {
             "settled" => {
                 world.run_until("the end", |world| world.ring_state().transition.is_none())
             }
+            "stopped" => world.run_until("a stop", |world| world.ring_state().conversion.is_some()),
             "converted" => world.run_until("the end of the conversion", |world| {
                 world.ring_state().conversion.is_none()
             }),
@@ -477,6 +494,11 @@ impl Stage {
         if let Some(conversion) = &ring.conversion {
             let to = conversion.to;
             write!(text, "  [to {}, k {}]", to.hash, to.slot_bits).unwrap();
+        }
+        if let Some(to) = &ring.repartition {
+            write!(text, "  [repartition to {}, seed {}]", to.hash, to.seed).unwrap();
+        } else if ring.cutover.is_some() {
+            write!(text, "  {}, seed {}", ring.config.hash, ring.config.seed).unwrap();
         }
         let replication = ring.replication();
         if self.shows_replication {

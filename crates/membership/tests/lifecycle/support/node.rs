@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
     Birth, Directive, Held, Registration, Report, RingState, SlotReport, WaveId,
+    repartition::Progress,
 };
 use annulus_ring::{Epoch, Handle, Incarnation, NodeId, Position, SessionId, Slot, Snapshot, Step};
 
@@ -102,6 +103,10 @@ impl Node {
         if let Some(view) = &self.view {
             let bits = |of: &Snapshot| of.layout.slots.bits();
             (bits(view)..bits(snapshot)).for_each(|_| self.split());
+        }
+        if let Some(cutover) = ring.cutover.filter(|one| acked < one.epoch) {
+            // The node has the same slots under both hashes.
+            self.kept.insert(cutover.session, self.live.clone());
         }
         self.view = Some(snapshot.clone());
         self.adopted = snapshot.epoch;
@@ -228,6 +233,20 @@ impl Node {
             held: Some(Held {
                 bytes: RANGE.bytes * ranges,
                 keys: RANGE.keys * ranges,
+            }),
+            repartition: ring.repartition.as_ref().map(|running| {
+                let done = if self.slow {
+                    0
+                } else {
+                    ring.slots.slot_count() as u32
+                };
+                Progress {
+                    session: running.session,
+                    copied_slots: done,
+                    verified_slots: done,
+                    synced: if self.slow { Epoch(0) } else { self.adopted },
+                    ..Progress::default()
+                }
             }),
             hits: self.hits.map(|hits| (self.last_session, hits)),
             ..Report::default()

@@ -247,8 +247,8 @@ fn owners(
         return;
     }
     let step = |ring: &RingState| ring.transition.as_ref().map(|transition| transition.step);
-    // A cache needs no seal: its owners may change with the lists.
-    let switches = ring.config.is_cache()
+    // The owners of a cache, and of single replicas, change with the lists.
+    let switches = (ring.config.is_cache() || ring.config.replication.rf == 1)
         && step(old) != step(ring)
         && matches!(step(ring), Some(Step::Switched | Step::FlippingBack));
     let steps = match command {
@@ -272,7 +272,7 @@ fn owners(
             ring.epoch,
             "ONE-OWNER: a new owner, a new reign"
         );
-        if ring.config.is_cache() {
+        if ring.config.is_cache() || switches {
             continue;
         }
         let Some(wave) = old.waves.values().find(|wave| wave.slots.contains(&slot)) else {
