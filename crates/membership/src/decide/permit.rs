@@ -107,12 +107,16 @@ fn deletable(
     if !proof.members.iter().map(|member| &member.node).eq(listed) {
         return Err(PermitFault::Unverified);
     }
+    // The first permit after a cutover marks it as proven, so it must not predate the cutover.
+    let since = known
+        .since_epoch
+        .max(ring.unproven_since().unwrap_or_default());
     for said in &proof.members {
         let current = ring
             .members
             .get(&said.node)
             .map(|member| member.incarnation);
-        let young = said.acked_epoch >= known.since_epoch;
+        let young = said.acked_epoch >= since;
         if current != Some(said.incarnation) || !young {
             return Err(PermitFault::Unverified);
         }

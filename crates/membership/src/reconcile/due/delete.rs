@@ -70,10 +70,13 @@ pub(super) fn permit(
                 evidence: Vec::new(),
             });
         }
+        let since = copies
+            .since_epoch
+            .max(ring.unproven_since().unwrap_or_default());
         let proofs: Vec<SlotEvidence> = copies
             .kept
             .iter()
-            .filter_map(|slot| verified(ring, reports, *slot, copies.since_epoch))
+            .filter_map(|slot| verified(ring, reports, *slot, since))
             .take(MAX_PERMIT)
             .collect();
         let enough = proofs.len() == copies.kept.len() || proofs.len() >= PERMIT_BATCH;
