@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_ring::{
-    Availability, Endpoint, Epoch, Handle, Lookup, Member, NodeId, Position, Slot,
+    Availability, Endpoint, Epoch, Handle, Lookup, Member, NodeId, Position, Slot, Step,
     admission::{Intent, NodeView, Reason, Refusal, ReplicaStamp, Stamp},
     copies::Copy,
     forward::{Answer, Facts, Hint, MAX_HOPS, Next, decide},
@@ -218,6 +218,10 @@ impl World {
             self.in_window(&asked.node_id, slot)?;
         }
         view.judge(place, stamp, intent)?;
+        if self.newest().map(|newest| newest.slot(key)) != Some(slot) {
+            let what = format!("{} serves a key from its former slot {slot}", asked.node_id);
+            self.fail("RIGHT-PLACE", what);
+        }
         let Some(mut at) = self.nodes[&asked.node_id].live.get(&slot).copied() else {
             let what = format!("{} serves slot {slot}, and has no copy", asked.node_id);
             self.fail("NO-EARLY-READ", what);
@@ -264,7 +268,15 @@ impl World {
     fn must_reign(&mut self, view: &NodeView, slot: Slot, at: Position) {
         let ring = self.ring_state().expect("it has members");
         let reign = ring.reigns.get(slot.index()).copied();
-        if ring.converted != view.converted || reign != Some(at.reign) {
+        // The rollback of a single replica takes effect when the old owner adopts it. Until then that
+        // node stores each write of the outgoing owner, and its next term starts from them.
+        let is_inherited = || {
+            let sets = ring.sets(slot);
+            let heir = sets.owner().and_then(|owner| ring.by_handle(owner));
+            let held = heir.and_then(|heir| self.nodes[&heir.node_id].live.get(&slot));
+            sets.step == Some(Step::FlippingBack) && sets.replaces_all() && held == Some(&at)
+        };
+        if ring.converted != view.converted || (reign != Some(at.reign) && !is_inherited()) {
             let what = format!("slot {slot}: {at} is acknowledged in the reign of {reign:?}");
             self.fail("ONE-OWNER", what);
         }

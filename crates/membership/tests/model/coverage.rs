@@ -144,6 +144,8 @@ pub struct Coverage {
     pub verbs: BTreeMap<&'static str, (u64, u64)>,
     pub node_edges: BTreeMap<Edge, u64>,
     pub step_edges: BTreeMap<Edge, u64>,
+    /// Edges of repartitions and of transitions with one replica.
+    phase_edges: BTreeMap<Edge, u64>,
     /// Restores by the step that was adopted.
     pub restores: BTreeMap<Option<Step>, u64>,
     failures: BTreeMap<(Failure, Option<Step>), u64>,
@@ -229,6 +231,7 @@ impl Coverage {
             && seen.done().is_some()
         {
             self.edges(before, after, &name);
+            self.phases(before, after, &name);
             self.refused_later(before, after);
         }
     }
@@ -288,6 +291,45 @@ impl Coverage {
         }
     }
 
+    fn phases(&mut self, before: &RingState, after: &RingState, by: &str) {
+        let by = by.split('/').next().unwrap_or(by);
+        let mut note = |from, to| edge(&mut self.phase_edges, from, by, to);
+        let step = after.transition.as_ref().map(|one| one.step);
+        let proven = |ring: &RingState| ring.cutover.map(|one| one.proven);
+        match (phase(before), phase(after)) {
+            (Some(was @ ("sealed" | "moved")), is) if is != Some(was) => {
+                note(was, step.map_or("ended", Step::as_str));
+            }
+            (Some(was), None) if before.cutover == after.cutover => note(was, "canceled"),
+            (Some(was), None) => note(was, "cut over"),
+            (Some(was), Some(is)) if was != is => note(was, is),
+            (Some(was), _) if before.reigns != after.reigns => note(was, "new owner"),
+            _ if (proven(before), proven(after)) == (Some(false), Some(true)) => {
+                note("cut over", "proven");
+            }
+            _ => {}
+        }
+        match (before.config.replication.rf, after.config.replication.rf) {
+            (1, 2..) => note("rf 1", "more"),
+            (2.., 1) => note("more", "rf 1"),
+            _ => {}
+        }
+    }
+
+    pub fn restored(&mut self, ring: &RingState) {
+        if let Some(phase) = phase(ring) {
+            edge(&mut self.phase_edges, phase, "Adopt", "restored");
+        }
+    }
+
+    /// How often a rejection, or an edge of a repartition or of a single replica, was seen.
+    pub fn count(&self, row: &str) -> u64 {
+        let mut edges = self.phase_edges.iter();
+        let edge = edges.find(|((from, by, to), _)| format!("{from} --{by}--> {to}") == row);
+        let count = edge.map(|(_, count)| count).or(self.rejections.get(row));
+        count.copied().unwrap_or_default()
+    }
+
     pub fn add(&mut self, other: Self) {
         fn sum<K: Ord>(to: &mut BTreeMap<K, u64>, from: BTreeMap<K, u64>) {
             for (key, count) in from {
@@ -308,6 +350,7 @@ impl Coverage {
         sum_both(&mut self.verbs, other.verbs);
         sum(&mut self.node_edges, other.node_edges);
         sum(&mut self.step_edges, other.step_edges);
+        sum(&mut self.phase_edges, other.phase_edges);
         sum(&mut self.restores, other.restores);
         sum(&mut self.failures, other.failures);
         sum(&mut self.rejections, other.rejections);
@@ -372,6 +415,7 @@ impl Coverage {
         for (name, edges) in [
             ("node states", &self.node_edges),
             ("steps", &self.step_edges),
+            ("repartitions and single replicas", &self.phase_edges),
         ] {
             writeln!(line, "\n-- legal edges of {name}").unwrap();
             for ((from, by, to), count) in edges {
@@ -444,6 +488,23 @@ impl Coverage {
             self.entries,
             percent(self.accepted, self.entries),
         )
+    }
+}
+
+/// Where a repartition, or the switch of a single replica, stands.
+fn phase(ring: &RingState) -> Option<&'static str> {
+    if ring.repartition.is_some() {
+        return Some(ring.conversion.as_ref().map_or("copying", |_| "stopped"));
+    }
+    match ring
+        .transition
+        .as_ref()
+        .filter(|_| ring.seals_at_switch())?
+        .step
+    {
+        Step::Joint => Some("sealed"),
+        Step::Switched => Some("moved"),
+        _ => None,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Runs: an episode is a world drawn from (seed, number), moved at random, then left alone until it
 //! rests. Nothing else goes into it, so the two numbers replay it exactly.
 
+pub mod level_two;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use annulus_membership::RingState;
@@ -440,6 +442,10 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
         118 => episode.pins_and_unpins(),
         119..124 => episode.fails_over(),
         124..128 => episode.begins_anew(),
+        _ if number % level_two::PERIOD == level_two::REPARTITIONS => episode.repartitions(),
+        _ if number % level_two::PERIOD == level_two::SINGLE_REPLICAS => {
+            episode.moves_single_replicas();
+        }
         kind if kind % 16 == 1 && kind > 1 => episode.plans(),
         kind if kind % 4 == 2 => episode.varies_layout(number / 4),
         _ => {

@@ -11,6 +11,8 @@ mod client;
 mod coverage;
 mod episode;
 mod golden;
+mod intake;
+mod level_two;
 mod moves;
 mod node;
 mod promises;

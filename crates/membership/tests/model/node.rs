@@ -16,7 +16,7 @@ use annulus_ring::{
     copies::{Copy, Held, Holding, Told},
 };
 
-use super::world::Shown;
+use super::{intake::Intake, world::Shown};
 
 /// A copy in staging.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +75,8 @@ pub struct Node {
     /// Ranges held whole, served, and up to where.
     pub live: BTreeMap<Slot, Position>,
     pub staging: BTreeMap<(SessionId, Slot), Staged>,
+    /// What it has received in the running repartition.
+    pub intake: Option<Intake>,
     /// Copies kept after their range was lost.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
     /// The batches sealed here, with F.
@@ -120,6 +122,7 @@ impl Node {
             adopted: Epoch(0),
             live: BTreeMap::new(),
             staging: BTreeMap::new(),
+            intake: None,
             kept: BTreeMap::new(),
             sealed: BTreeMap::new(),
             seals: BTreeMap::new(),
@@ -231,6 +234,8 @@ impl Node {
     /// Its process is over, and another one knows nothing of the ring until a server has welcomed it.
     pub fn forget(&mut self) {
         self.view = NodeView::unknown(self.view.ring.clone(), self.view.node.clone());
+        self.intake.iter_mut().for_each(Intake::restart);
+        self.report.repartition = None;
     }
 
     /// Stores a write that an owner sends here, or its own; whether it is held then, with all before it.
@@ -276,6 +281,11 @@ impl Node {
         tails: &BTreeMap<WaveId, Tails>,
     ) -> Vec<Slot> {
         self.persisted.clone_from(&shown.state);
+        self.cut_over(ring);
+        if ring.epoch > self.adopted && ring.seals_at_switch() {
+            // Writes may have followed an earlier joint step.
+            self.joint.clear();
+        }
         // Refused first: what it then adopts of a silent owner's writes is none.
         self.refuse(ring, directive);
         let me = self.handle(ring);
@@ -284,6 +294,7 @@ impl Node {
         }
         self.adopted = self.adopted.max(ring.epoch);
         self.view = self.judges_by(ring, shown, me);
+        self.stage(ring);
         self.owned.clear();
         let session = ring.transition.as_ref().map(TransitionState::session);
         if let Some(me) = me {
@@ -434,6 +445,22 @@ impl Node {
                 *said = *at;
             }
         }
+    }
+
+    /// Seals the slots that the switch takes from their only replica, until the next view.
+    pub fn seal_for_switch(&mut self, told: Told<'_>) {
+        for (slot, term) in self.view.own.into_iter().flat_map(|own| told.sealed(own)) {
+            Arc::make_mut(&mut self.view.seals).insert(slot, term);
+        }
+    }
+
+    /// The last position of a slot that it holds, live or ready to be promoted.
+    pub fn last(&self, ring: &RingState, slot: Slot) -> Option<Position> {
+        let staged = ring.transition.as_ref().and_then(|running| {
+            let staged = self.staging.get(&(running.session(), slot))?;
+            staged.mark.filter(|_| !staged.damaged)
+        });
+        staged.or(self.live.get(&slot).copied())
     }
 
     /// Whether a read that reaches it, now or once it has woken up, finds all of the range.

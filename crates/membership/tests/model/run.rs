@@ -29,7 +29,7 @@ const OFTEN: u64 = 100;
 /// Percent of the steps by which some entry is accepted.
 const ACCEPTED_PERCENT: u64 = 30;
 
-fn number(name: &str, or: u64) -> u64 {
+pub fn number(name: &str, or: u64) -> u64 {
     match std::env::var(name) {
         Ok(text) => text
             .parse()
@@ -90,7 +90,7 @@ fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
 }
 
 /// Shrinks what broke a promise, and says it.
-fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violation) -> ! {
+pub fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violation) -> ! {
     let count = moves.len();
     // Shrinking takes minutes where each try must wait until nothing moves any more.
     let whole = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed}-{episode}.txt"));

@@ -56,6 +56,15 @@ pub struct Shown {
 /// An extra check, to try the model itself with.
 pub type Planted = fn(&Seen<'_>) -> Result<(), String>;
 
+/// A deliberate fault in every data node, which the invariants must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// Owners acknowledge the stop for a cutover without sending their last records.
+    NoFlush,
+    /// The only replica of a moving slot accepts writes during the joint step.
+    NoSeal,
+}
+
 pub struct World {
     pub ring: RingName,
     pub state: State,
@@ -88,6 +97,7 @@ pub struct World {
     pub varies_layout: bool,
     pub backup: Option<State>,
     pub planted: Option<Planted>,
+    pub mutant: Option<Mutant>,
 }
 
 impl World {
@@ -116,6 +126,7 @@ impl World {
             varies_layout: false,
             backup: None,
             planted: None,
+            mutant: None,
         }
     }
 
@@ -480,18 +491,23 @@ impl World {
         let node = self.nodes.get_mut(id)?;
         node.renewed_ms = self.now_ms;
         let deleted = node.act((ring, shown, told), &directive, &heads, &tails);
-        let letter = Letter {
-            node: id.clone(),
-            incarnation: node.incarnation,
-            report: node.report.clone(),
-        };
+        if self.mutant != Some(Mutant::NoSeal) {
+            node.seal_for_switch(told);
+        }
         let lost = promises::last_copy::after_deletion(ring, &self.nodes, id, &deleted);
         if let Err(what) = lost
             && !ring.config.is_cache()
         {
             self.fail("LAST-COPY", what);
         }
-        Some(letter)
+        let progress = self.streams(id);
+        let node = self.nodes.get_mut(id)?;
+        node.report.repartition = progress;
+        Some(Letter {
+            node: id.clone(),
+            incarnation: node.incarnation,
+            report: node.report.clone(),
+        })
     }
 
     /// A letter arrives at the present leader, if that still speaks with the same life.

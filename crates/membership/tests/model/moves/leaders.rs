@@ -1,8 +1,8 @@
 //! What leaders do: the present one, the deposed ones, and what of theirs is still on its way.
 
 use annulus_membership::{
-    Burial, Change, ChangeId, ChangeRecord, Outcome, RingCommand, RingState, Spans, burial::Doubt,
-    due,
+    Burial, Change, ChangeId, ChangeRecord, Outcome, Rejection, RingCommand, RingState, Spans,
+    burial::Doubt, due,
 };
 use annulus_ring::{Availability, Endpoint, MemberState, NodeId};
 
@@ -208,7 +208,12 @@ fn does_as_it_is_told(world: &mut World) {
         let (dead, _) = record.change.buries()?;
         (!record.phase.ended() && told(dead)).then_some(*id)
     };
-    let changes: Vec<ChangeId> = ring.changes.iter().filter_map(of_the_told).collect();
+    let mut changes: Vec<ChangeId> = ring.changes.iter().filter_map(of_the_told).collect();
+    // A switch to a single replica that has died is rolled back.
+    changes.extend(waits.iter().find_map(|wait| {
+        let (_, id) = wait.split_once("roll back with `annulus node abort RING ")?;
+        id.trim_end_matches('`').parse().ok().map(ChangeId)
+    }));
     for change in changes {
         world.request(RingCommand::Abort { change });
     }
@@ -245,10 +250,18 @@ fn takes_out_the_lost(world: &mut World) {
             empty: Spans::of(doubt.nobody),
             stopped: Some("its machine is gone".to_owned()),
         };
-        world.request(RingCommand::Change {
+        let running = ring.transition.as_ref().filter(|_| ring.seals_at_switch());
+        let running = running.and_then(|one| one.changes.first().copied());
+        let outcome = world.request(RingCommand::Change {
             change: Change::Remove { node, burial },
             expected_layout_epoch: None,
         });
+        // With rf 1, all members can be leaving at once. One of them must then stay.
+        if let (Outcome::Rejected(Rejection::NobodyToBegin { .. }), Some(change)) =
+            (outcome, running)
+        {
+            world.request(RingCommand::Abort { change });
+        }
     }
 }
 
@@ -317,12 +330,15 @@ fn at_rest(world: &World) -> bool {
         && ring.chain.is_none()
         && ring.waves.is_empty()
         && ring.conversion.is_none()
+        && ring.repartition.is_none()
         && ring.retained.is_empty()
         && ring.changes.values().all(|record| record.phase.ended())
         && ring
             .members
             .values()
             .all(|member| member.availability == Availability::Up)
+        // A rollback can end before the leader notices that the restored owner is dead.
+        && !ring.members.keys().any(|id| world.nodes.get(id).is_some_and(|node| !node.runs))
         && due(
             &world.state,
             &world.ring,

@@ -10,6 +10,7 @@ mod layouts;
 mod leaders;
 mod operators;
 mod recovery;
+mod repartition;
 mod setup;
 
 pub use changes::quotes;
@@ -34,6 +35,7 @@ pub const TABLES: &[&[Verb]] = &[
     forged::VERBS,
     crowd::VERBS,
     recovery::VERBS,
+    repartition::VERBS,
 ];
 
 /// Rounds of a silence that makes the dead go down.

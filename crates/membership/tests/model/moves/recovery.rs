@@ -103,7 +103,7 @@ fn restore(world: &mut World, _: Words<'_>) {
             .as_deref()
     });
     let truth = source.unwrap_or(&backup.rings[&name]);
-    // A stopped node that is further ahead would be refused, which `tests/lifecycle` covers. A conversion
+    // A stopped node that is further ahead would be refused, which `tests/lifecycle` covers. A doubling
     // cannot be lost here, because the model converts all nodes when it commits.
     let is_ahead = world
         .nodes
@@ -119,7 +119,8 @@ fn restore(world: &mut World, _: Words<'_>) {
             .life(member.incarnation)
             .is_none()
     });
-    if is_ahead || is_discarded || current.converted > truth.epoch {
+    let is_cutover = current.cutover.map(|one| one.epoch) == Some(current.converted);
+    if is_ahead || is_discarded || (current.converted > truth.epoch && !is_cutover) {
         return;
     }
     let view = source.map(|ring| view(world, ring));
@@ -144,6 +145,7 @@ fn restore(world: &mut World, _: Words<'_>) {
     assert_eq!(preserved(adopted), preserved(truth));
     let step = adopted.transition.as_ref().map(|one| one.step);
     *world.coverage.restores.entry(step).or_default() += 1;
+    world.coverage.restored(adopted);
     world.replace_servers(state);
 }
 
@@ -166,6 +168,9 @@ fn preserved(ring: &RingState) -> impl PartialEq + std::fmt::Debug {
             &ring.chain,
             &ring.conversion,
             &ring.begun_empty,
+            &ring.repartition,
+            ring.cutover
+                .map(|one| (one.session, one.stopped, one.epoch)),
         ),
         ring.transition
             .as_ref()

@@ -92,6 +92,9 @@ fn steps(before: &RingState, after: &RingState, command: &RingCommand) -> Result
         (Some(Step::Switched), Some(Step::FlippingBack)) => {
             matches!(command, RingCommand::Abort { .. })
         }
+        (Some(Step::Joint), Some(Step::Verified)) => {
+            matches!(command, RingCommand::Unseal { .. }) && before.config.replication.rf == 1
+        }
         (Some(was), Some(is)) => {
             was.next() == Some(is) && matches!(command, RingCommand::Advance { .. })
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_membership::{Evidence, RingCommand, RingState, TransitionState, evidence::slots_root};
 use annulus_ring::{Handle, NodeId, Slot, Step};
 
-use super::{Memory, Seen, as_set, ensure};
+use super::{Memory, Seen, as_set, ensure, is_single};
 use crate::node::Node;
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
@@ -289,7 +289,9 @@ fn soaked(seen: &Seen<'_>, ring: &RingState, transition: &TransitionState) -> Re
         let owner = ring.slots.list(*slot).first();
         owner.is_some_and(|owner| !new.contains(owner))
     };
-    let waits = transition.step == Step::Prepared && transition.target.iter().any(leaves);
+    let waits = transition.step == Step::Prepared
+        && !is_single(seen, ring)
+        && transition.target.iter().any(leaves);
     ensure(!waits, || {
         "writes begin while an owner that leaves has not handed over".to_owned()
     })

@@ -1,10 +1,10 @@
-//! LAYOUT: every transition of a durable ring keeps a replica of each slot, each link shortens its
-//! chain, and a quiescent ring has the table of its strategy.
+//! LAYOUT: every transition of a durable ring with rf above 1 keeps a replica of each slot, each link
+//! shortens its chain, and a quiescent ring has the table of its strategy.
 
 use annulus_membership::{RingCommand, RingState};
 use annulus_ring::strategy::{Node, Strategy};
 
-use super::{Memory, Seen, as_set, ensure};
+use super::{Memory, Seen, as_set, ensure, is_single};
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let (Some((before, after)), Some(command)) = (seen.rings(), seen.done()) else {
@@ -35,9 +35,10 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     };
     for (slot, new) in &link.target {
         let keeps = after.slots.list(*slot).iter().any(|old| new.contains(old));
-        ensure(keeps || after.config.is_cache(), || {
-            format!("slot {slot} keeps no replica")
-        })?;
+        ensure(
+            keeps || after.config.is_cache() || is_single(seen, after),
+            || format!("slot {slot} keeps no replica"),
+        )?;
     }
     // A chain that a doubling began has no length yet.
     let was = before

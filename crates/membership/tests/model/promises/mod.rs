@@ -2,6 +2,7 @@
 //! hold. Each checks on its own what `decide` should have checked: none asks `decide`.
 
 mod abort_clean;
+mod cutover;
 mod edges;
 mod epoch_chain;
 mod evidence;
@@ -161,6 +162,7 @@ const PROMISES: &[(&str, Check)] = &[
     ("SILENT-IS-SILENT", silence::check),
     ("NO-EARLY-READ", evidence::no_early_read),
     ("ONE-OWNER", one_owner::check),
+    ("CUTOVER", cutover::check),
     ("NO-LOST-WRITE", no_lost_write::check),
     ("ABORT-CLEAN", abort_clean::check),
     ("LAST-COPY", last_copy::check),
@@ -169,7 +171,13 @@ const PROMISES: &[(&str, Check)] = &[
 ];
 
 /// The invariants about data, which a cache ring is allowed to lose.
-const DURABLE_ONLY: &[&str] = &["EVIDENCE", "ONE-OWNER", "NO-LOST-WRITE", "LAST-COPY"];
+const DURABLE_ONLY: &[&str] = &[
+    "EVIDENCE",
+    "ONE-OWNER",
+    "CUTOVER",
+    "NO-LOST-WRITE",
+    "LAST-COPY",
+];
 
 /// The first promise that is broken.
 pub fn judge(seen: &Seen<'_>, memory: &Memory) -> Option<Violation> {
@@ -199,6 +207,12 @@ pub fn ended<'a>(
     let by_advance = matches!(command, Some(RingCommand::Advance { .. }));
     let well = was.step == annulus_ring::Step::Switched && by_advance;
     is_over.then_some((was, well))
+}
+
+/// Whether a transition may replace a slot's only replica: rf is 1 and stays 1, from feature level 2 on.
+pub fn is_single(seen: &Seen<'_>, ring: &RingState) -> bool {
+    let quorums = ring.quorums();
+    !seen.after.feature_level.is_first() && (quorums.old.rf, quorums.new.rf) == (1, 1)
 }
 
 /// The list of a slot as a set.

@@ -19,8 +19,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         }
         let owner = after.sets(*slot).owner();
         let owner = owner.and_then(|owner| seen.holder(after, owner));
-        let held = owner.and_then(|owner| owner.live.get(slot));
-        ensure(held >= Some(done), || {
+        let held = owner.and_then(|owner| owner.last(after, *slot));
+        ensure(held >= Some(*done), || {
             format!("slot {slot}: {done} was acknowledged, the next owner holds {held:?}")
         })?;
     }

@@ -1,12 +1,13 @@
 //! ONE-OWNER: who is first in a list changes only by a committed hand-over, under a new reign, after
-//! the owner sealed; and the successor holds everything that the owner wrote.
+//! the owner sealed; and the successor holds everything that the owner wrote. With rf 1, the switch and
+//! its rollback are the handover.
 
 use std::collections::BTreeSet;
 
 use annulus_membership::{HandOver, MAX_SEALED, MAX_WAVES, RingCommand, RingState, Wave};
-use annulus_ring::{Slot, Step};
+use annulus_ring::{Slot, Step, admission::Intent};
 
-use super::{Memory, Seen, as_set, commit_of, ensure};
+use super::{Memory, Seen, as_set, commit_of, ensure, is_single};
 use crate::node::Node;
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
@@ -26,7 +27,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     for slot in after.slots.slots() {
         let (was, is) = (before.sets(slot).owner(), after.sets(slot).owner());
         let (then, now) = (before.reigns[slot.index()], after.reigns[slot.index()]);
-        if was == is && before.slots.list(slot).first() == after.slots.list(slot).first() {
+        let is_settled = before.sets(slot).step == Some(Step::Switched);
+        let same_first = before.slots.list(slot).first() == after.slots.list(slot).first();
+        if was == is && (same_first || is_settled && is_single(seen, before)) {
             ensure(then == now, || {
                 format!("slot {slot}: a new reign of the same owner")
             })?;
@@ -43,10 +46,42 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 succeeded(seen, before, after, slot, wave)?;
             }
             (RingCommand::BeginEmpty { .. }, _) => begun_empty(seen, before, after, slot)?,
+            (RingCommand::Advance { .. }, _) if is_single(seen, before) => {
+                switched(seen, before, after, slot)?;
+            }
+            // NO-LOST-WRITE checks what the old owner holds.
+            (RingCommand::Abort { .. }, _)
+                if is_single(seen, before) && after.sets(slot).step == Some(Step::FlippingBack) => {
+            }
             _ => return Err(format!("slot {slot}: a new owner without a hand-over")),
         }
     }
     Ok(())
+}
+
+/// The old owner accepts no write any more, and the new one holds all that it wrote.
+fn switched(
+    seen: &Seen<'_>,
+    before: &RingState,
+    after: &RingState,
+    slot: Slot,
+) -> Result<(), String> {
+    let owner = |ring: &RingState| seen.holder(before, ring.sets(slot).owner()?);
+    let (Some(from), Some(to)) = (owner(before), owner(after)) else {
+        return Err(format!("slot {slot}: an owner's directory is missing"));
+    };
+    let writes = from.view.judge_owner(slot, None, Some(Intent::Write));
+    ensure(writes.is_err(), || {
+        format!("slot {slot}: {} still accepts writes", from.id())
+    })?;
+    let (last, held) = (from.live.get(&slot).copied(), to.last(before, slot));
+    ensure(last.is_some() && held == last, || {
+        format!(
+            "slot {slot}: {} wrote {last:?}, {} holds {held:?}",
+            from.id(),
+            to.id()
+        )
+    })
 }
 
 /// A range begins anew only where an operator gave it up and said of every member that it is dead, or

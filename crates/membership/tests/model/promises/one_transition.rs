@@ -89,7 +89,9 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
     };
     let step = |ring: &annulus_membership::RingState| ring.transition.as_ref().map(|one| one.step);
     let (was, is) = (step(before), step(after));
-    let goes_back = is.is_none() || is == Some(annulus_ring::Step::FlippingBack);
+    let goes_back = is.is_none()
+        || is == Some(annulus_ring::Step::FlippingBack)
+        || matches!(seen.done(), Some(RingCommand::Unseal { .. }));
     let ended_well = is.is_none() && was == Some(annulus_ring::Step::Switched);
     ensure(was == is || (goes_back && !ended_well), || {
         format!("paused, and yet {was:?} -> {is:?}")

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use annulus_membership::{Change, RingState};
 use annulus_ring::{Handle, MemberState, Zone};
 
-use super::{Memory, Seen, as_set, changed_lists, ended, ensure};
+use super::{Memory, Seen, as_set, changed_lists, ended, ensure, is_single};
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some((before, after)) = seen.rings() else {
@@ -38,9 +38,9 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
                 .old
                 .first()
                 .is_some_and(|owner| sets.new.contains(owner));
-            let starts_cold =
-                after.config.is_cache() && as_set(sets.old).is_disjoint(&as_set(sets.new));
-            ensure((led || starts_cold) && !stays, || {
+            let moves_whole = (after.config.is_cache() || is_single(seen, after))
+                && as_set(sets.old).is_disjoint(&as_set(sets.new));
+            ensure((led || moves_whole) && !stays, || {
                 format!("slot {slot}: the owner stays, or the new one never held it")
             })?;
         }
