@@ -114,7 +114,9 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
         ),
         "recovering" => (
             "node_recovering",
-            format!("wait for it to catch up; see `annulus node show RING {name}`"),
+            format!(
+                "wait for it to catch up and pass its hold-down period; see `annulus node show RING {name}`"
+            ),
         ),
         _ => (
             "node_down",

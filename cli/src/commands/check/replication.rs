@@ -10,6 +10,9 @@ use super::{
 use crate::output::views::{ClusterView, RingView};
 
 pub const NAME: &str = "replication";
+/// Another restart would lengthen a node's hold-down period.
+const WAIT_FOR_RECOVERY: &str =
+    "wait for the recovering nodes in `annulus node list RING`; do not restart them";
 
 pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
@@ -62,6 +65,11 @@ fn unconfirmed(ring: &RingView) -> usize {
         .count()
 }
 
+fn all_down_are_recovering(ring: &RingView) -> bool {
+    let mut down = ring.nodes.iter().filter(|node| node.down).peekable();
+    down.peek().is_some() && down.all(|node| node.recovering_left_ms.is_some())
+}
+
 fn slots(check: &mut Check, ring: &RingView) {
     let name = Some(ring.ring.as_str());
     if !ring.founded {
@@ -81,20 +89,31 @@ fn slots(check: &mut Check, ring: &RingView) {
         check.add(Warning, "incomplete", name, format!("slots may be unavailable: {count} member(s) are out of contact with the leader but not yet marked down"),
 "check the heartbeats in `annulus node list RING`, then retry");
     }
+    let unless_recovering = |remedy| {
+        if all_down_are_recovering(ring) {
+            WAIT_FOR_RECOVERY
+        } else {
+            remedy
+        }
+    };
     for (count, severity, code, problem, remedy) in [
         (
             ring.unavailable_ranges.unwrap_or(0),
             Critical,
             "slots_unavailable",
             "have too few live replicas to serve requests",
-            "restart the nodes that are down; before removing one, see `annulus node at-risk --help`",
+            unless_recovering(
+                "restart the nodes that are down; before removing one, see `annulus node at-risk --help`",
+            ),
         ),
         (
             ring.degraded_ranges.unwrap_or(0),
             Warning,
             "slots_degraded",
             "have a replica that is down",
-            "restart or replace the nodes that are down in `annulus node list RING`",
+            unless_recovering(
+                "restart or replace the nodes that are down in `annulus node list RING`",
+            ),
         ),
         (
             ring.short_ranges,
@@ -130,11 +149,40 @@ fn slots(check: &mut Check, ring: &RingView) {
         } else if rest.starts_with("slot(s) reject writes") {
             (
                 "failover_blocked",
-                "restart the nodes that are down in `annulus node list RING`",
+                unless_recovering("restart the nodes that are down in `annulus node list RING`"),
             )
         } else {
             continue;
         };
         check.add(Critical, code, name, format!("{first} {rest}"), remedy);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::views::NodeView;
+
+    #[test]
+    fn a_restart_is_advised_only_while_a_node_is_not_yet_recovering() {
+        for (left_ms, advice) in [
+            (None, "restart the"),
+            (Some(8_000.into()), "do not restart"),
+        ] {
+            let node = |recovering_left_ms| NodeView {
+                down: true,
+                recovering_left_ms,
+                ..NodeView::default()
+            };
+            let ring = RingView {
+                founded: true,
+                unavailable_ranges: Some(3),
+                nodes: vec![node(Some(0.into())), node(left_ms)],
+                ..RingView::default()
+            };
+            let mut check = Check::new(NAME, "");
+            slots(&mut check, &ring);
+            assert!(format!("{check:?}").contains(advice), "{check:?}");
+        }
     }
 }
