@@ -305,7 +305,7 @@ impl Link {
                         (false, false) => retry.next_delay(),
                     };
                     if !over {
-                        warn!(%endpoint, %epoch, name, message, "the control plane rejected this node");
+                        warn!(%endpoint, %epoch, name, reason = message, "the control plane rejected this node");
                     } else if !told {
                         // Nothing is wrong, and nothing will come of asking again.
                         info!(

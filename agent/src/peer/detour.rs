@@ -169,7 +169,7 @@ impl Shared {
                 self.detours.note(source_node, message);
                 let view = self.guard.view();
                 let endpoint = view.endpoint(source_node).map(tracing::field::display);
-                warn!(%slot, owner = %source_node, endpoint, message, "slot owner is unreachable");
+                warn!(%slot, owner = %source_node, endpoint, reason = message, "slot owner is unreachable");
             }
             // Whatever it says, it was reached; by which way is remembered until it is tried again.
             _ => {

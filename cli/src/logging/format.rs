@@ -39,10 +39,14 @@ pub fn line(level: Level, text: &str) -> Vec<u8> {
     if !is_json() {
         return format!("{text}\n").into_bytes();
     }
+    json_line(level, &serde_json::json!({"message": text}))
+}
+
+pub fn json_line(level: Level, fields: &serde_json::Value) -> Vec<u8> {
     let entry = serde_json::json!({
         "timestamp": timestamp(),
         "level": level.as_str(),
-        "fields": {"message": text},
+        "fields": fields,
         "target": "annulus",
     });
     format!("{entry}\n").into_bytes()

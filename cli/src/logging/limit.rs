@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    fmt::{Debug, Write},
+    fmt::Debug,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
@@ -10,7 +10,7 @@ use std::{
 use tracing::{Event, Level, Subscriber, field::Field};
 use tracing_subscriber::{Layer, layer::Context};
 
-use super::format;
+use super::{format, stderr};
 
 const BURST: u64 = 5;
 const WINDOW: Duration = Duration::from_secs(30);
@@ -24,7 +24,40 @@ const SUBJECT: [&str; 5] = ["endpoint", "peer", "node", "ring", "target"];
 pub struct RateLimit(Mutex<Windows>);
 
 #[derive(Default)]
-struct Windows(HashMap<(&'static str, String), Window>);
+struct Windows(HashMap<(&'static str, Subject), Window>);
+
+/// Field names and values.
+type Subject = Vec<(&'static str, String)>;
+
+/// The entries that one window suppressed.
+struct Summary {
+    message: String,
+    subject: Subject,
+    suppressed: u64,
+}
+
+impl Summary {
+    fn line(&self, json: bool) -> Vec<u8> {
+        let (message, suppressed) = (format!("repeated: {}", self.message), self.suppressed);
+        if json {
+            let mut fields = serde_json::json!({"message": message, "suppressed": suppressed});
+            for (name, value) in &self.subject {
+                fields[name] = value.as_str().into();
+            }
+            return format::json_line(Level::WARN, &fields);
+        }
+        let subject = self
+            .subject
+            .iter()
+            .map(|(name, value)| format!(" {name}={value}"));
+        let text = (message + &subject.collect::<String>()).replace(char::is_control, " ");
+        format!(
+            "{}  WARN {text} suppressed={suppressed}\n",
+            format::timestamp()
+        )
+        .into_bytes()
+    }
+}
 
 struct Window {
     start: Instant,
@@ -36,7 +69,7 @@ impl Windows {
     fn admit(
         &mut self,
         site: &'static str,
-        subject: String,
+        subject: Subject,
         message: String,
         now: Instant,
     ) -> bool {
@@ -54,16 +87,14 @@ impl Windows {
     }
 
     /// Closes the windows that are over, and describes what they suppressed.
-    fn expire(&mut self, now: Instant) -> Vec<String> {
+    fn expire(&mut self, now: Instant) -> Vec<Summary> {
         self.0
             .extract_if(|_, window| now.duration_since(window.start) >= WINDOW)
             .filter(|(_, window)| window.count > BURST)
-            .map(|((_, subject), window)| {
-                format!(
-                    "{}{subject} suppressed={}",
-                    window.message,
-                    window.count - BURST
-                )
+            .map(|((_, subject), window)| Summary {
+                message: window.message,
+                subject,
+                suppressed: window.count - BURST,
             })
             .collect()
     }
@@ -76,11 +107,7 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         let summaries = windows().expire(now);
         for summary in summaries {
             // tracing does not support events from within a subscriber.
-            let mut text = format!("repeated: {}", summary.replace(char::is_control, " "));
-            if !format::is_json() {
-                text = format!("{}  WARN {text}", format::timestamp());
-            }
-            super::message(Level::WARN, &text);
+            stderr::write(summary.line(format::is_json()));
         }
         // The access log limits itself, so that anonymous callers cannot hide known ones.
         if *event.metadata().level() > Level::WARN
@@ -88,12 +115,13 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         {
             return true;
         }
-        let (mut subject, mut message) = (String::new(), String::new());
+        let (mut subject, mut message) = (Subject::new(), String::new());
         event.record(&mut |field: &Field, value: &dyn Debug| {
             if field.name() == "message" {
                 message = format!("{value:?}");
             } else if SUBJECT.contains(&field.name()) {
-                let _ = write!(subject, " {field}={value:?}");
+                let value = format!("{value:?}");
+                subject.push((field.name(), value.trim_matches('"').to_owned()));
             }
         });
         // An event's name holds its file and line.
@@ -131,11 +159,19 @@ mod tests {
     #[test]
     fn the_end_of_a_window_reports_the_count_and_lifts_the_limit() {
         let (mut windows, now) = (Windows::default(), Instant::now());
+        let subject = || vec![("peer", "a".to_owned())];
         for _ in 0..BURST + 7 {
-            windows.admit("site", " peer=a".into(), "down".into(), now);
+            windows.admit("site", subject(), "down".into(), now);
         }
         assert!(windows.expire(now + WINDOW / 2).is_empty());
-        assert_eq!(windows.expire(now + WINDOW), ["down peer=a suppressed=7"]);
-        assert!(windows.admit("site", " peer=a".into(), "down".into(), now + WINDOW));
+        let summaries = windows.expire(now + WINDOW);
+        assert_eq!(summaries.len(), 1);
+        let text = summaries[0].line(false);
+        assert!(text.ends_with(b" WARN repeated: down peer=a suppressed=7\n"));
+        let entry: serde_json::Value =
+            serde_json::from_slice(&summaries[0].line(true)).expect("JSON");
+        let fields = serde_json::json!({"message": "repeated: down", "peer": "a", "suppressed": 7});
+        assert_eq!(entry["fields"], fields);
+        assert!(windows.admit("site", subject(), "down".into(), now + WINDOW));
     }
 }
