@@ -13,7 +13,7 @@ use crate::{
     input::Global,
     output::{
         hints,
-        render::{self, Render, Wide, span},
+        render::{self, Render, Wide},
     },
 };
 
@@ -136,10 +136,8 @@ impl Render for KeptList {
             } = kept;
             writeln!(
                 out,
-                "{node} retains {} replicas since transition {session} ended at epoch {since_epoch}, {} of \
-                 ring time ago",
+                "{node} retains {} replicas since transition {session} ended at epoch {since_epoch}",
                 kept.kept + kept.permitted,
-                span(kept.age_ms.0)
             )?;
             for wait in &kept.waits {
                 writeln!(out, "  {:>6}  {}", wait.ranges, wait.words)?;
@@ -200,7 +198,7 @@ mod tests {
         let told = String::from_utf8(out).expect("text");
         assert_eq!(
             told,
-            "n2 retains 13 replicas since transition 4 ended at epoch 9, 5.0 s of ring time ago\n      \
+            "n2 retains 13 replicas since transition 4 ended at epoch 9\n      \
              12  their grace has 3 s left\n"
         );
     }

@@ -422,7 +422,7 @@ impl ClusterView {
         };
         writeln!(
             out,
-            "cluster {}  {leader}  term {}  servers {}  log {}  watchers {}  feature level {}",
+            "cluster {}  {leader}  term {}  servers {}  log {}  watchers here {}  feature level {}",
             render::short(&self.cluster_id),
             self.term,
             self.servers.len(),
@@ -511,11 +511,20 @@ pub fn nodes_by_state(nodes: &[NodeView]) -> String {
         .into_iter()
         .map(|(place, count)| format!("{count} {}", LIFE[place]))
         .collect();
-    if words.is_empty() {
-        "none".to_owned()
-    } else {
-        words.join(", ")
+    let down = nodes
+        .iter()
+        .filter(|node| node.down && node.state != "removed");
+    match down.count() {
+        _ if words.is_empty() => "none".to_owned(),
+        0 => words.join(", "),
+        down => format!("{} ({down} down)", words.join(", ")),
     }
+}
+
+/// Sorts n2 before n10.
+fn name_order(name: &str) -> (&str, usize, &str) {
+    let stem = name.trim_end_matches(|last: char| last.is_ascii_digit());
+    (stem, name.len(), name)
 }
 
 fn by_epoch(counts: &[EpochCountView]) -> String {
@@ -781,6 +790,8 @@ pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
     header.extend(services.then_some("SERVICE"));
     header.extend(super::load::COLUMNS);
     let mut table = render::columns(&header);
+    let mut nodes: Vec<&NodeView> = nodes.iter().collect();
+    nodes.sort_by_key(|node| name_order(&node.node));
     for node in nodes {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         let state = match (node.word.as_deref(), node.down) {
@@ -831,6 +842,23 @@ mod tests {
         ];
         assert_eq!(nodes_by_state(&nodes), "1 copying, 2 active");
         assert_eq!(nodes_by_state(&[]), "none");
+        let down = NodeView {
+            down: true,
+            ..node("d", "active")
+        };
+        assert_eq!(nodes_by_state(&[down]), "1 active (1 down)");
+    }
+
+    #[test]
+    fn numbered_nodes_are_listed_in_numeric_order() {
+        let mut out = Vec::new();
+        let nodes = ["m3", "n10", "n2"].map(|name| node(name, "active"));
+        write_nodes(&mut out, &nodes).expect("memory");
+        let text = String::from_utf8(out).expect("text");
+        let names = text
+            .lines()
+            .filter_map(|line| line.split_whitespace().next());
+        assert_eq!(names.collect::<Vec<_>>(), ["NODE", "m3", "n2", "n10"]);
     }
 
     #[test]

@@ -100,6 +100,15 @@ struct SlotSet {
     digest: String,
 }
 
+/// The start of a list of slot ranges, which can have thousands of entries.
+fn abridged(slots: &str) -> String {
+    const SHOWN: usize = 20;
+    match slots.match_indices(',').nth(SHOWN - 1) {
+        Some((end, _)) => format!("{},... (`-o json` lists all)", &slots[..end]),
+        None => slots.to_owned(),
+    }
+}
+
 impl Render for AtRisk {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         for (set, risk, flag) in [
@@ -111,10 +120,26 @@ impl Render for AtRisk {
                 writeln!(
                     out,
                     "  {}\n  confirm with `{flag} {}`",
-                    set.slots, set.digest
+                    abridged(&set.slots),
+                    set.digest
                 )?;
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::abridged;
+
+    #[test]
+    fn a_long_list_of_slots_is_abridged() {
+        let list = |count| vec!["5-7"; count].join(",");
+        assert_eq!(abridged(&list(20)), list(20));
+        assert_eq!(
+            abridged(&list(4_000)),
+            list(20) + ",... (`-o json` lists all)"
+        );
     }
 }
