@@ -132,7 +132,7 @@ test('the dashboard', async (t) => {
     await shows(stat('Time left'), /\d/);
     await cluster.kill('n7');
     await shows(card('Changes'), /Waiting for.*n7/);
-    cluster.restart('n7', (command) => command.replace(' --throttle 20kB', ''));
+    cluster.restart('n7', (command) => command.replace('20kB', '100kB'));
     await shows(current, 'Switched');
     await shows(card('Changes'), /Waiting for.*soak/);
     await cluster.run('node settle users');
@@ -156,6 +156,18 @@ test('the dashboard', async (t) => {
     await shows(card('Lagging watchers'), MARKUP).finally(() => watchers.forEach((watcher) => watcher.destroy()));
     await shows(stat('Watcher adoption'), '100.0%');
     await shows(stat('Node adoption'), '7 / 7');
+  });
+
+  await step('follows a repartition', async () => {
+    await open('Overview');
+    // The throttle of n7 makes the copy last until the pause.
+    await cluster.run('ring convert users --seed 7 --detach');
+    await cluster.run('ring pause users --reason test');
+    await shows(card('Changes'), /seed 7.*Copied/);
+    await shows(card('Changes').locator('[aria-current]'), 'Copying');
+    await cluster.run('ring convert users --abort');
+    await cluster.run('ring resume users');
+    await shows(card('Changes'), 'No change is in progress');
   });
 
   await step('follows a node failure', async () => {
@@ -192,8 +204,9 @@ test('the dashboard', async (t) => {
     const server = (/** @type {number} */ id) => card('Servers').getByRole('row').nth(id);
     await Promise.all([cluster.kill('s1'), cluster.kill('s2')]);
     await shows(page.getByRole('alert'), 'stale');
-    await shows(stat('Cluster'), 'Critical');
     await shows(server(2), 'unknown');
+    assert.doesNotMatch(await stat('Cluster').innerText(), /Healthy/);
+    await shows(stat('Cluster'), 'Critical');
     cluster.restart('s1');
     await shows(page.getByLabel('Connection'), 'live');
     await shows(server(2), 'down');

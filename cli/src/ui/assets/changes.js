@@ -1,6 +1,6 @@
 // The running transition, and the changes that are queued or finished.
 
-/** @import { Change, Resource, Ring, Transition } from './types.js' */
+/** @import { Change, Repartition, Resource, Ring, Transition } from './types.js' */
 
 import { read, ringPath } from './api.js';
 import { badge, card, h, note, placeholder, prose, stat } from './dom.js';
@@ -10,13 +10,13 @@ import { paginate } from './table.js';
 /** Indexed by the step's wire value. */
 const STEPS = ['Queued', 'Prepared', 'Writing', 'Copying', 'Catching up', 'Verified', 'Joint', 'Switched', 'Done'];
 const ROLLING_BACK = 9;
+const PHASES = { copying: 'Copying', verifying: 'Verifying', catching_up: 'Catching up', stopped: 'Cutover' };
 
 /** @param {Change} change */
 const isOpen = ({ state }) => state === 'queued' || state === 'running';
 
-/** @param {number} step */
-function lifecycle(step) {
-  const names = step === ROLLING_BACK ? STEPS.with(-1, 'Rolling back') : STEPS;
+/** @type {(names: string[], step: number) => Element} */
+function lifecycle(names, step) {
   const current = Math.min(step, names.length - 1);
   const items = names.map((name, index) =>
     h('li', { class: index < current && 'passed', 'aria-current': index === current && 'step' }, name),
@@ -43,7 +43,7 @@ function transitionPanel(view, ring, transition) {
   return h(
     'div',
     { class: 'stack' },
-    lifecycle(transition.step),
+    lifecycle(transition.step === ROLLING_BACK ? STEPS.with(-1, 'Rolling back') : STEPS, transition.step),
     h(
       'dl',
       { class: 'stats' },
@@ -58,6 +58,23 @@ function transitionPanel(view, ring, transition) {
     ),
     copies > 0 && h('progress', { value: copied, max: copies, 'aria-label': 'Slots copied' }),
     blockers(view, 'blockers', 'Waiting for', transition.waiting_for),
+  );
+}
+
+/** @type {(view: URLSearchParams, running: Repartition) => Element} */
+function repartitionPanel(view, running) {
+  return h(
+    'div',
+    { class: 'stack' },
+    h('h3', {}, `repartition to ${running.hash} with seed ${running.seed}`),
+    lifecycle(Object.values(PHASES), Object.keys(PHASES).indexOf(running.phase)),
+    h(
+      'dl',
+      { class: 'stats' },
+      stat('Copied', `${running.copied_percent}%`, bytes(running.copied_bytes)),
+      stat('Verified', `${running.verified_percent}%`),
+    ),
+    blockers(view, 'blockers', 'Waiting for', running.waiting_for),
   );
 }
 
@@ -88,7 +105,7 @@ function changeList(view, ring, name, changes) {
 
 /** @type {(view: URLSearchParams, ring: Ring) => Element} */
 export function changesCard(view, ring) {
-  const { transition, wave, paused } = ring;
+  const { transition, repartition, wave, paused } = ring;
   const changes = ring.changes.toSorted((a, b) => Number(a.id) - Number(b.id));
   const inState = (/** @type {string} */ state) => changes.filter((change) => change.state === state);
   const finished = changes.filter((change) => !isOpen(change)).reverse();
@@ -100,7 +117,8 @@ export function changesCard(view, ring) {
       { class: 'stack' },
       changeList(view, ring, 'running', inState('running')),
       transition && transitionPanel(view, ring, transition),
-      !transition && !wave && !changes.some(isOpen) && note('No change is in progress.'),
+      repartition && repartitionPanel(view, repartition),
+      !transition && !repartition && !wave && !changes.some(isOpen) && note('No change is in progress.'),
       wave && note(`Handing over ${plural(wave.ranges, 'slot')} from ${wave.owner} to ${wave.successor}.`),
       paused !== null && h('p', { class: 'callout warning' }, `The ring is paused: ${paused}`),
     ),

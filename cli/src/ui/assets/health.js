@@ -20,13 +20,18 @@ const SERVER_STATES = {
 };
 
 /** @type {() => Resource<Report>} */
-const readReport = () => read('check', { maxAge: 30_000 });
+function readReport() {
+  const report = read('check', { maxAge: 30_000 });
+  const { error } = readCluster();
+  // A check takes longer to notice an outage than the cluster query does.
+  return error && report.data?.status !== 'critical' ? { data: null, error } : report;
+}
 
 /** @type {(ring: Ring, cluster: Cluster) => Element} */
 export function summary(ring, cluster) {
   const report = readReport().data;
   const members = ring.nodes.filter((node) => node.member);
-  const up = members.filter((node) => !node.down && nodeState(node) !== 'down');
+  const up = members.filter((node) => !node.down && !['suspect', 'down', 'offline'].includes(nodeState(node)));
   const load = MEASURES.map(({ measure, total, format }) => {
     const known = members.flatMap((node) => node.load?.[measure] ?? []).map(Number);
     const skew = ring.skew[measure === 'requests_per_second' ? 'requests' : measure];

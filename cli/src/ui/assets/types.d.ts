@@ -39,9 +39,20 @@ export interface Ring {
   changes: Change[];
   transition: Transition | null;
   transitions_left: number | null;
+  repartition: Repartition | null;
   wave: { owner: string; successor: string; ranges: number } | null;
   progress: { bytes_per_second: number | null; copies_per_second: number | null; eta_ms: number | null } | null;
   skew: Record<'keys' | 'bytes' | 'requests', { max_over_mean: number; cv: number } | null>;
+}
+
+export interface Repartition {
+  hash: string;
+  seed: string;
+  phase: string;
+  copied_percent: number;
+  verified_percent: number;
+  copied_bytes: string;
+  waiting_for: string[];
 }
 
 export type Measure = 'keys' | 'bytes' | 'requests_per_second';
