@@ -228,7 +228,6 @@ impl Shared {
             false => None,
         };
         let _turn = self.throttles.turn_in(&source.node).await;
-        let view = self.guard.view();
         let begun = self
             .store
             .call(move |store| {
@@ -240,8 +239,7 @@ impl Shared {
                 };
                 let mut some = Vec::new();
                 for record in records {
-                    // A replica that a repartition retained holds the keys of other slots.
-                    some.extend(Some(record?).filter(|one| view.slot(&one.key) == Some(slot)));
+                    some.push(record?);
                     if some.len() == CHUNK_RECORDS {
                         store.merge(slot, copy, std::mem::take(&mut some), None)?;
                     }

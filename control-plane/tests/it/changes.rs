@@ -132,7 +132,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
     let answer = within("drain zone", admin.drain_zone(drain_zone)).await;
     refused(answer, "ZoneLost", Code::FailedPrecondition);
 
-    // Other quorums over the same lists, and coordinates that stay.
+    // Other quorums over the same lists, and a hash that these agents cannot change.
     let answer = within("replication", admin.set_replication(replication(3, 2, 1))).await;
     refused(answer, "Replication", Code::InvalidArgument);
     let changed = within("replication", admin.set_replication(replication(3, 3, 1))).await;
@@ -148,7 +148,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
         ..v1::ConvertRequest::default()
     };
     let answer = within("convert", admin.convert_ring(convert)).await;
-    refused(answer, "OtherCoordinates", Code::FailedPrecondition);
+    refused(answer, "CannotRepartition", Code::FailedPrecondition);
 
     // By steps: the last change of the row is the drain. A weight of 1 has no part to give up.
     let weight = v1::SetWeightRequest {

@@ -123,8 +123,11 @@ impl Node {
                 let reign = view.reign(slot);
                 let here = match found.get(&slot) {
                     // The agent has begun it here since. Members join it by asking who serves in it:
-                    // one that did was asked, and it was not this directory.
-                    Some(before) if *before < reign => Position::new(*before, u64::MAX),
+                    // one that did was asked, and it was not this directory. Only at a cutover does
+                    // every replica enter the term by itself.
+                    Some(before) if *before < reign && !self.store.cut_over_in(reign) => {
+                        Position::new(*before, u64::MAX)
+                    }
                     _ => self.store.highest(slot).unwrap_or_default(),
                 };
                 match there {

@@ -30,7 +30,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -181,6 +181,8 @@ struct Shared {
     scanned_tombstones: Mutex<HashMap<AreaId, Option<Position>>>,
     swept_tombstones: Counter,
     compactions: Counter,
+    /// The term that this process's last cutover began.
+    cutover_term: AtomicU64,
     /// As committed, never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
@@ -371,6 +373,7 @@ impl Store {
             scanned_tombstones: Mutex::default(),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
+            cutover_term: AtomicU64::default(),
             catalog: RwLock::new(catalog.clone()),
             undo: Undo::default(),
             broken: OnceLock::new(),
@@ -501,6 +504,11 @@ impl Store {
         let live = holdings.into_iter().filter(|one| one.copy == Copy::Live);
         live.filter_map(|one| Some((one.slot, one.watermark?.reign)))
             .collect()
+    }
+
+    /// Whether this process began `term` by a cutover.
+    pub(crate) fn cut_over_in(&self, term: Epoch) -> bool {
+        self.shared().cutover_term.load(Ordering::Relaxed) == term.0
     }
 
     /// Whether the live copy holds this very record, or a newer one of its key; none where its

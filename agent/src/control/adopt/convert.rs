@@ -10,16 +10,20 @@
 
 use std::sync::Arc;
 
-use annulus_ring::{SessionId, Slot, copies::Held};
+use annulus_ring::{Handle, SessionId, Slot, copies::Held};
 use tracing::{error, info};
 
-use super::{Adopter, StepError};
+use super::{Adopter, StepError, live_slots};
 use crate::{
     control::wire::View,
     guard::NodeView,
     identity::CircleCut,
     store::{RangeStore, StoreError},
-    types::{directive::Directive, repartition::Cutover},
+    transfer::repartition,
+    types::{
+        directive::Directive,
+        repartition::{Cutover, Repartition},
+    },
 };
 
 /// The session under which a cache drops what it cannot find any more. No transition has its number.
@@ -100,6 +104,28 @@ impl Adopter {
         self.gone.clear();
         (self.session, self.renamed) = (None, true);
         self.swap(view).await
+    }
+
+    /// Opens the staging replicas and starts the streams. A running intake keeps what it has verified.
+    pub(super) async fn open_repartition(
+        &mut self,
+        running: Repartition,
+        view: &View,
+        own: Handle,
+    ) -> Result<(), StepError> {
+        if self.shared.intake.load().is_some() {
+            return Ok(());
+        }
+        let hosted = live_slots(view.lookup.snapshot(), own);
+        let (session, slots) = (running.session, hosted.clone());
+        self.shared
+            .store
+            .call(move |store| store.open_staging(session, 1, &slots))
+            .await?;
+        info!(%session, hash = %running.hash, seed = running.seed, "staging records under the new hash");
+        let intake = repartition::open(&self.shared, running, &view.lookup, hosted).await?;
+        self.work.repartition(intake);
+        Ok(())
     }
 
     /// Admits nothing, not even a late replicated write, and waits for what is in flight.

@@ -31,7 +31,7 @@ use crate::{
     identity::IdentityError,
     store::StoreError,
     transfer::{Work, repartition},
-    types::{directive::Directive, repartition::Repartition, simulated},
+    types::{directive::Directive, simulated},
 };
 
 mod convert;
@@ -691,33 +691,16 @@ impl Adopter {
             && step < Step::Switched
         {
             let gained = view.told().gained(own);
-            self.open(session, &gained, &held).await?;
+            self.open(session, &gained, &held, &view).await?;
+        } else if let (Some(running), Some(own)) = (view.repartition, own) {
+            self.open_repartition(running, &view, own).await?;
         } else {
             self.work.close_session().await;
         }
-        match (view.repartition, own) {
-            (Some(running), Some(own)) => self.open_repartition(running, &view, own).await?,
-            _ => repartition::marks::remove(&self.shared.config.dir),
+        if view.repartition.is_none() {
+            repartition::marks::remove(&self.shared.config.dir);
         }
         self.reconciled = Some((session, step, own));
-        Ok(())
-    }
-
-    async fn open_repartition(
-        &mut self,
-        running: Repartition,
-        view: &View,
-        own: Handle,
-    ) -> Result<(), StepError> {
-        let hosted = live_slots(view.lookup.snapshot(), own);
-        let (session, slots) = (running.session, hosted.clone());
-        self.shared
-            .store
-            .call(move |store| store.open_staging(session, 1, &slots))
-            .await?;
-        info!(%session, hash = %running.hash, seed = running.seed, "staging records under the new hash");
-        let intake = repartition::open(&self.shared, running, &view.lookup, hosted).await?;
-        self.work.repartition(intake);
         Ok(())
     }
 
@@ -726,6 +709,7 @@ impl Adopter {
         session: SessionId,
         gained: &[Slot],
         held: &Held,
+        view: &View,
     ) -> Result<(), StepError> {
         if gained.is_empty() {
             return Ok(());
@@ -747,7 +731,10 @@ impl Adopter {
         }
         for slot in gained {
             let holding = held.staging.get(&(session, *slot));
-            self.work.gain(session, *slot, holding, held.kept(*slot));
+            // A replica from before a repartition holds the keys of other slots.
+            let usable = |kept: &SessionId| view.cutover.is_none_or(|one| one.session < *kept);
+            self.work
+                .gain(session, *slot, holding, held.kept(*slot).filter(usable));
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! The store as the agent drives it.
 
+use std::sync::atomic::Ordering;
+
 use annulus_agent::store::{
     Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
     StoreError, Stray, Versions, Watermark,
@@ -209,7 +211,9 @@ impl RangeStore for Store {
         self.carry_out(move |batch| {
             batch.cut_over(session, term);
             Ok(())
-        })
+        })?;
+        self.shared().cutover_term.store(term.0, Ordering::Relaxed);
+        Ok(())
     }
 
     fn can_collect(&self) -> bool {
