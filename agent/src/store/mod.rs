@@ -531,7 +531,8 @@ pub trait RangeStore: Send + Sync + 'static {
     /// the watermark (`term`, 0). Does nothing if the session has no staging replica. Serving stops
     /// meanwhile, so this must not touch records.
     ///
-    /// Afterward, only a tail from `None` must include the staged records.
+    /// Afterward, only a tail from `None` must include the staged records. They keep their versions,
+    /// so [`RangeStore::merge`] too must accept different keys with one version.
     ///
     /// # Errors
     /// [`StoreError::Backend`].

@@ -22,6 +22,8 @@ use crate::{
 /// A store in memory with at most one bug.
 pub struct Broken {
     pub bug: Option<Bug>,
+    /// Whether it declares support for repartitioning and collection.
+    pub opts_in: bool,
     pub disk: Arc<Disk>,
     /// Writes that its disk still takes.
     pub writes: AtomicU64,
@@ -30,7 +32,7 @@ pub struct Broken {
 }
 
 /// Who may go on with a call.
-enum Leave {
+pub enum Leave {
     All,
     /// Half of it reached the disk.
     Half,
@@ -57,7 +59,7 @@ impl Broken {
     }
 
     /// One write to disk, after which everything is done at once; two, where a bug splits it.
-    fn spend(&self, split: bool) -> Result<Leave, StoreError> {
+    pub fn spend(&self, split: bool) -> Result<Leave, StoreError> {
         let cost = if split { 2 } else { 1 };
         let left = self.writes.load(Ordering::SeqCst);
         self.writes
@@ -149,7 +151,7 @@ impl Broken {
     }
 }
 
-fn off() -> StoreError {
+pub fn off() -> StoreError {
     StoreError::Backend {
         doing: "write",
         source: "the disk is gone".into(),
@@ -357,6 +359,9 @@ impl RangeStore for Broken {
                 self.bent().marks.remove(&(slot, copy));
             }
             _ => {}
+        }
+        if self.has(Bug::MergesBelowTheFloor) {
+            self.store().restore(slot, copy, records.clone())?;
         }
         self.store().merge(slot, copy, records, through)
     }
@@ -625,5 +630,52 @@ impl RangeStore for Broken {
             true => Position::new(last.reign, 0),
             false => last,
         })
+    }
+
+    fn can_repartition(&self) -> bool {
+        self.opts_in && !self.has(Bug::ListsRecordsOfLiveCopiesAlone)
+    }
+
+    fn stage(
+        &self,
+        session: SessionId,
+        mut records: Vec<(Slot, Record)>,
+    ) -> Result<(), StoreError> {
+        if self.has(Bug::StagesOneKeyPerVersion) {
+            records.dedup_by_key(|(_, record)| record.version);
+        }
+        self.store().stage(session, records)
+    }
+
+    fn cut_over(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
+        self.cut_over_with_bugs(session, term)
+    }
+
+    fn can_collect(&self) -> bool {
+        self.opts_in
+    }
+
+    fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
+        let newest = self.store().newest_tombstone(slot)?;
+        Ok(newest.filter(|_| !self.has(Bug::OverlooksTombstones)))
+    }
+
+    fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
+        for (slot, floor) in floors
+            .iter()
+            .filter(|_| self.has(Bug::CollectsAboveTheWatermark))
+        {
+            self.store().merge(*slot, copy, Vec::new(), Some(*floor))?;
+        }
+        self.store().collect(copy, floors)
+    }
+
+    fn collected(&self, slot: Slot, copy: Copy) -> Option<Position> {
+        let floor = self.store().collected(slot, copy);
+        floor.filter(|_| copy == Copy::Live || !self.has(Bug::RetainsWithoutFloor))
+    }
+
+    fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
+        self.store().restore(slot, copy, records)
     }
 }

@@ -69,4 +69,12 @@ pub enum Bug {
     SplitsBlindly,
     SplitsInPieces,
     SplitsLiveCopiesAlone,
+    StagesOneKeyPerVersion,
+    CutsOverWithoutTerm,
+    CutsOverAgain,
+    CutsOverInPieces,
+    OverlooksTombstones,
+    MergesBelowTheFloor,
+    CollectsAboveTheWatermark,
+    RetainsWithoutFloor,
 }

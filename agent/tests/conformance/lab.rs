@@ -44,6 +44,7 @@ pub struct Bent {
 pub struct MemoryLab {
     bug: Option<Bug>,
     unstoppable: bool,
+    opted_out: bool,
     disks: Mutex<BTreeMap<PathBuf, Arc<Disk>>>,
 }
 
@@ -52,6 +53,14 @@ impl MemoryLab {
         Self {
             bug: Some(bug),
             ..Self::default()
+        }
+    }
+
+    /// One whose stores declare no support for repartitioning and collection.
+    pub fn opted_out(bug: Bug) -> Self {
+        Self {
+            opted_out: true,
+            ..Self::with(bug)
         }
     }
 
@@ -71,6 +80,7 @@ impl MemoryLab {
     fn broken(&self, dir: &Path, writes: u64) -> Broken {
         Broken {
             bug: self.bug,
+            opts_in: !self.opted_out,
             disk: self.disk(dir),
             writes: AtomicU64::new(writes),
             deferred: Mutex::default(),

@@ -9,6 +9,7 @@ use annulus_agent::conformance::{self, CHECKS};
 
 mod broken;
 mod bug;
+mod cutover;
 mod lab;
 #[allow(dead_code, reason = "the tests of movement use the rest")]
 #[path = "../moving/memory.rs"]
@@ -87,6 +88,14 @@ const TABLE: &[(Bug, &str)] = &[
     (Bug::GivesUpInPieces, "crash_inside_each_call"),
     (Bug::AnswersBeforeTheDisk, "crash_inside_each_call"),
     (Bug::AssignsPositionsAnew, "positions_outlive_a_crash"),
+    (Bug::StagesOneKeyPerVersion, "stage_shares_versions"),
+    (Bug::CutsOverWithoutTerm, "cut_over_swaps_replicas"),
+    (Bug::CutsOverAgain, "cut_over_only_once"),
+    (Bug::CutsOverInPieces, "cut_over_is_atomic"),
+    (Bug::OverlooksTombstones, "collect_hides_tombstones"),
+    (Bug::MergesBelowTheFloor, "collect_ignores_late_puts"),
+    (Bug::CollectsAboveTheWatermark, "floor_stops_at_the_watermark"),
+    (Bug::RetainsWithoutFloor, "floor_is_kept"),
 ];
 
 fn failed(lab: &MemoryLab) -> (Vec<&'static str>, String) {
@@ -102,6 +111,15 @@ fn the_store_in_memory_passes_every_check() {
     let report = conformance::run(&MemoryLab::default(), scratch.path());
     assert!(report.passed_all(), "{report}");
     assert_eq!(report.passed.len(), CHECKS.len());
+}
+
+#[test]
+fn a_store_that_does_not_opt_in_is_not_held_to_the_optional_methods() {
+    let scratch = tempfile::tempdir().unwrap();
+    for bug in [Bug::CutsOverAgain, Bug::MergesBelowTheFloor] {
+        let report = conformance::run(&MemoryLab::opted_out(bug), scratch.path());
+        assert!(report.passed_all(), "{report}");
+    }
 }
 
 #[test]
@@ -155,7 +173,11 @@ fn what_a_lab_cannot_do_is_skipped_by_name_and_not_passed() {
     let skipped: Vec<_> = report.skipped.iter().map(|(name, _)| *name).collect();
     assert_eq!(
         skipped,
-        ["split_is_whole_or_not_at_all", "crash_inside_each_call"]
+        [
+            "split_is_whole_or_not_at_all",
+            "crash_inside_each_call",
+            "cut_over_is_atomic"
+        ]
     );
     assert!(!report.passed_all());
 }

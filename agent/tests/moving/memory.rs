@@ -19,6 +19,9 @@ use tokio_util::sync::CancellationToken;
 #[derive(Clone, Default)]
 struct Area {
     versions: BTreeMap<Position, (Bytes, Option<Bytes>)>,
+    /// Records from a repartition, which may share versions.
+    staged: BTreeMap<Bytes, (Position, Option<Bytes>)>,
+    floor: Option<Position>,
     watermark: Option<Position>,
     fork: Option<Position>,
     attempt: u32,
@@ -31,9 +34,19 @@ impl Area {
             .versions
             .iter()
             .filter(|(at, _)| cut.is_none_or(|cut| **at <= cut));
-        versions
-            .map(|(at, (key, value))| (key.clone(), (*at, value.clone())))
-            .collect()
+        let mut all = self.staged.clone();
+        all.extend(versions.map(|(at, (key, value))| (key.clone(), (*at, value.clone()))));
+        all.retain(|_, (at, value)| value.is_some() || Some(*at) > self.floor);
+        all
+    }
+
+    fn insert(&mut self, record: Record) {
+        let row = (record.key.clone(), record.value);
+        if let Some((key, value)) = self.versions.insert(record.version, row)
+            && key != record.key
+        {
+            self.staged.insert(key, (record.version, value));
+        }
     }
 
     fn advance(&mut self, through: Option<Position>) {
@@ -310,9 +323,9 @@ impl RangeStore for MemoryStore {
             });
         }
         self.with(slot, copy, |area| {
-            for record in records {
-                area.versions
-                    .insert(record.version, (record.key, record.value));
+            let floor = area.floor;
+            for record in records.into_iter().filter(|it| Some(it.version) > floor) {
+                area.insert(record);
             }
             area.advance(through);
             Ok(())
@@ -406,6 +419,7 @@ impl RangeStore for MemoryStore {
             for child in [Slot(2 * slot.0), Slot(2 * slot.0 + 1)] {
                 let mut area = area.clone();
                 area.versions.retain(|_, (key, _)| slot_of(key) == child);
+                area.staged.retain(|key, _| slot_of(key) == child);
                 areas.insert((child, copy), area);
             }
         }
@@ -517,6 +531,81 @@ impl RangeStore for MemoryStore {
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {
         self.with(slot, Copy::Live, |area| {
             Ok(area.watermark.unwrap_or_default())
+        })
+    }
+
+    fn can_repartition(&self) -> bool {
+        true
+    }
+
+    fn stage(&self, session: SessionId, records: Vec<(Slot, Record)>) -> Result<(), StoreError> {
+        records.into_iter().try_for_each(|(slot, record)| {
+            self.with(slot, Copy::Staging(session), |area| {
+                if area.staged.get(&record.key).map(|(at, _)| *at) < Some(record.version) {
+                    area.staged
+                        .insert(record.key, (record.version, record.value));
+                }
+                Ok(())
+            })
+        })
+    }
+
+    fn cut_over(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
+        let mut areas = self.areas();
+        if areas
+            .keys()
+            .all(|(_, copy)| *copy != Copy::Staging(session))
+        {
+            return Ok(());
+        }
+        for ((slot, copy), mut area) in std::mem::take(&mut *areas) {
+            let copy = match copy {
+                Copy::Live => Copy::Retained(session),
+                Copy::Staging(of) if of == session => {
+                    area.advance(Some(Position::new(term, 0)));
+                    Copy::Live
+                }
+                other => other,
+            };
+            areas.insert((slot, copy), area);
+        }
+        Ok(())
+    }
+
+    fn can_collect(&self) -> bool {
+        true
+    }
+
+    fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
+        self.with(slot, Copy::Live, |area| {
+            let tombstones = area
+                .at(None)
+                .into_values()
+                .filter(|(_, value)| value.is_none());
+            Ok(tombstones.map(|(at, _)| at).max())
+        })
+    }
+
+    fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
+        for (slot, floor) in floors {
+            if let Some(area) = self.areas().get_mut(&(*slot, copy)) {
+                area.floor = area.floor.max(area.watermark.min(Some(*floor)));
+                let remaining = area.at(None);
+                area.versions
+                    .retain(|_, (key, _)| remaining.contains_key(key));
+            }
+        }
+        Ok(())
+    }
+
+    fn collected(&self, slot: Slot, copy: Copy) -> Option<Position> {
+        self.areas().get(&(slot, copy))?.floor
+    }
+
+    fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
+        self.with(slot, copy, |area| {
+            records.into_iter().for_each(|record| area.insert(record));
+            Ok(())
         })
     }
 }

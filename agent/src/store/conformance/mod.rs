@@ -21,6 +21,7 @@
 
 mod again;
 mod bench;
+mod collection;
 mod copies;
 mod crash;
 mod cuts;
@@ -28,6 +29,7 @@ mod digests;
 mod finish;
 mod hidden;
 mod order;
+mod repartition;
 mod sessions;
 mod splits;
 mod story;
@@ -210,6 +212,14 @@ pub const CHECKS: &[Check] = &[
     check("crash_after_each_call", "a call that returned Ok survives a crash", crash::after_each_call),
     check("crash_inside_each_call", "every call is atomic across a crash", crash::inside_each_call),
     check("positions_outlive_a_crash", "an owner never assigns a position twice, even after a crash", crash::positions_go_on),
+    check("stage_shares_versions", "stage keeps each key's newest record, even if keys share a version", repartition::shares_versions),
+    check("cut_over_swaps_replicas", "cut_over retains the live replicas and serves the staged ones", repartition::swaps_replicas),
+    check("cut_over_only_once", "a repeated cut_over does nothing, even after a crash", repartition::only_once),
+    check("cut_over_is_atomic", "cut_over is atomic across a crash", repartition::is_atomic),
+    check("collect_hides_tombstones", "tombstones up to the floor leave cuts and digests, and newer ones stay", collection::hides_tombstones),
+    check("collect_ignores_late_puts", "merge ignores records up to the floor, and restore stores them", collection::ignores_late_puts),
+    check("floor_stops_at_the_watermark", "the floor never exceeds the watermark and never decreases", collection::stops_at_the_watermark),
+    check("floor_is_kept", "the floor survives a crash, promotion, retention and a split", collection::floor_is_kept),
 ];
 
 /// A promise that a store did not keep.

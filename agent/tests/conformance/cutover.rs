@@ -1,0 +1,31 @@
+//! The bugs of `cut_over`.
+
+use annulus_agent::{Copy, RangeStore, StoreError};
+use annulus_ring::{Epoch, SessionId, Slot};
+
+use crate::{
+    broken::{Broken, Leave, off},
+    bug::Bug,
+};
+
+impl Broken {
+    pub fn cut_over_with_bugs(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
+        let store = self.store();
+        let copies = store.copies();
+        let slots: Vec<Slot> = copies.iter().map(|(slot, _)| *slot).collect();
+        match self.spend(self.has(Bug::CutsOverInPieces))? {
+            Leave::All => {}
+            Leave::Half => return store.retain(session, &slots).and(Err(off())),
+            // Another check covers a success without a write.
+            Leave::Unnoticed => return Err(off()),
+        }
+        let repeated = copies
+            .iter()
+            .all(|(_, copy)| *copy != Copy::Staging(session));
+        if repeated && self.has(Bug::CutsOverAgain) {
+            return store.retain(session, &slots);
+        }
+        let forgets_term = self.has(Bug::CutsOverWithoutTerm);
+        store.cut_over(session, if forgets_term { Epoch(1) } else { term })
+    }
+}
