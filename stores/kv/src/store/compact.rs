@@ -31,6 +31,9 @@ use super::{
     tables::{AREAS, META, RECORDS, VERSIONS},
 };
 
+#[cfg(test)]
+mod tests;
+
 pub(super) const PARTIAL_FILE: &str = "kv.redb.compacting";
 
 /// In the order of [`Changes`].

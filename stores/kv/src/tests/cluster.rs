@@ -356,7 +356,7 @@ fn node_id(handle: u16) -> NodeId {
 }
 
 /// Waits for a condition, at most 20 s.
-pub(super) async fn until(what: &str, condition: impl Fn() -> bool) {
+pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let waited = tokio::time::timeout(Duration::from_secs(20), async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
