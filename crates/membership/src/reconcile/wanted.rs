@@ -325,6 +325,7 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         let is_down = |member: &Member| member.availability == Availability::Down;
         if transition.step == Step::Switched
             && ring.seals_at_switch()
+            && !ring.is_past_rollback()
             && (ring.members.get(node))
                 .is_some_and(|one| is_down(one) && transition.lists(one.handle))
             && !is_running(reports, node, now_ms)

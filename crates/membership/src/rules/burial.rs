@@ -241,6 +241,10 @@ impl Doubt {
             let moved = sets.step == Some(Step::Switched)
                 && sets.replaces_all()
                 && up.contains(&sets.new[0]);
+            if ring.is_past_rollback() && sets.new == [dead.handle] && sets.replaces_all() {
+                doubt.nobody.push(slot);
+                continue;
+            }
             if !list.contains(&dead.handle) || moved {
                 continue;
             }

@@ -151,7 +151,8 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         }
         Step::Switched => {
             // The end would leave slots with a dead node alone, while a rollback still saves them.
-            let needed = ring.seals_at_switch().then(|| named(holders.clone()));
+            let rolls_back = ring.seals_at_switch() && !ring.is_past_rollback();
+            let needed = rolls_back.then(|| named(holders.clone()));
             holders.extend(losers);
             let mut nodes = without_the_dead(ring, transition, named(holders));
             nodes.extend(needed.into_iter().flatten());

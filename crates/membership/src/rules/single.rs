@@ -45,6 +45,14 @@ impl RingState {
         })
     }
 
+    /// Whether single replicas have switched in a transition that has no change to abort, such as the
+    /// one after a doubling. A dead new owner's slots can then only be given up.
+    pub(crate) fn is_past_rollback(&self) -> bool {
+        let running = self.transition.as_ref();
+        running.is_some_and(|one| one.step == Step::Switched && one.changes.is_empty())
+            && self.seals_at_switch()
+    }
+
     /// The running transition, if its joint step has sealed slots now.
     pub(crate) fn sealed_transition(&self) -> Option<&TransitionState> {
         let joint = self

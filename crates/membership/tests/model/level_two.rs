@@ -1,5 +1,8 @@
 //! Repartitions and moves of single replicas: what their episodes reach, and which faults they detect.
 
+use annulus_membership::{Outcome, Rejection, slots_at_risk};
+use annulus_ring::NodeId;
+
 use super::{
     coverage::Coverage,
     episode::{
@@ -7,7 +10,7 @@ use super::{
         level_two::{PERIOD, REPARTITIONS, SINGLE_REPLICAS},
     },
     run::{number, tell},
-    verb::Move,
+    verb::{self, Move},
 };
 
 /// Episodes of each kind in an ordinary run; `ANNULUS_MODEL_ROUNDS` changes it.
@@ -95,4 +98,34 @@ fn a_cutover_without_the_last_records_is_detected() {
 #[test]
 fn a_switch_without_the_seal_is_detected() {
     assert_eq!(detects(SINGLE_REPLICAS, "no-seal"), Some("ONE-OWNER"));
+}
+
+/// The transition after a doubling has no change that an operator could abort.
+#[test]
+fn a_realignment_ends_once_its_dead_new_owner_is_removed() {
+    let script = format!(
+        "ring bits=2 rf=2 soak=2000 grace=300\n{}found accept n0 n1 n2\njoin n3 accept\nupgrades\n\
+         replication 1 1 1 accept\nweight n0 200\nlayout tokens:8\nrests\nconvert double\n{}\
+         leads\ngoes\ndies n2\nwaits\nremove n2",
+        String::from_iter((0..4).map(|at| format!("agent n{at} z1 100\n"))),
+        "goes\n".repeat(7),
+    );
+    let (mut world, _) = episode::replay(&verb::parse(&script).unwrap(), None);
+    let refusal = &world.last;
+    assert!(
+        matches!(
+            refusal,
+            Some(Outcome::Rejected(Rejection::NoSurvivor { .. }))
+        ),
+        "{refusal:?}"
+    );
+
+    let dead = NodeId::new("n2").unwrap();
+    let (_, lost) = slots_at_risk(world.ring_state().unwrap(), &dead).unwrap();
+    let lost = Vec::from_iter(lost.slots().map(|slot| slot.to_string())).join("+");
+    for line in [&format!("remove n2 empty={lost} stopped=ops"), "rests"] {
+        world.step(&Move::parse(line).unwrap());
+    }
+    assert_eq!(world.violation, None);
+    assert!(!world.ring_state().unwrap().members.contains_key(&dead));
 }
