@@ -353,14 +353,23 @@ impl Shared {
             Copy::Staging(session) => session.0,
             Copy::Live | Copy::Retained(_) => 0,
         };
-        let stream = self.tail(&source, slot, copy, session, from).await?;
+        let mut start = from;
+        if copy == Copy::Live
+            && from.is_some_and(|held| held.seq == 0 && held.reign < source.term())
+        {
+            // A restored directory begins the terms that the view assigns to it without holding
+            // their base. It never gets to write in them, and its fork shows what it really holds.
+            let own_fork = self.store.call(move |store| store.fork(slot)).await?;
+            start = own_fork.or(from);
+        }
+        let stream = self.tail(&source, slot, copy, session, start).await?;
         let End {
             cut,
             fork,
             records,
             collected,
         } = self
-            .drink(&source, stream, slot, copy, Purpose::Repair(from))
+            .drink(&source, stream, slot, copy, Purpose::Repair(start))
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
         if joins {
