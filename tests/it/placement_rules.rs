@@ -277,7 +277,7 @@ async fn c10_a_dump_survives_a_reader_that_knows_only_doubles() {
 /// What is left of a value after a reader that keeps every number as a double.
 fn through_doubles(value: &Value) -> Value {
     match value {
-        Value::Number(number) => {
+        Value::Number(number) if !number.is_f64() => {
             let double = number.as_f64().expect("a JSON number is a double there");
             assert!(
                 double.abs() < 9_007_199_254_740_992.0,

@@ -141,7 +141,8 @@ impl Probe {
                     .map_err(|refusal| format!("{refusal:?} at epoch {}", answer.epoch))
             })
             .await;
-            if version.is_some_and(|version| version >= ack.version) {
+            // A collected tombstone leaves no record.
+            if version.map_or(ack.delete, |version| version >= ack.version) {
                 holders.push(member.node_id.clone());
             }
         }
