@@ -71,15 +71,6 @@ async fn ranges_are_doubled_under_load_and_no_write_is_lost() {
     load.acknowledges(CHANGE, 100, "after a join", |_| true)
         .await;
 
-    // A hash is for life where data is kept.
-    let refused = cluster
-        .annulus(&["ring", "convert", RING, "--hash", "md5-64"])
-        .await;
-    assert!(
-        refused.stderr.contains("create a second ring"),
-        "{refused:#?}"
-    );
-
     let outcome = load.stop().await;
     println!("load: {}", outcome.figures());
     assert_eq!(outcome.unknown, 0, "no write is left unknown");

@@ -23,13 +23,14 @@ use annulus_kv::{
     KvClient, KvClientConfig,
     pb::{self, kv_client::KvClient as Node, refused::Cause, write_result::Result as Written},
 };
-use annulus_ring::{Epoch, NodeId, Slot, Snapshot};
+use annulus_ring::{Lookup, NodeId, Slot, Snapshot};
 use annulus_tests::{
     cluster::{CHANGE, Cluster, RingPlan},
     history::servers_agree,
     judge::{Act, Answer, Moment, Outcome, insist},
     ledger::{self, Key, Ledger},
     load::{Load, Plan},
+    slots::certain_slot,
     timeline::{Meaning, Timeline, moves},
     wait::until,
 };
@@ -48,7 +49,7 @@ const VALUE_BYTES: usize = 40;
 
 /// What all frozen clients came to.
 #[derive(Debug, Default)]
-struct Tally {
+pub struct Tally {
     served: AtomicU64,
     refused: AtomicU64,
     acknowledged: AtomicU64,
@@ -63,7 +64,7 @@ impl Tally {
 }
 
 /// One client that holds the ring of one epoch for ever.
-struct Frozen {
+pub struct Frozen {
     snapshot: Arc<Snapshot>,
     nodes: BTreeMap<NodeId, Node<Channel>>,
     current: KvClient,
@@ -73,7 +74,7 @@ struct Frozen {
 }
 
 impl Frozen {
-    fn new(snapshot: Arc<Snapshot>, current: KvClient, tally: &Arc<Tally>) -> Self {
+    pub fn new(snapshot: Arc<Snapshot>, current: KvClient, tally: &Arc<Tally>) -> Self {
         let connect = |member: &annulus_ring::Member| {
             let address = format!("http://{}", member.endpoint);
             let channel = Endpoint::from_shared(address).expect("an endpoint is an address");
@@ -81,7 +82,7 @@ impl Frozen {
             (member.node_id.clone(), Node::new(channel.connect_lazy()))
         };
         let nodes = snapshot.members.iter().map(connect).collect();
-        let keys = keys_of(&current, snapshot.epoch);
+        let keys = keys_of(&current, &snapshot);
         Self {
             snapshot,
             nodes,
@@ -92,7 +93,7 @@ impl Frozen {
         }
     }
 
-    async fn run(mut self, stop: Arc<AtomicBool>) -> Self {
+    pub async fn run(mut self, stop: Arc<AtomicBool>) -> Self {
         while !stop.load(Ordering::Acquire) {
             self.round().await;
             tokio::time::sleep(ROUND).await;
@@ -135,7 +136,7 @@ impl Frozen {
         let owner = self.snapshot.sets(slot).owner()?;
         let member = self.snapshot.member_by_handle(owner)?;
         let stamp = pb::Stamp {
-            ring: RING.to_owned(),
+            ring: self.snapshot.ring.to_string(),
             generation: self.snapshot.generation.0,
             epoch: self.snapshot.epoch.0,
             hops: 1 + self.round % 2,
@@ -205,7 +206,7 @@ impl Frozen {
 
     fn wrote(&mut self, at: usize, act: Act, begin: Moment, outcome: Outcome<Answer>) {
         let key = &mut self.keys[at];
-        let slot = Some(key.slot);
+        let slot = certain_slot(&self.snapshot, self.current.ring(), &key.bytes, &outcome);
         self.tally.ledger.wrote(key, slot, act, begin, outcome);
     }
 
@@ -215,7 +216,11 @@ impl Frozen {
 }
 
 /// New keys, on moving ranges where something moves.
-fn keys_of(current: &KvClient, epoch: Epoch) -> Vec<Key> {
+fn keys_of(current: &KvClient, frozen: &Arc<Snapshot>) -> Vec<Key> {
+    let (epoch, routes) = (
+        frozen.epoch,
+        Lookup::compile(Arc::clone(frozen)).expect("valid"),
+    );
     let lookup = current.ring().current().expect("a snapshot was waited for");
     let aims = |slot| {
         let snapshot = lookup.snapshot();
@@ -223,7 +228,7 @@ fn keys_of(current: &KvClient, epoch: Epoch) -> Vec<Key> {
     };
     let all = (0..10_000).map(|number| {
         let bytes = format!("frozen {epoch} {number}").into_bytes();
-        let slot = lookup.slot(&bytes);
+        let slot = routes.slot(&bytes);
         Key::new(bytes, slot)
     });
     all.filter(|key| aims(key.slot)).take(KEYS).collect()
@@ -266,6 +271,39 @@ async fn freeze_all(
     })
 }
 
+/// Lets each client act once more, reads its keys back, and checks every answer.
+pub async fn check(mut frozen: Vec<Frozen>, tally: &Tally) {
+    for one in &mut frozen {
+        // Twice: passed on, and not.
+        one.round().await;
+        one.round().await;
+    }
+    for one in &frozen {
+        for (at, key) in one.keys.iter().enumerate() {
+            let begin = tally.ledger.seen.now();
+            let found = until(PATIENCE, "an exact read at the end", || async {
+                let found = one.current.get(&key.bytes).await;
+                found.map_err(|error| error.to_string())
+            })
+            .await;
+            one.found(at, begin, ledger::answer(&found));
+        }
+    }
+
+    insist("frozen", &tally.ledger.seen.so_far());
+    let clients = frozen.len();
+    println!("{clients} frozen clients: {tally:?}");
+    // Each kind of answer was seen.
+    for count in [
+        &tally.served,
+        &tally.refused,
+        &tally.acknowledged,
+        &tally.refused_writes,
+    ] {
+        assert_ne!(count.load(Ordering::Relaxed), 0, "{tally:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
@@ -304,36 +342,9 @@ async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
             frozen.push(Frozen::new(Arc::clone(snapshot), current.clone(), &tally));
         }
     }
-    for one in &mut frozen {
-        // Twice: passed on, and not.
-        one.round().await;
-        one.round().await;
-    }
-    for one in &frozen {
-        for (at, key) in one.keys.iter().enumerate() {
-            let begin = tally.ledger.seen.now();
-            let found = until(PATIENCE, "an exact read at the end", || async {
-                let found = one.current.get(&key.bytes).await;
-                found.map_err(|error| error.to_string())
-            })
-            .await;
-            one.found(at, begin, ledger::answer(&found));
-        }
-    }
-
-    insist("frozen", &tally.ledger.seen.so_far());
-    let clients = frozen.len();
-    println!("{clients} frozen clients: {tally:?}");
-    // A whole join and a whole drain, and each kind of answer was seen.
-    assert!(clients > 14, "{clients} epochs");
-    for count in [
-        &tally.served,
-        &tally.refused,
-        &tally.acknowledged,
-        &tally.refused_writes,
-    ] {
-        assert_ne!(count.load(Ordering::Relaxed), 0, "{tally:?}");
-    }
+    // A whole join and a whole drain.
+    assert!(frozen.len() > 14, "{} epochs", frozen.len());
+    check(frozen, &tally).await;
     let outcome = load.stop().await;
     println!("load: {}", outcome.figures());
     outcome.read_everything_back().await;

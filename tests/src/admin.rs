@@ -2,7 +2,7 @@
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, RingName, Strategy};
+use annulus_ring::{Epoch, HashName, RingName, Strategy};
 use bytes::Bytes;
 
 use crate::judge::{Accepted, Listed, Observation, Outcome, Recorder, Request, Span};
@@ -20,6 +20,10 @@ pub enum Wish {
     Weigh(String, u32),
     /// Convert the ring to another layout.
     Layout(Strategy),
+    /// Change the hash and seed of a durable ring.
+    Repartition(HashName, u64),
+    /// Keep the current hash and seed.
+    AbortRepartition,
     /// Think better of a change.
     Abort(u64),
     /// End the soak now.
@@ -35,6 +39,8 @@ impl std::fmt::Display for Wish {
             Self::Replace(node, by) => write!(f, "replace {node} by {by}"),
             Self::Weigh(node, weight) => write!(f, "weight {node} {weight}"),
             Self::Layout(to) => write!(f, "layout {to}"),
+            Self::Repartition(hash, seed) => write!(f, "repartition {hash} {seed}"),
+            Self::AbortRepartition => write!(f, "abort repartition"),
             Self::Abort(change) => write!(f, "abort {change}"),
             Self::Settle => write!(f, "settle"),
         }
@@ -174,6 +180,20 @@ impl Admin {
                     ..v1::ConvertRequest::default()
                 };
                 self.client.convert_ring(request).await
+            }
+            Wish::Repartition(hash, seed) => {
+                let request = v1::ConvertRequest {
+                    request_id,
+                    ring,
+                    hash: Some(hash.to_string()),
+                    seed: Some(seed),
+                    ..v1::ConvertRequest::default()
+                };
+                self.client.convert_ring(request).await
+            }
+            Wish::AbortRepartition => {
+                let request = v1::AbortRepartitionRequest { request_id, ring };
+                self.client.abort_repartition(request).await
             }
             Wish::Abort(change_id) => {
                 let request = v1::AbortChangeRequest {

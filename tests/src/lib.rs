@@ -34,6 +34,7 @@ pub mod probe;
 pub mod prober;
 pub mod process;
 pub mod proxy;
+pub mod slots;
 pub mod stand_in;
 pub mod timeline;
 pub mod wait;

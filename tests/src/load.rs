@@ -15,13 +15,14 @@ use std::{
 
 use annulus_client::Client;
 use annulus_kv::{KvClient, KvClientConfig};
-use annulus_ring::Slot;
+use annulus_ring::{Slot, Snapshot};
 use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 
 use crate::{
     judge::{Act, insist},
     ledger::{self, Ack, Key, Ledger},
+    slots::certain_slot,
     timeline::moves,
     wait::until,
 };
@@ -79,8 +80,8 @@ struct Shared {
     stop: AtomicBool,
     acks: Mutex<Vec<Ack>>,
     ledger: Ledger,
-    /// How finely the ring was cut at the start: another cut numbers its ranges anew.
-    slot_bits: Option<u8>,
+    /// The ring at the start. A conversion gives keys other slots.
+    first: Arc<Snapshot>,
     reads: AtomicU64,
     deletes: AtomicU64,
     refused: AtomicU64,
@@ -121,7 +122,12 @@ impl Load {
         };
         let kv = KvClient::with_config(client.clone(), config);
         let shared = Arc::new(Shared {
-            slot_bits: slot_bits(&client),
+            first: Arc::clone(
+                client
+                    .current()
+                    .expect("a snapshot was waited for")
+                    .snapshot(),
+            ),
             client,
             kv,
             plan,
@@ -390,11 +396,9 @@ impl Writer {
             let (act, value) = key.next_put(shared.plan.value_bytes);
             (act, shared.kv.put(&key.bytes, value).await)
         };
-        let is_same_cut = slot_bits(&shared.client) == shared.slot_bits;
-        let slot = is_same_cut.then_some(key.slot);
-        shared
-            .ledger
-            .wrote(key, slot, act, begin, ledger::outcome(&written));
+        let outcome = ledger::outcome(&written);
+        let slot = certain_slot(&shared.first, &shared.client, &key.bytes, &outcome);
+        shared.ledger.wrote(key, slot, act, begin, outcome);
         match written {
             Ok(written) => {
                 shared
@@ -436,10 +440,4 @@ impl Writer {
             }
         }
     }
-}
-
-/// How finely the ring is cut, as the client knows it.
-fn slot_bits(client: &Client) -> Option<u8> {
-    let lookup = client.current()?;
-    Some(lookup.snapshot().layout.slots.bits())
 }

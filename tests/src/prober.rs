@@ -1,15 +1,18 @@
 //! Asks data nodes directly, past all routing: whoever answers a read that it may not answer is
 //! caught, also a gainer before the switch and a node that was removed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use annulus_client::{Client, ConfigError, Dial};
 use annulus_kv::pb::{self, kv_client::KvClient};
-use annulus_ring::{Epoch, Incarnation, NodeId};
+use annulus_ring::{Epoch, Incarnation, NodeId, Snapshot};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::judge::{Observation, Recorder, Served, Service, Span};
+use crate::{
+    judge::{Observation, Recorder, Served, Service, Span},
+    slots::same_slots,
+};
 
 const PATIENCE: Duration = Duration::from_millis(800);
 
@@ -39,12 +42,19 @@ impl Prober {
         let mut random = fastrand::Rng::with_seed(self.seed);
         // Everybody who ever was a member, in the life that was last seen.
         let mut known: BTreeMap<NodeId, (Incarnation, KvClient<Channel>)> = BTreeMap::new();
+        // An answer's slot is certain once this client has seen the answer's epoch.
+        let mut answers: Vec<(Arc<Snapshot>, Served)> = Vec::new();
         loop {
             tokio::time::sleep(self.pause.mul_f64(random.f64() * 2.0)).await;
             let Some(ring) = self.client.current() else {
                 continue;
             };
             let snapshot = ring.snapshot();
+            for (then, served) in answers.extract_if(.., |(_, one)| one.epoch <= snapshot.epoch) {
+                if same_slots(&then, snapshot) {
+                    self.seen.note(Observation::Served(served));
+                }
+            }
             for member in &snapshot.members {
                 let life = known.get(&member.node_id).map(|(life, _)| *life);
                 if life != Some(member.incarnation) {
@@ -77,7 +87,7 @@ impl Prober {
             let Ok(Ok(answer)) = answer else { continue };
             let answer = answer.into_inner();
             if let Some(pb::get_response::Result::Found(_)) = answer.result {
-                self.seen.note(Observation::Served(Served {
+                let served = Served {
                     node: (*node).clone(),
                     incarnation: *incarnation,
                     slot: ring.slot(key),
@@ -85,7 +95,8 @@ impl Prober {
                     epoch: Epoch(answer.epoch),
                     reign: None,
                     span: Span { begin, end },
-                }));
+                };
+                answers.push((Arc::clone(snapshot), served));
             }
         }
     }

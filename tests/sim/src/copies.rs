@@ -2,14 +2,14 @@
 //! whoever deletes the last one is caught.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use annulus_agent::{Copy, Holding, RangeStore as _};
 use annulus_kv::Server;
-use annulus_ring::{Epoch, NodeId, Slot};
+use annulus_ring::{Epoch, NodeId, Position, Slot};
 
 use crate::judge::{Copied, CopyState, Moment, Observation, Recorder};
 
@@ -21,6 +21,8 @@ pub struct Copies {
     node: NodeId,
     seen: Recorder,
     known: Arc<Mutex<BTreeMap<Slot, CopyState>>>,
+    /// Every collection floor that a live replica had.
+    floors: Arc<Mutex<BTreeSet<(Slot, Position)>>>,
 }
 
 impl Copies {
@@ -31,11 +33,22 @@ impl Copies {
             node,
             seen,
             known: Arc::default(),
+            floors: Arc::default(),
         }
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<Slot, CopyState>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn floors(&self) -> MutexGuard<'_, BTreeSet<(Slot, Position)>> {
+        self.floors.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How often the node collected a replica's tombstones.
+    #[must_use]
+    pub fn collections(&self) -> usize {
+        self.floors().len()
     }
 
     fn tell(&self, slot: Slot, copy: CopyState, at: Moment, epoch: Epoch) {
@@ -60,6 +73,8 @@ impl Copies {
             let epoch = server.guard().view().epoch();
             let mut held: BTreeMap<Slot, Option<CopyState>> = BTreeMap::new();
             for Holding { slot, copy, .. } in holdings {
+                let floor = server.store().collected(slot, Copy::Live);
+                self.floors().extend(floor.map(|floor| (slot, floor)));
                 let state = match copy {
                     Copy::Live => Some(CopyState::Complete),
                     Copy::Retained(_) => Some(CopyState::Retained),

@@ -14,12 +14,30 @@ pub struct Layouts {
     /// Whether the ring starts with two nodes per zone. A conversion then replaces all replicas
     /// of some slots, which takes a chain of transitions.
     pub chains: bool,
+    /// Whether the operator changes the ring's hash and seed.
+    pub repartitions: bool,
+    /// Whether the ring is durable with one replica.
+    pub single: bool,
 }
 
+/// The first seed whose ring is repartitioned.
+pub const REPARTITION_SEEDS: u64 = 1_000_000_000_000;
+/// The first seed whose ring is durable with one replica. Every other one is also repartitioned.
+pub const SINGLE_REPLICA_SEEDS: u64 = 2 * REPARTITION_SEEDS;
+
 impl Layouts {
-    /// Any five consecutive seeds cover every layout.
+    /// Below [`REPARTITION_SEEDS`], any five consecutive seeds cover every layout.
     #[must_use]
     pub fn of(seed: u64) -> Self {
+        if seed >= REPARTITION_SEEDS {
+            let single = seed >= SINGLE_REPLICA_SEEDS;
+            return Self {
+                initial: [Strategy::Slots, Strategy::Slots, TOKENS][(seed % 3) as usize],
+                repartitions: !single || seed % 2 == 1,
+                single,
+                ..Self::default()
+            };
+        }
         let (initial, chains) = match seed % 5 {
             1 => return Self::default(),
             2 => (TOKENS, seed % 2 == 1),
@@ -31,6 +49,7 @@ impl Layouts {
             initial,
             converts: true,
             chains,
+            ..Self::default()
         }
     }
 

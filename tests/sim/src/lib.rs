@@ -31,6 +31,8 @@ pub mod prober;
 pub mod process;
 pub mod record;
 pub mod run;
+#[path = "../../src/slots.rs"]
+pub mod slots;
 pub mod voters;
 pub mod watcher;
 pub mod world;

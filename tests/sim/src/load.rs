@@ -12,7 +12,7 @@ use annulus_ring::{Endpoint, RingName};
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use crate::{net, operator::Desk, record::Record};
+use crate::{net, operator::Desk, record::Record, slots::certain_slot};
 
 /// One client and what it does.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ impl ClientPlan {
     /// One operation, told to the judge.
     pub async fn operate(&self, kv: &KvClient, key: String, act: Act) -> bool {
         let begin = self.seen.now();
-        let slot = kv.ring().current().map(|ring| ring.slot(key.as_bytes()));
+        let before = kv.ring().current().map(|ring| ring.snapshot().clone());
         let written = |written: annulus_kv::Written| Answer {
             value: None,
             version: Some(written.version),
@@ -128,6 +128,7 @@ impl ClientPlan {
             Err(error) if error.is_unknown() => Outcome::Unknown,
             Err(error) => Outcome::Refused(error.to_string()),
         };
+        let slot = before.and_then(|then| certain_slot(&then, kv.ring(), key.as_bytes(), &outcome));
         let done = matches!(outcome, Outcome::Ok(_));
         let wrote = done && !matches!(act, Act::Get);
         self.desk.with(|notes| notes.writes += u64::from(wrote));

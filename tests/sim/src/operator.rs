@@ -8,7 +8,7 @@ use std::{
 
 use annulus_client::{AdminClient, AdminConfig, AdminError};
 use annulus_proto::v1;
-use annulus_ring::{Epoch, RingName};
+use annulus_ring::{Epoch, HashName, RingName};
 
 use crate::{
     admin::{Admin, Wish},
@@ -57,6 +57,8 @@ pub struct Notes {
     pub overlaps: usize,
     /// IDs of the layout conversions that completed.
     pub conversions: BTreeSet<u64>,
+    /// The epochs in which a new hash took effect.
+    pub cutovers: BTreeSet<u64>,
     /// What is waited for, in the control plane's words.
     pub waiting_for: Vec<String>,
     /// A node that is to be started again with an empty disk: it left the ring.
@@ -163,6 +165,8 @@ impl Operator {
         let layouts = self.plan.layouts;
         let (kind, rf, quorum) = if layouts.is_cache() {
             ("cache", 1, 1)
+        } else if layouts.single {
+            ("durable", 1, 1)
         } else {
             ("durable", 3, 2)
         };
@@ -207,14 +211,21 @@ impl Operator {
             }
         };
         let running = status.transition.as_ref();
-        let at_rest = running.is_none() && status.changes.iter().all(is_over);
+        let repartition = status.repartition.as_ref();
+        let at_rest =
+            running.is_none() && repartition.is_none() && status.changes.iter().all(is_over);
         self.plan.desk.with(|notes| {
             let converted = status.changes.iter().filter(|change| {
                 change.kind == "layout" && change.state() == v1::ChangeState::Done
             });
             notes.conversions.extend(converted.map(|change| change.id));
             notes.at_rest = at_rest;
-            notes.waiting_for = running.map_or_else(Vec::new, |one| one.waiting_for.clone());
+            notes
+                .cutovers
+                .extend(Some(status.converted_epoch).filter(|epoch| *epoch > 0));
+            let waiting_for = running.map(|one| &one.waiting_for);
+            let waiting_for = waiting_for.or(repartition.map(|one| &one.waiting_for));
+            notes.waiting_for = waiting_for.cloned().unwrap_or_default();
         });
         Some(status)
     }
@@ -226,6 +237,14 @@ impl Operator {
             return None;
         }
         let random = &mut self.random;
+        if status.repartition.is_some() {
+            return match random.u32(..200) {
+                0..=1 => Some(Next::Ask(Wish::AbortRepartition)),
+                // These are refused, unless the repartition has just ended.
+                2..=3 => self.another(status).map(Next::Ask),
+                _ => None,
+            };
+        }
         let open: Vec<u64> = status
             .changes
             .iter()
@@ -258,6 +277,10 @@ impl Operator {
         let random = &mut self.random;
         if let Some(to) = self.plan.layouts.conversion(random) {
             return Some(Wish::Layout(to));
+        }
+        if self.plan.layouts.repartitions && random.u8(..3) > 0 {
+            let hash = [HashName::Xxh3_64, HashName::SipHash24][random.usize(..2)];
+            return Some(Wish::Repartition(hash, random.u64(..)));
         }
         let names = |member: bool| -> Vec<String> {
             let nodes = status.nodes.iter();

@@ -30,14 +30,20 @@ pub struct Place {
     pub epoch: Epoch,
     /// The running transition, and its step.
     pub transition: Option<(u64, Step)>,
+    /// Whether a repartition is running.
+    pub repartitions: bool,
+    /// The session of the last repartition that completed.
+    pub cutover: Option<u64>,
 }
 
 impl Place {
     /// Whether data moves.
     #[must_use]
     pub fn moves(&self) -> bool {
-        self.transition
-            .is_some_and(|(_, step)| step != Step::Prepared)
+        self.repartitions
+            || self
+                .transition
+                .is_some_and(|(_, step)| step != Step::Prepared)
     }
 }
 
@@ -143,6 +149,8 @@ impl Peek {
             ring.map_or_else(Place::default, |ring| Place {
                 epoch: ring.epoch,
                 transition: ring.transition.as_ref().map(|one| (one.id.0, one.step)),
+                repartitions: ring.repartition.is_some(),
+                cutover: ring.cutover.map(|one| one.session.0),
             })
         })
     }

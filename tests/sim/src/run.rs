@@ -52,7 +52,7 @@ pub struct Run {
     pub seed: u64,
     /// Committed entries that changed the ring: its epochs.
     pub changes: u64,
-    /// Transitions that went all the way.
+    /// Transitions and repartitions that went all the way.
     pub transitions: usize,
     /// Changes that were taken while others were not over.
     pub overlaps: usize,
@@ -60,6 +60,10 @@ pub struct Run {
     pub layouts: Layouts,
     /// Layout conversions that completed.
     pub conversions: usize,
+    /// Repartitions that completed.
+    pub cutovers: usize,
+    /// Replicas whose tombstones were collected.
+    pub collections: usize,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, usize>,
     /// Of these, while data moved.
@@ -101,10 +105,12 @@ impl fmt::Display for Run {
         let faults: usize = self.faults.values().sum();
         write!(
             f,
-            "seed {} ({}, {} conversions): {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
+            "seed {} ({}, {} conversions, {} cutovers, {} collections): {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
             self.seed,
             self.layouts.initial.name(),
             self.conversions,
+            self.cutovers,
+            self.collections,
             self.changes,
             self.transitions,
             self.faults_inside,
@@ -206,6 +212,12 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         overlaps: world.desk.with(|notes| notes.overlaps),
         layouts,
         conversions: world.desk.with(|notes| notes.conversions.len()),
+        cutovers: world.desk.with(|notes| notes.cutovers.len()),
+        collections: world
+            .nodes
+            .iter()
+            .map(|node| node.copies.collections())
+            .sum(),
         faults,
         faults_inside: schedule.inside(),
         schedule: schedule
@@ -264,6 +276,7 @@ fn trouble(
         {
             finished.insert(id);
         }
+        finished.extend(place.cutover);
         // A server that knows less than another did is no news.
         last = place
             .transition

@@ -16,6 +16,7 @@ use std::{
 };
 
 use annulus_sim::{
+    layouts::{REPARTITION_SEEDS, SINGLE_REPLICA_SEEDS},
     record::Record,
     run::{Disks, Run, run, run_with},
 };
@@ -81,6 +82,49 @@ fn every_promise_holds() {
     }
     let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = told("ANNULUS_FIRST_SEED").unwrap_or(1);
+    let (sum, kinds) = sweep(first, wanted);
+    if sum.counted >= FULL_COVERAGE {
+        for layout in ["slots", "tokens", "rendezvous", "jump"] {
+            let converted = |run: &Run| run.layouts.initial.name() == layout && run.conversions > 0;
+            assert!(
+                sum.runs.iter().any(converted),
+                "no {layout} ring was converted"
+            );
+        }
+        let overlaps: usize = sum.runs.iter().map(|run| run.overlaps).sum();
+        assert!(
+            kinds == KINDS && overlaps > 0,
+            "{kinds} kinds of faults, {overlaps} changes beside others: something never came"
+        );
+    }
+}
+
+#[test]
+fn repartitions_and_collections_lose_and_revive_nothing() {
+    let sum = sweep_from(REPARTITION_SEEDS);
+    assert!(sum.runs.iter().any(|run| run.cutovers > 0), "no cutover");
+    assert!(
+        sum.runs.iter().any(|run| run.collections > 0),
+        "no collection"
+    );
+}
+
+#[test]
+fn single_replicas_move_without_loss() {
+    let sum = sweep_from(SINGLE_REPLICA_SEEDS);
+    let moved = |run: &Run| run.transitions > run.cutovers;
+    assert!(sum.runs.iter().any(moved), "no transition completed");
+}
+
+/// A third as many seeds as the main sweep has.
+fn sweep_from(base: u64) -> Sum {
+    let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS).div_ceil(3);
+    let first = told("ANNULUS_FIRST_SEED").unwrap_or(1) % REPARTITION_SEEDS;
+    sweep(base + first, wanted).0
+}
+
+/// Runs seeds until `wanted` of them count. Also returns how many kinds of faults occurred.
+fn sweep(first: u64, wanted: u64) -> (Sum, usize) {
     let began = Instant::now();
     let next = AtomicU64::new(first);
     let sum = Mutex::new(Sum::default());
@@ -112,25 +156,12 @@ fn every_promise_holds() {
     let sum = sum.into_inner().unwrap();
     let kinds = tell(&sum, began.elapsed());
     assert!(sum.counted > 0, "nothing was tried");
-    if sum.counted >= FULL_COVERAGE {
-        for layout in ["slots", "tokens", "rendezvous", "jump"] {
-            let converted = |run: &Run| run.layouts.initial.name() == layout && run.conversions > 0;
-            assert!(
-                sum.runs.iter().any(converted),
-                "no {layout} ring was converted"
-            );
-        }
-        let overlaps: usize = sum.runs.iter().map(|run| run.overlaps).sum();
-        assert!(
-            kinds == KINDS && overlaps > 0,
-            "{kinds} kinds of faults, {overlaps} changes beside others: something never came"
-        );
-    }
     assert!(
         sum.broken.is_empty(),
         "seeds {:?} broke a promise",
         sum.broken
     );
+    (sum, kinds)
 }
 
 /// Prints it; gives how many kinds of faults there were.
