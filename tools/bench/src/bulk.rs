@@ -118,7 +118,7 @@ async fn join(megabytes: usize) -> Move {
     let count = megabytes * 1_000_000 / RECORD_BYTES * 4 / 3;
     let key = |n| Bytes::from(format!("{n:0KEY_BYTES$}"));
     let mut keys: Vec<_> = (0..count).map(key).collect();
-    load(&client, keys.clone()).await;
+    load(&client, keys.clone(), &VALUE).await;
     cluster.add_nodes(RING, &[(JOINER, "z4")]).await;
 
     let steps = tokio::time::timeout(TIMEOUT, time_steps(&client));
@@ -169,7 +169,7 @@ async fn time_steps(client: &KvClient) -> ([f64; 4], BTreeSet<Slot>) {
 }
 
 /// Writes in slot order, so that each commit touches few pages.
-async fn load(client: &KvClient, mut keys: Vec<Bytes>) {
+pub async fn load(client: &KvClient, mut keys: Vec<Bytes>, value: &'static [u8]) {
     let lookup = client.ring().current().expect("a ring");
     keys.sort_by_cached_key(|key| lookup.slot(key));
     let options = WriteOptions {
@@ -178,7 +178,7 @@ async fn load(client: &KvClient, mut keys: Vec<Bytes>) {
     };
     let item = |key: &Bytes| BatchItem {
         key: key.clone(),
-        value: Some(Bytes::from_static(&VALUE)),
+        value: Some(Bytes::from_static(value)),
     };
     stream::iter(keys.chunks(1_500))
         .for_each_concurrent(2, |keys| async move {

@@ -13,6 +13,7 @@ mod bulk;
 mod bytes;
 mod commit;
 mod crowd;
+mod cutover;
 mod etcd;
 mod fleet;
 mod floor;
@@ -31,11 +32,11 @@ mod watch;
 use report::Report;
 
 const USAGE: &str =
-    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|bulk [--quick] [-o json|table] [FILTER...]
+    "usage: annulus-bench ring|moving|watch|watch-tls|fleet|commit|bulk|cutover [--quick] [-o json|table] [FILTER...]
   FILTER keeps the groups whose name contains it; of ring: lookup batch swap balance movement churn
   compile plan bytes tokens; of watch and watch-tls: '2 KB to 1000', '250 KB to 10000' and the like;
   of fleet: six 120 1000 pause (1000 needs `ulimit -n 4096`);
-  of commit: latency throughput killed frozen; of bulk: sizes in MB
+  of commit: latency throughput killed frozen; of bulk: sizes in MB; of cutover: hash single
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
 
 /// Measures one group of rows; quickly, if asked.
@@ -53,6 +54,7 @@ fn main() {
         Some("fleet") => Some(fleet::measure),
         Some("commit") => Some(commit::measure),
         Some("bulk") => Some(bulk::measure),
+        Some("cutover") => Some(cutover::measure),
         Some("watch") => Some(watch::measure),
         Some("watch-tls") => Some(watch::measure_tls),
         Some(crowd::NAME) => crowd::read(arguments),
