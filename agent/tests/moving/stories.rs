@@ -343,9 +343,9 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     assert!(late.await.unwrap().is_err());
 }
 
-/// Nothing collects tombstones yet, neither by time nor by a move: so none comes back to life.
+/// A move copies tombstones like other records, so no deleted key comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f12_no_tombstone_is_ever_collected() {
+async fn f12_a_move_keeps_tombstones() {
     let ring = Ring::of_three().await;
     ring.nodes.write("a", SLOT, "k", Some("1")).await.unwrap();
     deafen(&ring, &["b"]);
