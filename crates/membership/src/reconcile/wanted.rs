@@ -150,8 +150,12 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
     if let Some(running) = &ring.repartition {
         let done = repartition::summary(ring, running, Some(reports));
         sentences.push(format!(
-            "the ring is changing to hash {} with seed {}: {}% copied, {}% verified",
-            running.hash, running.seed, done.copied_percent, done.verified_percent
+            "the ring is changing to hash {} with seed {}: {}, {}% copied, {}% verified",
+            running.hash,
+            running.seed,
+            done.phase.replace('_', " "),
+            done.copied_percent,
+            done.verified_percent
         ));
         sentences.extend(repartition::obstacles(ring, reports, now_ms));
     }

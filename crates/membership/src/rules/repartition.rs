@@ -165,15 +165,19 @@ const NAMED: usize = 5;
 /// What delays a repartition besides its own work, one sentence each.
 #[must_use]
 pub fn obstacles(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
-    let (mut absent, mut errors) = (Vec::new(), Vec::new());
+    let (mut down, mut absent, mut errors) = (Vec::new(), Vec::new(), Vec::new());
     for (node, member) in &ring.members {
+        let is_down = member.availability == Availability::Down;
         match current(ring, reports, node).filter(|report| report.linked) {
-            None => absent.push(format!(
-                "the repartition waits for {node}, which is not connected; restart it, or run \
+            None if is_down => down.push(format!(
+                "the repartition waits for {node}, which is down; restart it, or run \
                  `annulus ring convert RING --abort`"
             )),
-            Some(_) if member.availability == Availability::Down => {
-                absent.push(format!("the cutover waits for {node} to be marked up"));
+            None => absent.push(format!(
+                "{node} is not connected to the current leader, so its progress is not counted"
+            )),
+            Some(_) if is_down => {
+                down.push(format!("the cutover waits for {node} to be marked up"))
             }
             Some(report) => {
                 let progress = report
@@ -185,8 +189,12 @@ pub fn obstacles(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String
         }
     }
     // An absent node makes every other node report an error.
-    let mut sentences = if absent.is_empty() { errors } else { absent };
-    sentences.truncate(NAMED);
+    down.append(&mut absent);
+    let mut sentences = if down.is_empty() { errors } else { down };
+    if let more @ 1.. = sentences.len().saturating_sub(NAMED) {
+        sentences.truncate(NAMED);
+        sentences.push(format!("{more} more node(s) delay the repartition"));
+    }
     let retry_ms = reports.stops.retry_in_ms(now_ms);
     if retry_ms > 0 {
         sentences.push(format!(

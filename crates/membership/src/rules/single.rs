@@ -85,12 +85,12 @@ pub(crate) fn delay(
             || !current(ring, reports, &member.node_id).is_some_and(|report| report.linked)
     });
     if let Some(member) = absent.find(|member| ring.moves_with(member.handle)) {
-        return Some(format!("the switch waits for {} to be up", member.node_id));
+        return Some(format!("{} to be up for the switch", member.node_id));
     }
     let retry_ms = reports.stops.retry_in_ms(now_ms);
     (retry_ms > 0).then(|| {
         format!(
-            "the handover at the switch did not finish in time; the next attempt is in {} s",
+            "the next attempt at the switch, in {} s; the last one timed out",
             retry_ms.div_ceil(1000)
         )
     })

@@ -428,8 +428,8 @@ pub enum Rejection {
     },
     /// Ranges begin anew at members: newcomers join by a transition, which needs owners.
     #[error(
-        "cannot recreate {node}'s slots: no live node has a nonzero weight; restart a node, or \
-         create a new ring"
+        "cannot recreate {node}'s slots: no live node has a nonzero weight; restart a node, abort \
+         another node's drain, or create a new ring"
     )]
     NobodyToBegin {
         /// Who is dead.
@@ -567,7 +567,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// Nothing to change.
-    #[error("the ring already has this hash and layout")]
+    #[error("the ring already has this hash, seed and layout")]
     SameCoordinates,
     /// Slots are not renamed under what names them.
     #[error("cannot convert the ring while {what}; wait for it to finish, then retry")]
@@ -577,7 +577,7 @@ pub enum Rejection {
     },
     /// The command would change the replica sets that a repartition is filling.
     #[error(
-        "the ring is changing its hash; wait for the cutover, or cancel the change with \
+        "the ring is changing its hash or seed; wait for the cutover, or cancel the change with \
          `annulus ring convert RING --abort`"
     )]
     Repartitioning,
@@ -586,8 +586,8 @@ pub enum Rejection {
     NotRepartitioning,
     /// A member's agent has not declared support.
     #[error(
-        "{node} has not declared that its store can change the hash; check that it is connected, \
-         and that its store implements repartitioning"
+        "{node} is not connected, or its store cannot change the hash; check it with \
+         `annulus status RING`, then retry"
     )]
     CannotRepartition {
         /// The first such member.

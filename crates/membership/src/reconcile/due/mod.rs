@@ -89,12 +89,14 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
             return idle.then_some(Next::Plan);
         }
     }
-    delete::released(ring, reports)
+    // The deletions of an earlier repartition can take minutes, so the cutover goes first.
+    repartition::due(ring, reports, now_ms)
+        .or_else(|| delete::released(ring, reports))
         .or_else(|| auto_remove::due(ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
         .or_else(|| match ring.repartition {
             // Each new owner would have its slots verified again.
-            Some(_) => repartition::due(ring, reports, now_ms),
+            Some(_) => None,
             None => tidy::tidy(state, ring, reports, now_ms),
         })
         .map(Next::Propose)
