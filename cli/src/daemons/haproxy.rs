@@ -170,6 +170,11 @@ async fn follow(client: &Client, files: &Files, health: &Health) -> Result {
         epochs.mark_unchanged();
         let routes = Routes::build(client, previous.as_ref()).await?;
         let mut problems = routes.problems.clone();
+        routes.check_seed(previous.as_ref()).inspect_err(|_| {
+            if let Err(error) = files.write(&routes) {
+                warn!("{error}");
+            }
+        })?;
         // The files come first, so that a reload never goes back to older routes.
         if !saved || previous.is_none_or(|previous| !previous.same(&routes)) {
             let written = files.write(&routes);

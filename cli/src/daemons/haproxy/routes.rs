@@ -36,7 +36,7 @@ impl Routes {
                     "ring {} uses {}, but routing in HAProxy needs xxh3-64",
                     snapshot.ring, snapshot.layout.hash
                 ),
-                "use a ring created with --hash xxh3-64",
+                "change its hash with `annulus ring convert RING --hash xxh3-64`",
             ));
         }
         let members = snapshot
@@ -70,6 +70,18 @@ impl Routes {
             servers,
             problems,
         })
+    }
+
+    /// The seed is part of HAProxy's configuration, which its runtime API cannot change.
+    pub fn check_seed(&self, previous: Option<&Self>) -> Result {
+        let seed = |routes: &Self| routes.lookup.snapshot().layout.seed;
+        if previous.is_none_or(|previous| seed(previous) == seed(self)) {
+            return Ok(());
+        }
+        Err(Failure::failed(
+            "the ring has a new seed, and HAProxy still hashes with the old one",
+            "reload HAProxy, then restart this process",
+        ))
     }
 
     pub fn same(&self, other: &Self) -> bool {
