@@ -1,5 +1,7 @@
 //! The receiving end of a repartition's streams.
 
+use std::time::Duration;
+
 use annulus_proto::{
     convert::{self, ConvertError},
     v1,
@@ -13,6 +15,9 @@ use crate::{
     guard::SourceStamp,
     store::{DigestAt, Record},
 };
+
+/// How long a request waits for this node to open its staging replicas.
+const OPENING: Duration = Duration::from_secs(2);
 
 type StagedCut = (Slot, Position, Option<DigestAt>);
 
@@ -45,6 +50,12 @@ impl Shared {
         let awaited = self.guard.await_epoch(&sender).await;
         awaited.map_err(|refusal| refused(&refusal))?;
         let session = SessionId(request.session);
+        if self.intake.load().is_none() {
+            // The intake opens just after the view. A refusal would cost the sender a second pass.
+            let mut status = self.status.subscribe();
+            let adopted = status.wait_for(|status| status.adopted >= sender.epoch);
+            drop(tokio::time::timeout(OPENING, adopted).await);
+        }
         let intake = self.intake.load_full().filter(|one| one.session == session);
         let intake = intake.ok_or_else(|| {
             Status::unavailable(format!("repartition {session} is not open on this node"))
