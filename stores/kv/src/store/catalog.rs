@@ -177,6 +177,10 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
+    pub fn has_staging(&self) -> bool {
+        !self.staging.is_empty()
+    }
+
     /// Adds an area, or puts it in the place of its former state.
     pub fn put(&mut self, id: AreaId, area: Area) {
         if area.unswept && area.role != Role::Dropped {

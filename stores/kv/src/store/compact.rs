@@ -105,9 +105,14 @@ fn run(shared: &Shared, dir: &Path, stop: &Receiver<()>) {
     let mut correction = 1.0_f64;
     // Closing a file frees its blocks, which is too slow for the last reader to do.
     let mut replaced: Vec<Arc<OpenFile>> = Vec::new();
-    let mut pause = CHECK_EVERY;
+    let (mut pause, mut was_receiving) = (CHECK_EVERY, false);
     while sleep(stop, std::mem::replace(&mut pause, CHECK_EVERY)) {
         replaced.retain(|file| Arc::strong_count(file) > 1 || Arc::strong_count(&file.readers) > 1);
+        // A rewrite would compete with a transfer and with the switch or cutover that ends it.
+        let is_receiving = shared.catalog().has_staging();
+        if std::mem::replace(&mut was_receiving, is_receiving) || is_receiving {
+            continue;
+        }
         let (used, Some(packed)) = (disk_bytes(dir), packed_bytes(shared)) else {
             continue;
         };
