@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use annulus_kv::KvClient;
+use annulus_ring::Epoch;
 use annulus_tests::cluster::{Cluster, RingPlan};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -39,20 +40,13 @@ pub fn measure(report: &mut Report, quick: bool) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     if report.wants("hash") {
         let pauses = sizes.map(|keys| {
-            let (pauses, times): (Vec<_>, Vec<_>) = runtime
-                .block_on(repartitions(keys, rounds))
-                .into_iter()
-                .unzip();
-            let note = format!("median of {pauses:.2?}; the whole change took {times:.0?} s");
-            let pause = median(pauses);
-            report.row(
-                format!("hash: longest write, {keys} keys"),
-                pause,
-                "s",
+            let runs = runtime.block_on(repartitions(keys, rounds));
+            rows(
+                report,
+                &format!("hash, {keys} keys"),
+                &runs,
                 Goal::AtMost(1.0),
-                note,
-            );
-            pause
+            )
         });
         let ratio = (pauses[0] / pauses[1]).max(pauses[1] / pauses[0]);
         report.row(
@@ -64,16 +58,40 @@ pub fn measure(report: &mut Report, quick: bool) {
         );
     }
     if report.wants("single") {
-        let (pause, time) = runtime.block_on(single_replica_join(sizes[0]));
-        let what = format!("single: longest write in a join, {} keys", sizes[0]);
-        report.row(
-            what,
-            pause,
-            "s",
+        let run = runtime.block_on(single_replica_join(sizes[0]));
+        rows(
+            report,
+            &format!("single, {} keys", sizes[0]),
+            &[run],
             Goal::None,
-            format!("the join took {time:.0} s"),
         );
     }
+}
+
+/// One change, in seconds.
+struct Run {
+    /// The longest write that was acknowledged in a new ownership term, so after the switch.
+    pause: f64,
+    /// The longest other write.
+    while_copying: f64,
+    total: f64,
+}
+
+/// Reports the medians, and returns that of the pause.
+fn rows(report: &mut Report, name: &str, runs: &[Run], goal: Goal) -> f64 {
+    let mut row = |what: &str, of: fn(&Run) -> f64, goal| {
+        let all = Vec::from_iter(runs.iter().map(of));
+        let (note, middle) = (format!("median of {all:.2?}"), median(all));
+        report.row(format!("{name}: {what}"), middle, "s", goal, note);
+        middle
+    };
+    row("whole change", |run| run.total, Goal::None);
+    row(
+        "longest write while copying",
+        |run| run.while_copying,
+        Goal::None,
+    );
+    row("pause", |run| run.pause, goal)
 }
 
 async fn start(dir: &std::path::Path) -> Cluster {
@@ -89,7 +107,7 @@ async fn fill(cluster: &Cluster, keys: usize) -> KvClient {
     client
 }
 
-async fn repartitions(keys: usize, rounds: u64) -> Vec<(f64, f64)> {
+async fn repartitions(keys: usize, rounds: u64) -> Vec<Run> {
     let dir = tempfile::tempdir().expect("a directory");
     let mut cluster = start(dir.path()).await;
     let plan = RingPlan {
@@ -114,7 +132,7 @@ async fn repartitions(keys: usize, rounds: u64) -> Vec<(f64, f64)> {
     results
 }
 
-async fn single_replica_join(keys: usize) -> (f64, f64) {
+async fn single_replica_join(keys: usize) -> Run {
     let dir = tempfile::tempdir().expect("a directory");
     let mut cluster = start(dir.path()).await;
     let create = [
@@ -133,22 +151,21 @@ async fn single_replica_join(keys: usize) -> (f64, f64) {
     under_writes(&cluster, &client, &["node", "join", RING, "n3"]).await
 }
 
-/// Runs a command. Returns the longest write from its start to its end, and its own time, in seconds.
-async fn under_writes(cluster: &Cluster, client: &KvClient, args: &[&str]) -> (f64, f64) {
+/// Runs a command, and times writes meanwhile.
+async fn under_writes(cluster: &Cluster, client: &KvClient, args: &[&str]) -> Run {
+    let before = Epoch(cluster.epoch(RING).await);
     let (running, ended) = watch::channel(());
     let writer = async |writer: usize| {
-        let mut longest = Duration::ZERO;
+        let mut times = Vec::new();
         for n in (0..).take_while(|_| ended.has_changed().is_ok()) {
             let start = Instant::now();
             let key = format!("writer {writer} key {n}");
-            client
-                .put(key.as_bytes(), &VALUE[..])
-                .await
-                .expect("a write");
-            longest = longest.max(start.elapsed());
+            let written = client.put(key.as_bytes(), &VALUE[..]).await;
+            let is_new = written.expect("a write").version.reign > before;
+            times.push((is_new, start.elapsed().as_secs_f64()));
             tokio::time::sleep(WRITE_EVERY).await;
         }
-        longest
+        times
     };
     let command = async move {
         let start = Instant::now();
@@ -163,9 +180,17 @@ async fn under_writes(cluster: &Cluster, client: &KvClient, args: &[&str]) -> (f
         drop(running);
         took
     };
-    let (longest, took) = tokio::join!(join_all((0..WRITERS).map(writer)), command);
-    (
-        longest.into_iter().max().unwrap_or_default().as_secs_f64(),
-        took.as_secs_f64(),
-    )
+    let (times, took) = tokio::join!(join_all((0..WRITERS).map(writer)), command);
+    let longest = |new: bool| {
+        let times = times.iter().flatten().filter(|(is_new, _)| *is_new == new);
+        times
+            .map(|(_, time)| *time)
+            .reduce(f64::max)
+            .expect("writes before and after the switch")
+    };
+    Run {
+        pause: longest(true),
+        while_copying: longest(false),
+        total: took.as_secs_f64(),
+    }
 }
