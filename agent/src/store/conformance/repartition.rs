@@ -68,6 +68,7 @@ pub(super) fn swaps_replicas(bench: &Bench<'_>) -> Done {
     let record = vec![put("k", at(1, 1), "v")];
     same("the old slot", Vec::new(), records(store.read_cut(SLOT)?)?)?;
     same("the new slot", &record, &records(store.read_cut(OTHER)?)?)?;
+    same("its cut", at(TERM.0, 0), store.read_cut(OTHER)?.position)?;
     same("the key", bytes("v"), store.read(OTHER, b"k")?)?;
     same(
         "the retained replica",
