@@ -183,6 +183,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     let _ = new_cli(&cluster, VERIFY).await.done();
     old_clients_work(&cluster, &release, RING).await;
     old_clients_route_a_token_ring(&mut cluster, &release).await;
+    old_clients_follow_a_repartition(&cluster, &release).await;
     cluster.nobody_panicked();
     println!(
         "{}; {keys} keys read back; {epochs} epochs equal on all servers",
@@ -327,6 +328,33 @@ async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
     let timeline = Timeline::watch(cluster, ring, 1).await;
     timeline.settled(cluster, TOKENS).await;
     old_clients_work(cluster, release, ring).await;
+}
+
+/// The old `kv load` checks every response, and reads all keys back at the end.
+async fn old_clients_follow_a_repartition(cluster: &Cluster, release: &Path) {
+    let _ = new_cli(cluster, &["ring", "resume", RING]).await.done();
+    let load = [
+        "kv",
+        "load",
+        RING,
+        "--count=2000",
+        "--run=45s",
+        "--rate=100",
+    ];
+    let convert = ["ring", "convert", RING, "--hash=siphash-2-4", "--seed=7"];
+    // Handovers after the join make the ring busy at first.
+    let converted = until(CHANGE, "the repartition", || async {
+        let ran = new_cli(cluster, &convert).await;
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    });
+    let loaded = cluster.annulus(&load);
+    tokio::pin!(loaded);
+    tokio::select! {
+        ran = &mut loaded => panic!("the load ended before the cutover: {ran:?}"),
+        () = converted => {}
+    }
+    let _ = loaded.await.done();
+    old_clients_work(cluster, release, RING).await;
 }
 
 const PYTHON_LOOKUP: &str = "
