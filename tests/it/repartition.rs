@@ -108,9 +108,10 @@ async fn the_hash_and_the_seed_change_under_load_and_old_replicas_expire() {
     let timeline = Timeline::watch(&cluster, RING, 1).await;
     let first_seed = timeline.snapshot().layout.seed;
     for (option, seed) in [("--hash siphash-2-4", first_seed), ("--seed 7", 7)] {
-        let _ = run(&cluster, &format!("ring convert users {option}"))
-            .await
-            .done();
+        for flag in ["--detach", "--if-needed"] {
+            let line = format!("ring convert users {option} {flag}");
+            let _ = run(&cluster, &line).await.done();
+        }
         let new = timeline.newest(&cluster).await;
         assert_eq!(
             (new.layout.hash, new.layout.seed),

@@ -146,6 +146,10 @@ pub async fn resolve(global: &Global, matches: &ArgMatches, failure: Failure) ->
             response.epoch = status.epoch;
         }
     }
+    if reason == "Repartitioning" && view.repartition.is_some() && flag("detach") == Some(false) {
+        let begun = view.converting_since_epoch.0;
+        response.epoch = progress::wait_until_converted(&admin, ring, begun).await?;
+    }
     render::print(
         global.output,
         &Already {

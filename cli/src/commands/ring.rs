@@ -156,7 +156,7 @@ pub enum RingCommand {
         /// Ring name
         ring: RingName,
     },
-    /// Place a hold on the deletion of retained replicas
+    /// Place a hold on the deletion of retained replicas and tombstones
     Hold {
         /// Ring name
         ring: RingName,
@@ -258,7 +258,7 @@ pub struct CreateArgs {
     /// cache]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub soak: Option<Duration>,
-    /// How long a node retains its replica after a slot moves away [default: 24h; 0s for a cache]
+    /// How long nodes keep tombstones, and replicas of slots that moved away [default: 24h; 0s for a cache]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub grace: Option<Duration>,
     /// Ring kind; a cache ring moves slots without verifying the data

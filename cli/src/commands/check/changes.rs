@@ -20,7 +20,8 @@ use crate::{
 pub const NAME: &str = "changes";
 
 pub async fn check(admin: &AdminClient, cluster: &ClusterView, limit: Duration) -> Check {
-    let count = cluster.rings.iter().flat_map(pending).count();
+    let repartitions = cluster.rings.iter().flat_map(|ring| &ring.repartition);
+    let count = cluster.rings.iter().flat_map(pending).count() + repartitions.count();
     let mut check = Check::new(NAME, format!("{count} queued or running"));
     let mut ages = Vec::new();
     for ring in current_rings(cluster) {

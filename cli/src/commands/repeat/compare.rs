@@ -70,14 +70,16 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             latest(view, &["replication"], ""),
         ),
         (RingCommand::Convert(_), "SameCoordinates") => same(
-            "the ring already has this hash and layout",
+            "the ring already has this hash, seed and layout",
             latest(view, &["layout"], ""),
         ),
         (RingCommand::Convert(args), "Repartitioning") => {
-            let running = view.repartition.as_ref()?;
+            // The cutover may have come since the rejection.
+            let running = view.repartition.as_ref();
+            let target = running.map_or((&view.hash, view.seed.0), |one| (&one.hash, one.seed.0));
             let hash = args.hash.as_ref().unwrap_or(&view.hash);
             let seed = args.seed.unwrap_or(view.seed.0);
-            if (hash, seed) != (&running.hash, running.seed.0) {
+            if (hash, seed) != target || (args.hash.is_none() && args.seed.is_none()) {
                 return None;
             }
             same("the ring is already changing to this hash and seed", None)

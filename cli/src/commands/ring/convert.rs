@@ -30,13 +30,13 @@ pub struct ConvertArgs {
     #[arg(long, groups = ["what", "keys"], conflicts_with = "expect_layout")]
     pub hash: Option<String>,
     /// New hash seed (durable rings only)
-    #[arg(long, groups = ["what", "keys"], conflicts_with = "expect_layout")]
+    #[arg(long, groups = ["what", "keys"], conflicts_with_all = ["expect_layout", "double", "layout", "tokens"])]
     pub seed: Option<u64>,
     /// Show the bytes, time and disk space of a durable ring's new hash or seed, and change nothing
     #[arg(long, requires = "keys", conflicts_with_all = ["double", "layout", "tokens", "detach"])]
     pub dry_run: bool,
     /// With --dry-run: estimate the time at this many bytes per second per node, such as 50MB
-    /// [default: each node's own limit]
+    /// [default: each node's own --throttle, which also limits the real copy]
     #[arg(long, requires = "dry_run", value_name = "RATE", value_parser = parse_nonzero_rate)]
     pub throttle: Option<u64>,
     /// Cancel a running change of the hash or seed

@@ -33,7 +33,7 @@ pub struct SetArgs {
     /// How long outgoing replicas keep receiving writes after a switch
     #[arg(long, group = "what", value_name = "TIME", value_parser = parse_duration)]
     pub soak: Option<Duration>,
-    /// How long a node retains its replica after a slot moves away
+    /// How long nodes keep tombstones, and replicas of slots that moved away
     #[arg(long, group = "what", value_name = "TIME", value_parser = parse_duration)]
     pub grace: Option<Duration>,
 }

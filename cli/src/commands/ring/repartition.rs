@@ -20,7 +20,12 @@ pub(super) async fn abort(global: &Global, admin: &AdminClient, ring: &RingName)
         ring: ring.to_string(),
     };
     let response = admin.abort_repartition(request).await?;
-    print_done(global, ring, "keeping its hash", &response)
+    print_done(
+        global,
+        ring,
+        "keeping its hash and seed; the repartition was aborted",
+        &response,
+    )
 }
 
 pub(super) async fn plan(global: &Global, admin: &AdminClient, args: ConvertArgs) -> Result {
@@ -82,6 +87,7 @@ impl Render for Plan {
         let amount =
             |bytes: Option<Wide>| bytes.map_or("unknown".to_owned(), |bytes| size(bytes.0));
         let time = match self.copy_ms {
+            None if self.bytes.is_none() => "unknown".to_owned(),
             Some(ms) => format!("at least {} of copying", span(ms.0)),
             None => "unthrottled copying (pass --throttle for an estimate)".to_owned(),
         };
@@ -90,11 +96,13 @@ impl Render for Plan {
             "ring {} would change to hash {} with seed {}",
             self.ring, self.hash, self.seed.0
         )?;
-        writeln!(
-            out,
-            "  copies  {} of keys and values (estimated from node reports)",
-            amount(self.bytes)
-        )?;
+        match self.bytes {
+            Some(bytes) => writeln!(out, "  copies  about {} of keys and values", size(bytes.0))?,
+            None => writeln!(
+                out,
+                "  copies  unknown until every member has reported its size"
+            )?,
+        }
         writeln!(
             out,
             "  time    {time}, then a verification that reads it once more"
