@@ -58,7 +58,7 @@ impl Shared {
         }
         let intake = self.intake.load_full().filter(|one| one.session == session);
         let intake = intake.ok_or_else(|| {
-            Status::unavailable(format!("repartition {session} is not open on this node"))
+            Status::failed_precondition(format!("repartition {session} is not open on this node"))
         })?;
         let handle = super::member(&self.guard.view(), &sender)?;
         let mut _turn = None;
