@@ -5,7 +5,7 @@
 //! nothing ever covers up. While a transition runs most writes are aimed at ranges that move.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -241,10 +241,15 @@ impl Outcome {
         self.keys.len()
     }
 
-    /// The newest acknowledgement of each key.
+    /// The newest acknowledgement of each key, unless a later write has an unknown outcome. That may
+    /// be a delete, which leaves no record once its tombstone is collected.
     #[must_use]
     pub fn newest(&self) -> Vec<Ack> {
-        newest(&self.acks)
+        let retired = self.keys.iter().filter(|key| key.is_retired());
+        let retired: BTreeSet<&Vec<u8>> = retired.map(|key| &key.bytes).collect();
+        let mut acks = newest(&self.acks);
+        acks.retain(|ack| !retired.contains(&ack.key));
+        acks
     }
 
     /// One line of figures.
