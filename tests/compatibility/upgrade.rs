@@ -183,7 +183,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     let _ = new_cli(&cluster, VERIFY).await.done();
     old_clients_work(&cluster, &release, RING).await;
     old_clients_route_a_token_ring(&mut cluster, &release).await;
-    old_clients_follow_a_repartition(&cluster, &release).await;
+    old_clients_follow_a_repartition(&mut cluster, &release).await;
     cluster.nobody_panicked();
     println!(
         "{}; {keys} keys read back; {epochs} epochs equal on all servers",
@@ -331,7 +331,10 @@ async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
 }
 
 /// The old `kv load` checks every response, and reads all keys back at the end.
-async fn old_clients_follow_a_repartition(cluster: &Cluster, release: &Path) {
+async fn old_clients_follow_a_repartition(cluster: &mut Cluster, release: &Path) {
+    let throttled = process(cluster, "n7");
+    throttled.set_option("--throttle", "100000000");
+    restart(throttled, Path::new(BINARY)).await;
     let _ = new_cli(cluster, &["ring", "resume", RING]).await.done();
     let load = [
         "kv",
@@ -342,7 +345,7 @@ async fn old_clients_follow_a_repartition(cluster: &Cluster, release: &Path) {
         "--rate=100",
     ];
     let convert = ["ring", "convert", RING, "--hash=siphash-2-4", "--seed=7"];
-    // Handovers after the join make the ring busy at first.
+    // It is refused until n7 is connected and no handover runs.
     let converted = until(CHANGE, "the repartition", || async {
         let ran = new_cli(cluster, &convert).await;
         (ran.code == 0).then_some(()).ok_or(ran.stderr)
