@@ -1,7 +1,7 @@
 /** Mutual TLS against a real server and node. Needs ANNULUS_BIN. */
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
+import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
 import { copyFileSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
@@ -32,7 +32,9 @@ async function cluster(t) {
   issue('admin', 'root');
   const endpoints = `--endpoints ${server}`;
   start(`serve --id 1 --listen ${server} --data-dir s1 ${flagsOf('localhost')}`);
-  run(`cluster init 1=${server} ${endpoints} --timeout 60s ${flagsOf('root')}`);
+  const init = `cluster init 1=${server} ${endpoints} --timeout 60s ${flagsOf('root')}`;
+  // The command fails until the server listens.
+  await until(() => spawnSync(BINARY, init.split(' '), { cwd }).status === 0);
   run(`ring create users --slot-bits 4 ${endpoints} ${flagsOf('root')}`);
   start(`kv serve --ring users --node n1 --zone z --listen ${node} --data-dir n1 ${endpoints} ${flagsOf('n1')}`);
   return { cwd, issue, server, node };

@@ -26,7 +26,10 @@ class MutualTls(unittest.TestCase):
         cls.app = cls.issue("client", "app")
         endpoints = f"--endpoints {cls.server}"
         cls.start(f"serve --id 1 --listen {cls.server} --data-dir s1", "s1")
-        cls.command(f"cluster init 1={cls.server} {endpoints} --timeout 60s", "root")
+        line = f"cluster init 1={cls.server} {endpoints} --timeout 60s"
+        init = cls.arguments(line, "root")
+        # The command fails until the server listens.
+        until(lambda: subprocess.call(init, cwd=cls.folder) == 0)
         cls.command(f"ring create users --slot-bits 4 {endpoints}", "root")
         node = f"--ring users --node n1 --zone z --listen {cls.node} --data-dir n1"
         cls.start(f"kv serve {node} {endpoints}", "n1")
