@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use annulus_ring::Slot;
+use annulus_ring::{NodeId, Slot};
 use annulus_security::Gate;
 use futures::FutureExt;
 use prometheus_client::registry::Registry;
@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     context::Shared,
-    control::{adopt::Adopter, load, monitor, stream::Link, tasks::Tasks},
+    control::{adopt::Adopter, load, monitor, stream::Link, tasks::Tasks, witness},
     guard::{EpochGuard, NodeView},
-    identity::{IdentityError, IdentityFile},
+    identity::{IdentityError, IdentityFile, marks::MarkFile},
     peer::{
         self,
         detour::PeerServer,
@@ -68,12 +68,13 @@ impl Agent {
     ) -> Result<Self, AgentError> {
         config.validate()?;
         let identity = IdentityFile::open(&config.dir, &config.ring, &config.node_id)?;
+        let marks = MarkFile::open(&config.dir)?;
         let metrics = Arc::new(Metrics::default());
         let unknown = NodeView::unknown(config.ring.clone(), config.node_id.clone());
         let guard = EpochGuard::new(unknown, metrics.clone());
         let (catch_ups, new_catch_ups) = mpsc::channel(1);
         let shared = Arc::new(Shared::new(
-            config, identity, store, guard, metrics, catch_ups,
+            config, identity, marks, store, guard, metrics, catch_ups,
         ));
         let (views, new_views) = watch::channel(None);
         let (directives, new_directives) = watch::channel(None);
@@ -92,6 +93,8 @@ impl Agent {
                 .boxed(),
         );
         tasks.spawn("repair", transfer::tend(shared.clone()).boxed());
+        tasks.spawn("witness", witness::run(shared.clone()).boxed());
+        tasks.spawn("healing", transfer::heal(shared.clone()).boxed());
         tasks.spawn("cleanup", transfer::release(shared.clone()).boxed());
         tasks.spawn(
             "tombstone collection",
@@ -174,14 +177,17 @@ impl Agent {
         self.tasks.failure()
     }
 
-    /// Whether the agent is running, has not been rejected, and has a view or a leader. A node
-    /// is ready before it joins, and stays ready through a control-plane outage.
+    /// Whether the agent is running, has not been rejected, and has a view or a leader, and no disk
+    /// write has lasted for the ring's down time. A node is ready before it joins, and stays ready
+    /// through a control-plane outage.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let status = self.status();
         let informed = status.linked_to.is_some() || self.shared.guard.view().lookup.is_some();
         let running = self.failure().is_none() && !self.shared.stop.is_cancelled();
-        running && informed && status.refused.is_none()
+        let down = std::time::Duration::from_millis(self.shared.directive.borrow().down_ms);
+        let stalled = !down.is_zero() && self.shared.stalled_for() >= Some(down);
+        running && informed && !stalled && status.refused.is_none()
     }
 
     /// Registers [`Self::metrics`] and the load and timing metrics under the prefix `annulus_agent`.
@@ -225,10 +231,21 @@ impl Repairer {
         self.shared.want_repair(slot);
     }
 
-    /// The store found that this node's directory is older than what it acknowledged: a copy that was
-    /// started, or a disk that was put back. The agent falls silent until others own its ranges; what
-    /// is missing comes afterwards, as to any member that was away.
+    /// Reports that this node's directory lacks a write that it acknowledged. The agent checks this by
+    /// itself after a start; call it on other evidence, such as a replica that already holds a
+    /// position. The node's slots fail over, and its replicas are repaired and verified.
     pub fn step_back(&self) {
         self.shared.step_back.notify_one();
+    }
+
+    /// Reports whether a call that replicates writes reached `peer`. A slot fails over if its owner
+    /// cannot reach a write quorum for the ring's down time. Cheap enough to call for every batch.
+    pub fn replicated(&self, peer: &NodeId, reached: bool) {
+        let failing = &mut self.shared.faults.get().unreplicated;
+        if reached {
+            failing.remove(peer);
+        } else {
+            failing.insert(peer.clone());
+        }
     }
 }

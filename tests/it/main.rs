@@ -30,6 +30,7 @@ mod killed_at_each_step;
 mod layouts;
 mod main_job;
 mod monitoring;
+mod old_directories;
 mod outage;
 mod placement_rules;
 mod plan;

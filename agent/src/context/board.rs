@@ -135,6 +135,11 @@ impl Board {
         }
     }
 
+    /// Asks for a report, because something changed that the board does not hold.
+    pub(crate) fn touch(&self) {
+        self.change(|_| ());
+    }
+
     pub(crate) fn adopted(&self, epoch: Epoch) {
         self.change(|facts| facts.adopted = facts.adopted.max(epoch));
     }

@@ -18,18 +18,20 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, intake::Intake, reachability::Detours, suspect::Doubts, telemetry::Telemetry,
-        throttle::Throttles,
+        board::Board, faults::Faults, intake::Intake, reachability::Detours, suspect::Doubts,
+        telemetry::Telemetry, throttle::Throttles,
     },
-    guard::EpochGuard,
-    identity::{IdentityFile, view_log::ViewLog},
+    guard::{EpochGuard, trust::shared_slots},
+    identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
     store::{Finish, RangeStore, Record, StoreError},
     types::{
-        config::AgentConfig, directive::Directive, metrics::Metrics, simulated, status::AgentStatus,
+        config::AgentConfig, directive::Directive, metrics::Metrics, simulated, slot_set::SlotSet,
+        status::AgentStatus,
     },
 };
 
 pub(crate) mod board;
+mod faults;
 pub(crate) mod intake;
 mod reachability;
 mod suspect;
@@ -66,6 +68,8 @@ pub(crate) struct CatchUp {
 pub(crate) struct Shared {
     pub config: AgentConfig,
     pub identity: IdentityFile,
+    pub marks: MarkFile,
+    pub faults: Faults,
     pub view_log: ViewLog,
     pub store: StoreHandle,
     pub guard: EpochGuard,
@@ -84,8 +88,10 @@ pub(crate) struct Shared {
     pub wanted_changed: Notify,
     /// The node was a member and no longer is: the link says Hello again.
     pub rejected: Notify,
-    /// The store is older than what this node acknowledged: the link falls silent for a while.
+    /// The store is older than what this node acknowledged.
     pub step_back: Notify,
+    /// The directory was found to be old, so missing replicas may be rebuilt.
+    pub condemned: Notify,
     pub status: watch::Sender<AgentStatus>,
     /// The error that epoch adoption is retrying, if any.
     pub adoption_error: watch::Sender<Option<String>>,
@@ -103,12 +109,17 @@ impl Shared {
     pub(crate) fn new(
         config: AgentConfig,
         identity: IdentityFile,
+        marks: MarkFile,
         store: Arc<dyn RangeStore>,
         guard: EpochGuard,
         metrics: Arc<Metrics>,
         catch_ups: mpsc::Sender<CatchUp>,
     ) -> Self {
         let known = identity.get();
+        guard.change_trust(|trust| {
+            trust.reset();
+            trust.old = marks.get().old.clone();
+        });
         let board = Board::default();
         board.adopted(known.adopted);
         board.limit(config.copy_limits.bytes_in.map_or(0, NonZeroU64::get));
@@ -120,6 +131,8 @@ impl Shared {
         Self {
             throttles: Throttles::new(config.copy_limits),
             identity,
+            marks,
+            faults: Faults::default(),
             view_log: ViewLog::new(&config.dir),
             store: StoreHandle::new(store),
             guard,
@@ -135,6 +148,7 @@ impl Shared {
             wanted_changed: Notify::new(),
             rejected: Notify::new(),
             step_back: Notify::new(),
+            condemned: Notify::new(),
             status: watch::Sender::new(status),
             adoption_error: watch::Sender::default(),
             stop: CancellationToken::new(),
@@ -151,6 +165,35 @@ impl Shared {
     pub(crate) async fn ease_off(self: Arc<Self>) {
         let easing = self.throttles.ease_off(&self.guard, &self.metrics);
         self.stop.run_until_cancelled(easing).await;
+    }
+
+    /// Changes which replicas are known to be old. The next [`Self::save_marks`] makes it durable.
+    pub(crate) fn change_old(&self, change: impl FnOnce(&mut SlotSet)) {
+        let mut marks = self.marks.get();
+        let before = marks.old.clone();
+        change(&mut marks.old);
+        if marks.old != before {
+            self.guard
+                .change_trust(|trust| trust.old = marks.old.clone());
+            self.board.touch();
+        }
+    }
+
+    /// Syncs the marks, and returns this directory's new one.
+    pub(crate) async fn save_marks(self: &Arc<Self>) -> Result<u64, String> {
+        let shared = self.clone();
+        let saved = simulated::blocking(move || shared.marks.advance()).await;
+        (saved.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+    }
+
+    /// The slots whose replica is old or missing. O(slots) if there are any.
+    pub(crate) fn untrusted(&self) -> BTreeSet<Slot> {
+        let (view, trust) = (self.guard.view(), self.guard.trust());
+        let mut slots = BTreeSet::clone(&view.unheld);
+        if !trust.old.slots.is_empty() {
+            slots.extend(shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)));
+        }
+        slots
     }
 
     /// The cluster of the current view, as sent in requests.

@@ -10,3 +10,4 @@ pub(crate) mod tasks;
 mod tls;
 mod views;
 mod wire;
+pub(crate) mod witness;

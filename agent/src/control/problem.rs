@@ -2,12 +2,36 @@
 
 use annulus_proto::v1::{Problem, problem::Severity};
 
-use crate::{context::Shared, store::Health};
+use crate::{context::Shared, guard::trust::shared_slots, store::Health};
 
-/// Combines the store's health with any failure to adopt an epoch.
+/// The first feature level at which the leader fails over single slots of a running node.
+const FAILS_OVER_BY_SLOT: u32 = 3;
+
+/// Combines the store's health with a stalled disk, an old directory or a failure to adopt an epoch.
 pub(super) fn current(shared: &Shared) -> Option<Problem> {
-    let failure = shared.adoption_error.borrow().clone();
-    let (severity, message) = match (shared.store.inner().health(), failure) {
+    let mut health = shared.store.inner().health();
+    let mut failure = shared.adoption_error.borrow().clone();
+    let (view, trust) = (shared.guard.view(), shared.guard.trust());
+    if !trust.old.slots.is_empty() {
+        let text = format!(
+            "its data directory was restored from an older copy; {} replica(s) wait to be verified",
+            trust.old.slots.len()
+        );
+        let owns_old =
+            || shared_slots(&view).any(|slot| view.owns(slot) && trust.is_old(&view, slot));
+        if shared.identity.get().format < FAILS_OVER_BY_SLOT && owns_old() {
+            health = Health::Down(text);
+        } else {
+            failure = Some(text);
+        }
+    }
+    if let Some(age) = shared.stalled_for() {
+        let (dir, seconds) = (shared.config.dir.display(), age.as_secs());
+        failure = Some(format!(
+            "a write to the disk of {dir} has been stalled for {seconds} s; check the disk"
+        ));
+    }
+    let (severity, message) = match (health, failure) {
         (Health::Healthy, failure) => (Severity::Warning, failure?),
         (Health::Warning(text), None) => (Severity::Warning, text),
         (Health::Warning(text), Some(failure)) => (Severity::Warning, format!("{failure}; {text}")),

@@ -4,7 +4,7 @@
 //! last view; when a leader is back, it is told everything anew.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -13,10 +13,10 @@ use annulus_proto::{
     MAX_MESSAGE_BYTES, convert,
     v1::{self, from_agent, link_client::LinkClient, to_agent},
 };
-use annulus_ring::{ClusterId, Endpoint, FeatureLevel, Incarnation, copies::Held};
+use annulus_ring::{ClusterId, Endpoint, FeatureLevel, Incarnation, NodeId, copies::Held};
 use annulus_security::{Expect, Gate};
 use annulus_util::Backoff;
-use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, stream::FuturesUnordered};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, MissedTickBehavior, sleep_until, timeout},
@@ -48,9 +48,6 @@ const REFUSED: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 const LIFE_IS_OVER: &str = "RemovedIncarnation";
 /// Pause after it: only a restored backup could change the answer.
 const OVER: Duration = Duration::from_secs(60);
-/// A node that steps back pauses its heartbeats for the ring's down time (at least this long), plus
-/// this long for the failovers. It repeats that while it is still an owner.
-const ASIDE: Duration = Duration::from_secs(10);
 /// Hints to another server followed in a row without a pause.
 const HOPS: u32 = 3;
 /// Most probes that run at once. The leader asks again for any that are dropped.
@@ -89,6 +86,8 @@ pub(crate) struct Link {
     send_view: bool,
     /// The problem in the last report.
     problem: Option<v1::Problem>,
+    /// The failing peers in the last report.
+    failing: BTreeSet<NodeId>,
 }
 
 /// When the last renewals of a link were sent that are not confirmed yet.
@@ -117,8 +116,6 @@ impl Renewals {
 enum End {
     /// Say Hello again at once.
     Again,
-    /// This node's ranges are to get other owners: see [`Shared::step_back`].
-    StepBack,
     /// Another server leads, or none that is known.
     LeaderAt(Option<Endpoint>),
     /// The ring is in recovery, and the leader has counted this node's report.
@@ -203,6 +200,7 @@ impl Link {
             held: Views::default(),
             send_view: false,
             problem: None,
+            failing: BTreeSet::new(),
         }
     }
 
@@ -259,17 +257,6 @@ impl Link {
                     } else {
                         self.shared.config.renew.min(REPORT_EVERY)
                     }
-                }
-                Ok(End::StepBack) => {
-                    let (ring, node) = (&self.shared.config.ring, &self.shared.config.node_id);
-                    let down = Duration::from_millis(self.shared.directive.borrow().down_ms);
-                    let silence = down.max(ASIDE) + ASIDE;
-                    warn!(%node, %epoch, silent = ?silence,
-                        "pausing heartbeats so that this node's slots fail over; if `annulus \
-                         status` still shows it as their owner afterwards, stop it, run \
-                         `annulus node remove {ring} {node} --dead`, and restart it with an \
-                         empty directory");
-                    silence
                 }
                 Ok(End::LeaderAt(Some(leader))) if hops < HOPS => {
                     hops += 1;
@@ -588,8 +575,6 @@ impl Link {
         let mut renewals = Renewals::default();
         let mut heard = Instant::now();
         let mut report_at: Option<Instant> = None;
-        // What was said before this link is settled by it, or is said again.
-        let _before = shared.step_back.notified().now_or_never();
         loop {
             let due = async {
                 match report_at {
@@ -618,7 +603,6 @@ impl Link {
                     }
                 }
                 () = shared.rejected.notified() => return Ok(End::Again),
-                () = shared.step_back.notified() => return Ok(End::StepBack),
                 _ = renew.tick() => {
                     seq += 1;
                     renewals.sent(seq, Moment::now());
@@ -627,7 +611,9 @@ impl Link {
                     let load = Some(shared.telemetry.sample.borrow().load.clone())
                         .filter(|now| sent_load.replace(now.clone()).as_ref() != Some(now));
                     send(out, from_agent::Message::Renew(v1::Renew { seq, tls, load })).await?;
-                    if problem::current(&shared) != self.problem {
+                    if problem::current(&shared) != self.problem
+                        || shared.faults.failing() != self.failing
+                    {
                         self.report(out, false).await?;
                     }
                 }
@@ -669,7 +655,17 @@ impl Link {
         let news = self.shared.board.take(everything);
         // Read second, so that progress never arrives ahead of a problem that preceded it.
         self.problem = problem::current(&self.shared);
+        self.failing = self.shared.faults.failing();
+        let stalled = self.shared.stalled_for();
+        if let Some(age) = stalled {
+            warn!(dir = %self.shared.config.dir.display(), ?age, "a disk write is stalled; check the disk");
+        }
         let report = v1::Report {
+            untrusted_slots: (self.shared.untrusted().iter())
+                .map(|slot| slot.0)
+                .collect(),
+            failing_peers: self.failing.iter().map(ToString::to_string).collect(),
+            stalled_ms: stalled.map(|age| age.as_millis() as u64),
             problem: self.problem.clone(),
             can_repartition: self.shared.store.inner().can_repartition(),
             ..news.into()

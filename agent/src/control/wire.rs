@@ -392,6 +392,9 @@ impl From<News> for v1::Report {
                 .collect(),
             free_bytes: news.free_bytes,
             unheld_ranges: news.unheld,
+            untrusted_slots: Vec::new(),
+            failing_peers: Vec::new(),
+            stalled_ms: None,
             behind_ranges: news.behind,
             unreached: news
                 .unreached

@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use crate::{
     guard::{
         strain::Served,
+        trust::Trust,
         window::{Moment, Window},
     },
     store::Copy,
@@ -38,6 +39,7 @@ pub mod grpc;
 pub(crate) mod strain;
 #[cfg(test)]
 mod tests;
+pub(crate) mod trust;
 pub(crate) mod window;
 
 use flight::{Flight, Tag, Token};
@@ -166,6 +168,7 @@ struct Inner {
     /// Nothing was heard of the control plane for the link's silence.
     isolated: AtomicBool,
     window: Window,
+    trust: ArcSwap<Trust>,
     requests: Counter,
     stale_requests: Counter,
 }
@@ -188,6 +191,7 @@ impl EpochGuard {
             terms: ArcSwap::from_pointee(Terms::default()),
             isolated: AtomicBool::new(false),
             window: Window::default(),
+            trust: ArcSwap::default(),
             requests: Counter::default(),
             stale_requests: Counter::default(),
         };
@@ -258,6 +262,54 @@ impl EpochGuard {
         }
         let epoch = self.inner.view.load().epoch();
         Err(Refusal::Isolated { epoch, slot })
+    }
+
+    pub(crate) fn trust(&self) -> Arc<Trust> {
+        self.inner.trust.load_full()
+    }
+
+    /// Changes which replicas are trusted, and wakes the subscribers of [`Self::changes`].
+    pub(crate) fn change_trust(&self, change: impl FnOnce(&mut Trust)) {
+        self.inner.changes.send_modify(|_| {
+            let mut trust = Trust::clone(&self.trust());
+            change(&mut trust);
+            self.inner.trust.store(Arc::new(trust));
+        });
+    }
+
+    /// Whether this node's replica is known to hold every write that it acknowledged. After a start,
+    /// this is false until peers have confirmed it, and it stays false for a restored directory until
+    /// the replica is repaired. [`Self::changes`] signals when it changes.
+    #[must_use]
+    pub fn is_trusted(&self, slot: Slot) -> bool {
+        self.check_trust(&self.inner.view.load(), slot).is_ok()
+    }
+
+    fn check_trust(&self, view: &NodeView, slot: Slot) -> Result<(), Verdict> {
+        let trust = self.inner.trust.load();
+        let refusal = || Refusal::Sealed {
+            epoch: view.epoch(),
+            slot,
+        };
+        if trust.is_old(view, slot) {
+            return Err(Verdict::No(refusal()));
+        }
+        if trust.is_unproven(view, slot) && !self.is_cache() {
+            return Err(Verdict::Later(refusal()));
+        }
+        Ok(())
+    }
+
+    /// Done when all of `slots` are trusted.
+    pub(crate) fn trusted(&self, slots: Vec<Slot>) -> impl Future<Output = ()> + Send + use<> {
+        let guard = self.clone();
+        async move {
+            let mut changes = guard.changes();
+            while !slots.iter().all(|slot| guard.is_trusted(*slot)) {
+                // The guard holds the sender.
+                drop(changes.changed().await);
+            }
+        }
     }
 
     /// The view that requests are judged by now.
@@ -375,6 +427,12 @@ impl EpochGuard {
             }
             self.locked(slot, owned, |view, token| {
                 view.judge(place, stamp, intent)?;
+                if owned {
+                    self.check_trust(view, slot)?;
+                } else if self.inner.trust.load().is_old(view, slot) {
+                    let epoch = view.epoch();
+                    return Err(Refusal::NoCopy { epoch, slot }.into());
+                }
                 Ok(self.admission(view, slot, token)?)
             })
         };
@@ -438,7 +496,8 @@ impl EpochGuard {
         self.patiently(|| -> Result<(), Verdict> {
             let view = self.inner.view.load();
             view.await_epoch(stamp.generation, stamp.epoch)?;
-            Ok(view.judge_source(slot, &stamp)?)
+            view.judge_source(slot, &stamp)?;
+            self.check_trust(&view, slot)
         })
         .await
     }
@@ -452,7 +511,8 @@ impl EpochGuard {
         self.patiently(|| -> Result<(), Verdict> {
             let view = self.inner.view.load();
             view.await_epoch(stamp.generation, stamp.epoch)?;
-            Ok(view.judge_fenced(slot, &stamp)?)
+            view.judge_fenced(slot, &stamp)?;
+            self.check_trust(&view, slot)
         })
         .await
     }

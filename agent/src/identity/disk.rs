@@ -95,7 +95,10 @@ impl Disk {
         for offset in offsets(version, self.region) {
             self.file.write_all_at(&frame, offset)?;
         }
-        self.file.sync_data()?;
+        // A simulation cuts no power to real files, and would spend most of its time here.
+        if !crate::types::simulated::is_simulated() {
+            self.file.sync_data()?;
+        }
         self.version = version;
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! was synced here (or in the store) before. Its contents are JSON, for whoever looks into it.
 
 mod disk;
+pub(crate) mod marks;
 pub(crate) mod view_log;
 
 use std::{
@@ -111,6 +112,8 @@ pub enum IdentityError {
 pub struct IdentityFile {
     path: PathBuf,
     known: Mutex<Known>,
+    /// A copy of the identity, so that a hanging sync blocks no reader.
+    current: Mutex<Identity>,
     /// Held as long as the agent uses the directory; the system drops it with the process.
     lock: Mutex<Option<File>>,
 }
@@ -174,6 +177,7 @@ impl IdentityFile {
         };
         Ok(Self {
             path,
+            current: Mutex::new(known.identity.clone()),
             known: Mutex::new(known),
             lock: Mutex::new(Some(lock)),
         })
@@ -195,7 +199,11 @@ impl IdentityFile {
     /// What is on disk.
     #[must_use]
     pub fn get(&self) -> Identity {
-        self.known().identity.clone()
+        self.current().clone()
+    }
+
+    fn current(&self) -> MutexGuard<'_, Identity> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes it; on disk when this returns. When it fails nothing is changed here, and a restart
@@ -222,6 +230,7 @@ impl IdentityFile {
             let written = known.disk.replace(&to_json(&next));
             written.map_err(io_error("write", &self.path))?;
             known.identity = next.clone();
+            *self.current() = next.clone();
         }
         Ok(next)
     }

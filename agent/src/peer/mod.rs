@@ -35,6 +35,7 @@ mod sender;
 pub(crate) mod shadow;
 mod source;
 mod stage;
+mod witness;
 
 /// Most payload bytes of one chunk, unless a single record is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -441,6 +442,18 @@ impl peer_server::Peer for PeerService {
         _request: Request<v1::IdentifyRequest>,
     ) -> Result<Response<v1::IdentifyResponse>, Status> {
         Ok(Response::new(probe::identity(&self.shared)))
+    }
+
+    async fn witness(
+        &self,
+        request: Request<v1::WitnessRequest>,
+    ) -> Result<Response<v1::WitnessResponse>, Status> {
+        sender::check(&self.shared, &request, request.get_ref().stamp.as_ref())?;
+        let mut request = request.into_inner();
+        let caller = self.source_stamp(request.stamp.take(), 0, false)?;
+        witness::answer(&self.shared, caller, request)
+            .await
+            .map(Response::new)
     }
 
     async fn pull(&self, request: Request<v1::PullRequest>) -> Result<Response<Chunks>, Status> {

@@ -480,6 +480,13 @@ pub trait RangeStore: Send + Sync + 'static {
         Health::Healthy
     }
 
+    /// How long the store's oldest unfinished disk write has lasted. The node is marked down when this
+    /// reaches the ring's down time. The agent also times a sync of its own directory every second,
+    /// so only a store on another disk needs this. Must not block.
+    fn stalled_for(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// Called before the guard adopts `view`, and before the store calls that `view` causes. Epochs
     /// may be skipped or repeated, and the current one is repeated after a restart.
     ///

@@ -16,6 +16,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_m
 
 /// Repairs every slot of the wave until it holds F, then confirms. Tries until it is cancelled.
 pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
+    shared.guard.trusted(wave.slots.clone()).await;
     let slots = wave.slots.iter().copied().zip(wave.sealed.iter().copied());
     let all: Vec<(Slot, Position)> = slots.clone().collect();
     // Usually the successor already holds everything, which one call can show.

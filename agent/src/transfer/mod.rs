@@ -22,6 +22,7 @@ mod cleanup;
 mod copy;
 mod failover;
 mod handover;
+mod heal;
 mod repair;
 pub(crate) mod repartition;
 mod tombstones;
@@ -30,6 +31,7 @@ mod wake;
 
 pub(crate) use catch_up::tend;
 pub(crate) use cleanup::release;
+pub(crate) use heal::heal;
 pub(crate) use tombstones::{collect, serve_catch_ups};
 pub(crate) use usage::weigh;
 

@@ -162,7 +162,10 @@ impl Collector {
         let mut matched = ask_replicas(shared, &asked, slots, true).await;
         let view = shared.guard.view();
         matched.retain(|slot| {
-            view.owns(*slot) && is_settled(&view, *slot) && view.last_change(*slot) <= asked.epoch()
+            view.owns(*slot)
+                && shared.guard.is_trusted(*slot)
+                && is_settled(&view, *slot)
+                && view.last_change(*slot) <= asked.epoch()
         });
         if matched.is_empty() || grace(shared).is_none() {
             return Ok(());
@@ -188,7 +191,8 @@ async fn ask_replicas(
     slots: &[Slot],
     verify: bool,
 ) -> BTreeSet<Slot> {
-    let settled = slots.iter().copied().filter(|slot| is_settled(view, *slot));
+    let is_ready = |slot: &Slot| is_settled(view, *slot) && shared.guard.is_trusted(*slot);
+    let settled = slots.iter().copied().filter(is_ready);
     let mut succeeded: BTreeSet<Slot> = settled.collect();
     let mut by_replica: BTreeMap<Handle, Vec<Slot>> = BTreeMap::new();
     for slot in &succeeded {

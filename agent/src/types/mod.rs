@@ -6,4 +6,5 @@ pub mod metrics;
 pub(crate) mod policy;
 pub(crate) mod repartition;
 pub mod simulated;
+pub(crate) mod slot_set;
 pub(crate) mod status;

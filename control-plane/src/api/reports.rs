@@ -79,6 +79,14 @@ pub(super) fn report(
             .map(succeeded)
             .collect::<Result<_, _>>()?,
         hits: message.hits.map(hits).transpose()?,
+        untrusted: (message.untrusted_slots.into_iter().map(Slot))
+            .filter(|slot| slot.index() < ring.slots.slot_count())
+            .collect(),
+        failing: (message.failing_peers.into_iter())
+            .filter_map(|peer| NodeId::new(peer).ok())
+            .filter(|peer| ring.members.contains_key(peer))
+            .collect(),
+        stalled_ms: message.stalled_ms,
         can_repartition: message.can_repartition,
         repartition: message.repartition.map(super::repartition::progress),
     })

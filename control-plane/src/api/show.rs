@@ -514,6 +514,7 @@ pub(crate) fn kind(command: &RingCommand) -> &'static str {
         RingCommand::BeginCutover { .. } => "begin_cutover",
         RingCommand::AbortRepartition => "abort_repartition",
         RingCommand::Unseal { .. } => "unseal",
+        RingCommand::Requeue { .. } => "requeue",
         RingCommand::Start { .. } => "start",
         RingCommand::Realign { .. } => "realign",
         RingCommand::Advance { .. } => "advance",

@@ -494,6 +494,7 @@ fn may_wait(command: &RingCommand) -> bool {
         | RingCommand::Repartition { .. }
         | RingCommand::AbortRepartition
         | RingCommand::Unseal { .. }
+        | RingCommand::Requeue { .. }
         | RingCommand::Abort { .. }
         | RingCommand::Settle
         | RingCommand::Delete { .. }

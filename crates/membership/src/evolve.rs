@@ -320,6 +320,7 @@ impl RingState {
                     transition.withdrawn = Some(*change);
                 }
             }
+            Event::RollbackBegun => self.enter(Step::FlippingBack, now_ms),
             Event::SettleAsked => {
                 if let Some(transition) = &mut self.transition {
                     transition.settle_now = true;

@@ -39,7 +39,7 @@ pub use reconcile::{due, greet, reports, wanted};
 pub use rules::{burial, conversion, evidence, expected, fold, repartition, restart};
 
 use model::{members, packed};
-use reconcile::{batches, chores};
+use reconcile::{batches, chores, serving};
 use rules::{cache, chain, preflight, single, strategy, window};
 
 pub use cache::WarmUp;
@@ -63,6 +63,7 @@ pub use repartition::{Cutover, Repartition};
 pub use reports::{Digest, Held, NodeReport, Report, Reports, SlotReport, SlotStanding, Word};
 pub use restart::{Blocked, Restart};
 pub use rules::liveness::{LIVENESS_MS, Liveness};
+pub use serving::{Outage, OutageCause, joint_blocker, outages};
 pub use spans::Spans;
 pub use state::{
     Afterwards, Answers, Brake, ChangePhase, ChangeRecord, KnownBirth, Maintenance, Registered,

@@ -90,7 +90,7 @@ pub fn lookup(path: &str) -> Option<Policy> {
         (
             "annulus.v1.Peer",
             "Pull" | "Tail" | "Digest" | "FencedTail" | "Sift" | "Leaves" | "Compare" | "Shadow"
-            | "Identify" | "ReadBatch" | "Stage" | "Collect",
+            | "Identify" | "ReadBatch" | "Stage" | "Collect" | "Witness",
         )
         | ("annulus.kv.v1.Replica", "Replicate" | "ConfirmReign" | "HowFar") => {
             unbuffered(&[Node], Scope::NodeRing)

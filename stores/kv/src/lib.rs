@@ -41,7 +41,6 @@ pub mod store;
 mod backpressure;
 mod lane;
 mod node;
-mod older;
 mod peers;
 mod read;
 mod recover;

@@ -6,7 +6,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc, PoisonError, RwLock,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use annulus_client::Channels;
 
-use crate::{backpressure, lane::Lanes, metrics::Metrics, older::Found, peers::Link, store::Store};
+use crate::{backpressure, lane::Lanes, metrics::Metrics, peers::Link, store::Store};
 
 /// Settings of the data path.
 #[derive(Default)]
@@ -40,12 +40,15 @@ pub(crate) struct Settings {
     pub repair: Option<Repair>,
     /// Told that this node's directory is older than what it acknowledged.
     pub step_back: Option<StepBack>,
-    /// [`Store::reigns`] before the agent began any; by default at the start of the node.
-    pub found: Option<HashMap<Slot, Epoch>>,
+    /// Told whether a replication call reached a peer.
+    pub replicated: Option<Replicated>,
 }
 
 /// Asks for the repair of a slot's live copy.
 pub(crate) type Repair = Box<dyn Fn(Slot) + Send + Sync>;
+
+/// Reports the outcome of a replication call.
+pub(crate) type Replicated = Box<dyn Fn(&NodeId, bool) + Send + Sync>;
 
 /// Has other members own what this node owns.
 pub(crate) type StepBack = Box<dyn Fn() + Send + Sync>;
@@ -66,10 +69,6 @@ pub(crate) struct Node {
     pub settings: Settings,
     pub channels: Channels,
     pub lanes: Lanes,
-    /// Until others confirm that they are not ahead of it: what this process found on disk.
-    pub found: Found,
-    /// It was said that the directory is older than what this node acknowledged.
-    pub stepped_back: AtomicBool,
     pub metrics: Metrics,
     /// Writes not acknowledged yet.
     pub pending: AtomicUsize,
@@ -84,12 +83,10 @@ pub(crate) struct Node {
 
 impl Node {
     /// Starts the node's tasks on the present runtime.
-    pub fn start(guard: EpochGuard, store: Store, mut settings: Settings) -> Arc<Self> {
+    pub fn start(guard: EpochGuard, store: Store, settings: Settings) -> Arc<Self> {
         let stop = CancellationToken::new();
         let node = Arc::new(Self {
             guard,
-            found: Found::new(settings.found.take().unwrap_or_else(|| store.reigns())),
-            stepped_back: AtomicBool::new(false),
             store,
             channels: Channels::new(settings.dial.clone()),
             settings,

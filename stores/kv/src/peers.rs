@@ -243,7 +243,11 @@ impl Node {
                 }
                 continue;
             }
-            match self.send_batch(&link, batch).await {
+            let sent = self.send_batch(&link, batch).await;
+            if let Some(replicated) = &self.settings.replicated {
+                replicated(&link.node, sent.is_ok());
+            }
+            match sent {
                 Ok(()) => {
                     broken = false;
                     backoff.reset();
@@ -342,8 +346,10 @@ impl Node {
                     tracing::debug!(epoch = %view.epoch(), peer = %link.node,
                         slot = %write.lane.slot, %refused, "replicated write was rejected");
                     if matches!(&refused.cause, Cause::Invalid { name, .. } if name == POSITION_TAKEN)
+                        && view.reign(write.lane.slot) == self.guard.view().reign(write.lane.slot)
+                        && let Some(step_back) = &self.settings.step_back
                     {
-                        self.step_back(&refused.to_string());
+                        step_back();
                     }
                     refused_count += 1;
                     link.queue().put_off(write);

@@ -3,8 +3,7 @@
 //! The last records of a copy may be held by this node alone: it was killed between its own commit
 //! and the acknowledgement. An exact read must not show such a record before w members hold it, or
 //! a later read elsewhere could miss it. So whatever lies above the last position that is known to
-//! be acknowledged is pending again, and is sent again, before the slot is served. And the copy may
-//! be older than what this node acknowledged: [`crate::older`].
+//! be acknowledged is pending again, and is sent again, before the slot is served.
 
 use std::{
     collections::BTreeSet,
@@ -24,9 +23,6 @@ use crate::{
     write::Write,
 };
 
-/// Pause before members are asked again that did not say how far they are.
-const PROVE_AGAIN: std::time::Duration = std::time::Duration::from_secs(1);
-
 impl Node {
     /// The slot's lane, open for the admission's reign.
     pub(crate) async fn open_lane(
@@ -38,10 +34,6 @@ impl Node {
         if lane.is_open(reign) {
             return Ok(lane);
         }
-        // Before the lock: who waits for members that hang waits beside the others, not behind them.
-        self.prove(&[slot])
-            .await
-            .map_err(|cause| cause.at(admission.epoch))?;
         let opening = lane.opening.lock().await;
         if lane.is_open(reign) {
             drop(opening);
@@ -124,33 +116,21 @@ impl Node {
             for lane in lanes {
                 lane.pending().iter().for_each(|write| self.restamp(write));
             }
-            self.look_again(&view);
+            if view.own.is_none() {
+                // Another process has this node's place, and may write.
+                for lane in self.lanes.all() {
+                    lane.close();
+                }
+            }
             unopened.extend(slots.into_iter().filter(|slot| view.owns(*slot)));
             unopened.append(&mut self.lanes.failed());
             unopened.retain(|slot| {
                 view.owns(*slot) && !self.lanes.of(*slot).is_open(view.reign(*slot))
             });
             let owned: Vec<Slot> = unopened.iter().copied().collect();
-            // Members that hang may keep this waiting, and a new view must not wait for them.
-            let proven = tokio::select! {
-                biased;
-                changed = changes.changed() => match changed {
-                    Ok(()) => continue,
-                    Err(_) => return,
-                },
-                proven = self.prove(&owned) => proven.is_ok(),
-            };
             self.open_owned(&view, owned).await;
-            let again = async {
-                match proven {
-                    true => std::future::pending().await,
-                    false => tokio::time::sleep(PROVE_AGAIN).await,
-                }
-            };
-            tokio::select! {
-                biased;
-                changed = changes.changed() => if changed.is_err() { return },
-                () = again => {}
+            if changes.changed().await.is_err() {
+                return;
             }
         }
     }
@@ -163,7 +143,7 @@ impl Node {
             epoch: view.epoch(),
         };
         for slot in owned {
-            if self.is_unproven(slot) {
+            if !self.guard.is_trusted(slot) {
                 continue;
             }
             // A newer view takes over from here; it is in the channel already.

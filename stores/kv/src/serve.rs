@@ -190,14 +190,13 @@ impl Server {
         if !config.replicate_delay().is_zero() {
             store.take_repairs_late(config.replicate_delay());
         }
-        let found = store.reigns();
         let agent = agent_config(config, endpoint.clone());
         let agent = Arc::new(Agent::start_with_gate(
             agent,
             Arc::new(store.clone()),
             gate.clone(),
         )?);
-        let (repairer, alarm) = (agent.repairer(), agent.repairer());
+        let (repairer, alarm, calls) = (agent.repairer(), agent.repairer(), agent.repairer());
         let settings = Settings {
             dial: config.dial.for_nodes(&config.ring),
             endpoint: Some(endpoint),
@@ -206,7 +205,9 @@ impl Server {
             shadow: config.shadow_reads.map(|_| agent.shadow()),
             repair: Some(Box::new(move |slot| repairer.needs_repair(slot))),
             step_back: Some(Box::new(move || alarm.step_back())),
-            found: Some(found),
+            replicated: Some(Box::new(move |peer, reached| {
+                calls.replicated(peer, reached)
+            })),
         };
         let node = Node::start(agent.guard(), store, settings);
         let mut registry = Registry::default();

@@ -181,8 +181,8 @@ struct Shared {
     scanned_tombstones: Mutex<HashMap<AreaId, Option<Position>>>,
     swept_tombstones: Counter,
     compactions: Counter,
-    /// The term that this process's last cutover began.
-    cutover_term: AtomicU64,
+    /// When the running commit of client writes began.
+    committing_since: Mutex<Option<std::time::Instant>>,
     /// As committed, never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
@@ -204,6 +204,10 @@ pub struct StoreStats {
 }
 
 impl Shared {
+    fn committing_since(&self) -> std::sync::MutexGuard<'_, Option<std::time::Instant>> {
+        (self.committing_since.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn file(&self) -> Arc<OpenFile> {
         self.file
             .read()
@@ -373,7 +377,7 @@ impl Store {
             scanned_tombstones: Mutex::default(),
             swept_tombstones: Counter::default(),
             compactions: Counter::default(),
-            cutover_term: AtomicU64::default(),
+            committing_since: Mutex::default(),
             catalog: RwLock::new(catalog.clone()),
             undo: Undo::default(),
             broken: OnceLock::new(),
@@ -496,19 +500,6 @@ impl Store {
     pub(crate) fn highest(&self, slot: Slot) -> Option<Position> {
         let catalog = self.inner.shared.catalog();
         Some(catalog.area(catalog.find(slot, Copy::Live)?)?.highest())
-    }
-
-    /// Of each live copy, the reign that it is in.
-    pub(crate) fn reigns(&self) -> HashMap<Slot, Epoch> {
-        let holdings = self.inner.shared.catalog().holdings();
-        let live = holdings.into_iter().filter(|one| one.copy == Copy::Live);
-        live.filter_map(|one| Some((one.slot, one.watermark?.reign)))
-            .collect()
-    }
-
-    /// Whether this process began `term` by a cutover.
-    pub(crate) fn cut_over_in(&self, term: Epoch) -> bool {
-        self.shared().cutover_term.load(Ordering::Relaxed) == term.0
     }
 
     /// Whether the live copy holds this very record, or a newer one of its key; none where its

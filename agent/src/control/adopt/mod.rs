@@ -27,7 +27,7 @@ use tracing::{debug, error, info, warn};
 use crate::{
     context::Shared,
     control::wire::View,
-    guard::NodeView,
+    guard::{NodeView, trust::Trust},
     identity::IdentityError,
     store::StoreError,
     transfer::{Work, repartition},
@@ -150,7 +150,7 @@ impl Adopter {
         mut directives: watch::Receiver<Option<Arc<Directive>>>,
         mut orders: mpsc::Receiver<Order>,
     ) {
-        let stop = self.shared.stop.clone();
+        let (stop, shared) = (self.shared.stop.clone(), self.shared.clone());
         let mut stuck = tokio::time::interval_at(tokio::time::Instant::now() + STUCK, STUCK);
         stuck.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -174,6 +174,7 @@ impl Adopter {
                     self.drain = None;
                     self.drained().await
                 }
+                () = shared.condemned.notified() => self.rebuild_missing().await,
                 waves = self.seals.drained() => self.batches_drained(waves).await,
                 _ = stuck.tick() => {
                     self.say_what_is_stuck();
@@ -253,6 +254,15 @@ impl Adopter {
         }
     }
 
+    /// Adopts the current view again, which opens the replicas that an old directory lacks.
+    async fn rebuild_missing(&mut self) -> Result<(), StepError> {
+        let member = self.current.clone().filter(|one| one.own.is_some());
+        match member.filter(|_| !self.unheld.is_empty() && self.again.is_none()) {
+            Some(current) => self.adopt(current.view).await,
+            None => Ok(()),
+        }
+    }
+
     /// An aborted join: the staging copies go, the directory begins a new life.
     async fn discard(&mut self) -> Result<(), StepError> {
         let held = self.held().await?;
@@ -278,6 +288,8 @@ impl Adopter {
 
     /// As somebody who is no member, until a view is adopted again.
     fn serve_nothing(&mut self) {
+        // Another process may write in this node's place meanwhile.
+        self.shared.guard.change_trust(Trust::reset);
         if let Some(current) = self.current.clone() {
             self.obey(&current.view, None);
             self.current = Some(Current {
@@ -429,7 +441,19 @@ impl Adopter {
             self.remember(|known| known.held = true).await?;
         }
         let acked = self.acked();
-        let plan = view.told().before(own, &held, ever_held, acked);
+        let mut plan = view.told().before(own, &held, ever_held, acked);
+        // An old directory may predate the transition that gave it a slot. The empty replica stays
+        // untrusted until it has been filled from the owner.
+        let (next, trust) = (self.node_view(view, Some(own)), self.shared.guard.trust());
+        let rebuilds = |slot: &Slot| {
+            trust.is_old(&next, *slot)
+                && !next.owns(*slot)
+                && next.sets(*slot).old.contains(&own)
+                && !held.live.contains_key(slot)
+        };
+        plan.found
+            .extend(plan.unheld.iter().copied().filter(rebuilds));
+        plan.unheld.retain(|slot| !rebuilds(slot));
         self.retain(plan.retain, view.epoch()).await?;
         for (session, slots) in plan.promote {
             let count = slots.len();

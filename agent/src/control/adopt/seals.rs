@@ -112,12 +112,15 @@ impl Adopter {
 
     fn drain_batch(&mut self, wave: Wave, slots: Vec<Slot>) {
         let guard = &self.shared.guard;
+        // The seal holds either way, but an untrusted replica has no position or tail to offer.
+        let trusted = guard.trusted(slots.clone());
         let drained = if wave.silent {
             guard.drained(slots, guard.view().seq).boxed()
         } else {
             guard.quiet(slots).boxed()
         };
-        self.seals.draining.push(drained.map(|()| wave).boxed());
+        let ready = futures::future::join(drained, trusted);
+        self.seals.draining.push(ready.map(|_| wave).boxed());
     }
 
     /// Reports F for drained handovers, and the fence for drained failovers.

@@ -66,7 +66,12 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
         let acknowledged = status.borrow_and_update().adopted;
         sender.follow(shared.guard.view());
         let (epoch, stopped) = (sender.view.epoch(), sender.view.converting);
-        let (current, error) = match sender.round().await {
+        let is_source = |(slot, _): &(Slot, Epoch)| shared.guard.is_trusted(*slot);
+        let round = match sender.owned.iter().all(is_source) {
+            true => sender.round().await,
+            false => Ok(false),
+        };
+        let (current, error) = match round {
             Ok(current) => (
                 current,
                 sender.streams.values().find_map(|one| one.error.clone()),

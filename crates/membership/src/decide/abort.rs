@@ -1,7 +1,7 @@
 //! Withdrawing a change: from the queue, or with its transition. In steps 1 to 6 that is one entry;
 //! from the switch the lists flip back first, since gainers may have answered reads.
 
-use annulus_ring::Step;
+use annulus_ring::{Step, TransitionId};
 
 use super::Decision;
 use crate::{Change, ChangeId, ChangePhase, Event, Rejection, RingState, chain};
@@ -48,6 +48,25 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
         (ChangePhase::Running(_), _) => Err(Rejection::FlipsBack),
         (ChangePhase::Done | ChangePhase::Aborted | ChangePhase::Refused(_), _) => {
             Err(Rejection::ChangeEnded { change: id })
+        }
+    }
+}
+
+/// Undoes the running transition without withdrawing any of its changes.
+pub(super) fn requeue(ring: &RingState, id: TransitionId) -> Result<Decision, Rejection> {
+    let running = ring.transition.as_ref().filter(|one| one.id == id);
+    match running
+        .ok_or(Rejection::NoTransition { transition: id })?
+        .step
+    {
+        Step::FlippingBack => Err(Rejection::FlipsBack),
+        // The new owners of single replicas already serve. Only an operator moves those slots back.
+        step @ Step::Switched if ring.seals_at_switch() => Err(Rejection::TooLateToReplan { step }),
+        Step::Switched => Ok(vec![Event::RollbackBegun].into()),
+        _ => {
+            let mut events = super::hand_over::abort_all(ring);
+            events.push(Event::TransitionAborted { change: None });
+            Ok(events.into())
         }
     }
 }

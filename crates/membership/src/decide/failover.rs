@@ -38,17 +38,20 @@ pub(crate) fn successors(ring: &RingState, slot: Slot) -> impl Iterator<Item = H
     sets.old.iter().skip(1).copied().filter(stays)
 }
 
-/// A failover is no movement: it goes on while the ring is paused.
+/// A failover is no movement: it goes on while the ring is paused. With `by_slot` the owner may be
+/// up, and may then be one of the replicas that fence: the seals make a failover safe, not its absence.
 pub(super) fn intend(
     ring: &RingState,
     owner: &NodeId,
     successor: &NodeId,
     slots: &[Slot],
+    by_slot: bool,
 ) -> Result<Decision, Rejection> {
     let (old, new) = (handle(ring, owner)?, handle(ring, successor)?);
     in_order(ring, slots, MAX_FAILOVER)?;
     let fault = |slot: Slot, reason| Err(Rejection::BadWave { slot, reason });
-    if ring.members[owner].availability != Availability::Down {
+    let is_down = ring.members[owner].availability == Availability::Down;
+    if !is_down && (!by_slot || ring.config.is_cache()) {
         return fault(slots[0], WaveFault::OwnerUp);
     }
     if ring.members[successor].availability == Availability::Down {
@@ -67,8 +70,9 @@ pub(super) fn intend(
             return fault(*slot, WaveFault::NotInTarget);
         }
         let needed = needed(ring, w, *slot);
-        if list.len() - 1 < needed {
-            return fault(*slot, quorum(list.len() - 1, needed));
+        let able = list.len() - usize::from(is_down);
+        if able < needed {
+            return fault(*slot, quorum(able, needed));
         }
     }
     let wave = Wave {

@@ -6,7 +6,8 @@ use annulus_ring::{Availability, Handle, Incarnation, List, NodeId, Position, Sl
 
 use super::{Decision, failover};
 use crate::{
-    Event, HandOver, MAX_SEALED, MAX_WAVE, MAX_WAVES, Rejection, RingState, Wave, WaveFault, WaveId,
+    Event, HandOver, MAX_SEALED, MAX_WAVE, MAX_WAVES, Rejection, RingState, State, Wave, WaveFault,
+    WaveId,
 };
 
 /// One step of a batch that runs alone.
@@ -19,11 +20,15 @@ pub(super) fn decide(ring: &RingState, hand_over: &HandOver) -> Result<Decision,
     {
         return Err(Rejection::WaveRuns { wave: wave.id });
     }
-    step(ring, hand_over, false)
+    step(ring, hand_over, false, false)
 }
 
 /// Steps of concurrent batches. Their slots are disjoint, so each is decided against the same state.
-pub(super) fn decide_all(ring: &RingState, steps: &[HandOver]) -> Result<Decision, Rejection> {
+pub(super) fn decide_all(
+    state: &State,
+    ring: &RingState,
+    steps: &[HandOver],
+) -> Result<Decision, Rejection> {
     let mut busy: BTreeSet<Slot> = ring
         .waves
         .values()
@@ -33,7 +38,7 @@ pub(super) fn decide_all(ring: &RingState, steps: &[HandOver]) -> Result<Decisio
     let (mut running, mut sealed) = (ring.waves.len(), ring.waves.sealed_slots());
     let (mut last, mut ended, mut events) = (ring.last_wave, BTreeSet::new(), Vec::new());
     for hand_over in steps {
-        events.extend(step(ring, hand_over, true)?.events);
+        events.extend(step(ring, hand_over, true, state.rules().fails_over_by_slot)?.events);
     }
     for event in &mut events {
         let seals = matches!(event, Event::WaveBegun { .. }) && !ring.config.is_cache();
@@ -69,7 +74,12 @@ pub(super) fn abort_all(ring: &RingState) -> Vec<Event> {
         .collect()
 }
 
-fn step(ring: &RingState, hand_over: &HandOver, concurrent: bool) -> Result<Decision, Rejection> {
+fn step(
+    ring: &RingState,
+    hand_over: &HandOver,
+    concurrent: bool,
+    by_slot: bool,
+) -> Result<Decision, Rejection> {
     match hand_over {
         HandOver::Begin {
             owner,
@@ -98,7 +108,7 @@ fn step(ring: &RingState, hand_over: &HandOver, concurrent: bool) -> Result<Deci
             owner,
             successor,
             slots,
-        } => failover::intend(ring, owner, successor, slots),
+        } => failover::intend(ring, owner, successor, slots, by_slot),
         HandOver::Succeed { wave, fenced, read } => {
             failover::succeed(ring, running(ring, *wave)?, fenced, read)
         }

@@ -265,6 +265,7 @@ fn decide_ring(
         } => repartition::begin(name, ring, *hash, *seed, capable),
         RingCommand::BeginCutover { session } => repartition::stop(ring, *session),
         RingCommand::AbortRepartition => repartition::abort(ring),
+        RingCommand::Requeue { transition } => abort::requeue(ring, *transition),
         RingCommand::Unseal { entered } => advance::unseal(ring, *entered),
         RingCommand::Start {
             changes,
@@ -282,7 +283,7 @@ fn decide_ring(
             evidence,
         } => advance::decide(state, ring, *transition, *from_step, evidence),
         RingCommand::HandOver(hand_over) => hand_over::decide(ring, hand_over),
-        RingCommand::HandOvers(steps) => hand_over::decide_all(ring, steps),
+        RingCommand::HandOvers(steps) => hand_over::decide_all(state, ring, steps),
         RingCommand::SetLiveness {
             suspect_ms,
             down_ms,
@@ -352,6 +353,7 @@ fn names_slots(command: &RingCommand) -> bool {
         | RingCommand::Repartition { .. }
         | RingCommand::BeginCutover { .. }
         | RingCommand::Unseal { .. }
+        | RingCommand::Requeue { .. }
         | RingCommand::Start { .. }
         | RingCommand::Realign { .. }
         | RingCommand::Advance { .. }

@@ -297,6 +297,12 @@ pub enum RingCommand {
         /// The epoch that entered the joint step.
         entered: Epoch,
     },
+    /// Undoes the running transition and returns its changes to the queue, because it keeps slots from
+    /// taking writes. After the switch, it starts a rollback.
+    Requeue {
+        /// The transition.
+        transition: TransitionId,
+    },
     /// Folds queued changes into one transition.
     Start {
         /// The changes folded, in order of acceptance: those that wait and may go on, or some of them.

@@ -228,6 +228,8 @@ pub enum Event {
     RepartitionAborted,
     /// The transition is back at the verified step.
     Unsealed,
+    /// A rollback began that withdraws no change.
+    RollbackBegun,
     /// A plan is kept.
     PlanStored {
         /// Its number.
@@ -335,6 +337,7 @@ impl Event {
             | Self::RepartitionBegun(_)
             | Self::RepartitionAborted
             | Self::Unsealed
+            | Self::RollbackBegun
             | Self::MemberRemoved { .. } => true,
             Self::EndpointChanged { node, .. } | Self::ServiceChanged { node, .. } => member(node),
             Self::Initialised { .. }

@@ -6,6 +6,11 @@ use annulus_ring::{Handle, NodeId, Slot};
 
 use crate::{RingState, Wave, WaveId, due::WAVE_PAUSE_MS};
 
+/// The failover budget doubles at most this often.
+const MAX_DOUBLINGS: u32 = 10;
+/// It returns to its default once the owner has had no batch for this long, in ms.
+const BUDGET_RESET_MS: u64 = 10_000;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batches {
     /// The last ID and the number of batches. Every start or end changes this pair.
@@ -16,6 +21,8 @@ pub(crate) struct Batches {
     ready_ms: BTreeMap<WaveId, u64>,
     /// By owner, then successor: no new batch for the pair before this time.
     deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
+    /// By owner: how often its failover timed out while fetching tails, and when it last had a batch.
+    slow_tails: BTreeMap<NodeId, (u32, u64)>,
 }
 
 /// Owner and successor, and in a failover every replica, since each must fence the owner.
@@ -59,6 +66,12 @@ impl Batches {
                 self.started_ms.entry(*id).or_insert(now_ms);
             }
         }
+        self.slow_tails.retain(|owner, (_, last_ms)| {
+            if ring.waves.values().any(|wave| wave.owner == *owner) {
+                *last_ms = now_ms;
+            }
+            now_ms.saturating_sub(*last_ms) < BUDGET_RESET_MS
+        });
         self.deferred.retain(|_, successors| {
             successors.retain(|_, until_ms| now_ms < *until_ms);
             !successors.is_empty()
@@ -89,6 +102,17 @@ impl Batches {
     pub(crate) fn defer(&mut self, wave: &Wave, now_ms: u64) {
         let successors = self.deferred.entry(wave.owner.clone()).or_default();
         successors.insert(wave.successor.clone(), now_ms + WAVE_PAUSE_MS);
+    }
+
+    /// Doubles the time for the owner's next failovers. With a fixed budget, tails that are large or
+    /// on a slow disk would never be stored.
+    pub(crate) fn extend_budget(&mut self, owner: &NodeId, now_ms: u64) {
+        let entry = self.slow_tails.entry(owner.clone()).or_default();
+        *entry = ((entry.0 + 1).min(MAX_DOUBLINGS), now_ms);
+    }
+
+    pub(crate) fn doublings(&self, wave: &Wave) -> u32 {
+        self.slow_tails.get(&wave.owner).map_or(0, |slow| slow.0)
     }
 
     pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {

@@ -7,5 +7,6 @@ pub mod greet;
 mod probes;
 mod problems;
 pub mod reports;
+pub(crate) mod serving;
 mod stops;
 pub mod wanted;

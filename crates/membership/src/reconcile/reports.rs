@@ -16,7 +16,7 @@ pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
     ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
-    repartition::Progress, restart,
+    repartition::Progress, restart, serving::Fleet,
 };
 
 /// A little more than the heartbeat interval, in ms.
@@ -60,6 +60,12 @@ pub struct Reports {
     chores: Chores,
     probes: Probes,
     pub(super) problems: super::problems::Problems,
+    /// Whether the feature level lets single slots of a running owner fail over.
+    pub(crate) by_slot: bool,
+    /// Members that rebalancing gives no slots before this time.
+    damped: BTreeMap<NodeId, u64>,
+    /// When each member last reported a stalled disk.
+    last_stall_ms: BTreeMap<NodeId, u64>,
     pub(crate) preferred_owners: crate::strategy::PreferredOwners,
 }
 
@@ -152,6 +158,14 @@ pub struct NodeReport {
     pub hits: Option<(SessionId, u16)>,
     /// Its store can change the hash.
     pub can_repartition: bool,
+    /// Slots whose replica is old or missing, and has not matched an owner's digest since.
+    pub untrusted: BTreeSet<Slot>,
+    /// Peers whose last call failed, and since when they have been failing while connected.
+    pub failing: BTreeMap<NodeId, u64>,
+    /// Those of `failing` that have been failing for the down time.
+    pub cut_off: BTreeSet<NodeId>,
+    /// When its oldest unfinished disk write began, if it reports a stall.
+    pub stalled_since_ms: Option<u64>,
     /// Its part in the running repartition.
     pub repartition: Option<Progress>,
 }
@@ -232,6 +246,12 @@ pub struct Report {
     pub hits: Option<(SessionId, u16)>,
     /// See [`NodeReport::can_repartition`].
     pub can_repartition: bool,
+    /// See [`NodeReport::untrusted`].
+    pub untrusted: BTreeSet<Slot>,
+    /// See [`NodeReport::failing`].
+    pub failing: BTreeSet<NodeId>,
+    /// The age of its oldest unfinished disk write, if that is long.
+    pub stalled_ms: Option<u64>,
     /// See [`NodeReport::repartition`].
     pub repartition: Option<Progress>,
 }
@@ -262,6 +282,12 @@ pub struct SlotReport {
 }
 
 impl NodeReport {
+    /// Whether its replica of `slot` may fence, or take over. Released agents only count the slots
+    /// that they lack.
+    pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
+        self.unheld as usize <= self.untrusted.len() && !self.untrusted.contains(&slot)
+    }
+
     /// Those of which it said something. O(sessions x log slots).
     fn sessions(&self) -> impl Iterator<Item = SessionId> {
         let from = |at| self.slots.range((at, Unbounded)).next();
@@ -409,6 +435,17 @@ impl Reports {
         known.behind = report.behind;
         known.unreached = report.unreached;
         known.hits = report.hits;
+        known.untrusted = report.untrusted;
+        known
+            .failing
+            .retain(|peer, _| report.failing.contains(peer));
+        for peer in report.failing {
+            known.failing.entry(peer).or_insert(now_ms);
+        }
+        known.stalled_since_ms = report.stalled_ms.map(|age| now_ms.saturating_sub(age));
+        if report.stalled_ms.is_some() {
+            self.last_stall_ms.insert(node.clone(), now_ms);
+        }
         known.can_repartition = report.can_repartition;
         known.repartition = report.repartition;
     }
@@ -464,14 +501,64 @@ impl Reports {
             self.excused.insert(node.clone(), now_ms);
         }
         self.schedule_probes(ring, now_ms);
+        self.by_slot = state.rules().fails_over_by_slot;
+        self.see_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;
         for (node, member) in &ring.members {
-            self.watch(member, ring.epoch, now_ms);
+            self.watch(member, ring, now_ms);
             let adopted = current(ring, self, node).map_or(Epoch(0), |report| report.adopted);
             everyone_adopted = everyone_adopted.min(adopted);
         }
         self.everyone_adopted = everyone_adopted;
+        for node in Fleet::of(ring, self, now_ms).needed_early() {
+            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
+            if let Some(watched) = self.watched.get_mut(&node) {
+                (watched.down, watched.back_since_ms) = (false, None);
+                watched.returned_ms = now_ms;
+            }
+            self.damped.insert(node, now_ms + left_ms);
+        }
         self.see_chores(state, ring);
+    }
+
+    /// Ages the reported stalls and failing calls.
+    fn see_faults(&mut self, ring: &RingState, now_ms: u64) {
+        let down_ms = self.liveness.down_ms;
+        self.last_stall_ms
+            .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < 2 * down_ms);
+        self.damped.retain(|_, until_ms| now_ms < *until_ms);
+        // A fault that only writes reveal would recur as soon as the owner had its slots back.
+        for wave in ring.waves.values().filter(|wave| wave.intent.is_some()) {
+            let owner = ring.members.get(&wave.owner);
+            let cut_off = (self.nodes.get(&wave.owner)).is_some_and(|one| !one.cut_off.is_empty());
+            if cut_off && owner.is_some_and(|one| one.availability == Availability::Up) {
+                (self.damped).insert(wave.owner.clone(), now_ms + HOLD_DOWN_MS);
+            }
+        }
+        let nodes = self.nodes.iter().filter(|(_, report)| !report.linked);
+        let away: BTreeSet<NodeId> = nodes.map(|(node, _)| node.clone()).collect();
+        for report in self.nodes.values_mut() {
+            report.cut_off.clear();
+            for (peer, since_ms) in &mut report.failing {
+                // Calls to a stopped peer say nothing about the caller.
+                if away.contains(peer) {
+                    *since_ms = now_ms;
+                } else if now_ms.saturating_sub(*since_ms) >= down_ms {
+                    report.cut_off.insert(peer.clone());
+                }
+            }
+        }
+    }
+
+    pub(crate) fn is_damped(&self, node: &NodeId) -> bool {
+        self.damped.contains_key(node)
+    }
+
+    /// How long a connected node's oldest unfinished disk write has lasted, if it reports a stall.
+    #[must_use]
+    pub fn stalled_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
+        let report = self.node(node).filter(|report| report.linked)?;
+        Some(now_ms.saturating_sub(report.stalled_since_ms?))
     }
 
     fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
@@ -534,7 +621,8 @@ impl Reports {
         self.everyone_adopted
     }
 
-    fn watch(&mut self, member: &Member, epoch: Epoch, now_ms: u64) {
+    fn watch(&mut self, member: &Member, ring: &RingState, now_ms: u64) {
+        let epoch = ring.epoch;
         let heard = self.nodes.contains_key(&member.node_id);
         // However short the down time, agents need time to find a new leader.
         let down_ms = self.liveness.down_ms.max(if heard { 0 } else { DOWN_MS });
@@ -548,6 +636,13 @@ impl Reports {
                 Availability::Up => store_down_ms,
                 Availability::Down => down_ms,
             });
+        }
+        if let Some(stalled_ms) = self.stalled_ms(&member.node_id, now_ms) {
+            // When half of the disks are slow, failovers would only add to their load.
+            let is_outlier = 2 * self.last_stall_ms.len() < ring.members.len();
+            if is_outlier && stalled_ms >= down_ms {
+                unheard = unheard.max(down_ms);
+            }
         }
         // Maintenance excuses who is silent; it does not bring back who was down before.
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);

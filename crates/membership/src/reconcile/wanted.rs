@@ -266,10 +266,9 @@ pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u
         ));
     }
     sentences.extend(beginning(ring));
-    for (owner, orphans) in failover::orphans(ring, reports, now_ms) {
-        let stuck = orphans.stuck.len();
-        if stuck > 0 {
-            let owner = &owner.node_id;
+    for outage in crate::outages(ring, reports, now_ms) {
+        if outage.cause == crate::OutageCause::OwnerDown && !outage.recoverable {
+            let (owner, stuck) = (&outage.node, outage.slots.len());
             sentences.push(format!(
                 "{stuck} slot(s) reject writes: their owner {owner} is down, and too few replicas \
                  are up for failover; restart {owner} or another replica"

@@ -28,6 +28,9 @@ pub(crate) struct Rules {
     pub(crate) moves_single_replicas: bool,
     /// Whether owners are told to collect tombstones.
     pub(crate) collects_tombstones: bool,
+    /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
+    /// and whether the leader proposes [`RingCommand::Requeue`].
+    pub(crate) fails_over_by_slot: bool,
 }
 
 /// Released in 0.1.0. Do not edit.
@@ -38,7 +41,9 @@ const LEVEL_1: Rules = Rules {
     concurrent_batches: false,
     moves_single_replicas: false,
     collects_tombstones: false,
+    fails_over_by_slot: false,
 };
+/// Released. Do not edit.
 const LEVEL_2: Rules = Rules {
     skips_stopped_cache_owners: true,
     concurrent_batches: true,
@@ -46,7 +51,11 @@ const LEVEL_2: Rules = Rules {
     collects_tombstones: true,
     ..LEVEL_1
 };
-const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2];
+const LEVEL_3: Rules = Rules {
+    fails_over_by_slot: true,
+    ..LEVEL_2
+};
+const RULES: [Rules; FeatureLevel::NEWEST.0 as usize] = [LEVEL_1, LEVEL_2, LEVEL_3];
 
 const _: () = assert!(
     RULES[RULES.len() - 1].placement_version == ASSIGNER_VERSION,
@@ -115,6 +124,7 @@ impl RingCommand {
             | Self::AbortRepartition
             | Self::Unseal { .. }
             | Self::Adopt(_) => FeatureLevel(2),
+            Self::Requeue { .. } => FeatureLevel(3),
             Self::StorePlan { changes, .. } => {
                 changes.iter().map(Change::level).max().unwrap_or_default()
             }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod audit;
+mod availability;
 mod batches;
 mod begin_empty;
 mod conversion;

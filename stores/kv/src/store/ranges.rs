@@ -199,6 +199,10 @@ impl RangeStore for Store {
         self.dir().and_then(super::free_bytes).unwrap_or(0)
     }
 
+    fn stalled_for(&self) -> Option<std::time::Duration> {
+        self.shared().committing_since().map(|at| at.elapsed())
+    }
+
     fn can_repartition(&self) -> bool {
         true
     }
@@ -211,9 +215,7 @@ impl RangeStore for Store {
         self.carry_out(move |batch| {
             batch.cut_over(session, term);
             Ok(())
-        })?;
-        self.shared().cutover_term.store(term.0, Ordering::Relaxed);
-        Ok(())
+        })
     }
 
     fn can_collect(&self) -> bool {

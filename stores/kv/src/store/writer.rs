@@ -212,7 +212,12 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        if let Err(fault) = desk.carry_out(jobs) {
+        // Other work, such as a split, takes long on a healthy disk too.
+        let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
+        *shared.committing_since() = timed.then(std::time::Instant::now);
+        let done = desk.carry_out(jobs);
+        *shared.committing_since() = None;
+        if let Err(fault) = done {
             while let Ok(job) = waiting.recv() {
                 job.refuse(&fault);
             }

@@ -276,21 +276,6 @@ impl Cluster {
         self.down[handle] = Some((dir, endpoint));
     }
 
-    /// A copy of a killed node's directory.
-    pub fn copy_directory(&self, handle: usize) -> tempfile::TempDir {
-        let (dir, _) = self.down[handle].as_ref().unwrap();
-        let copy = tempfile::tempdir().unwrap();
-        for file in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
-            std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-        }
-        copy
-    }
-
-    /// Gives a killed node another directory.
-    pub fn put_directory(&mut self, handle: usize, dir: tempfile::TempDir) {
-        self.down[handle].as_mut().unwrap().0 = dir;
-    }
-
     /// Starts a killed node on its directory and endpoint, without a view.
     pub async fn restart(&mut self, handle: usize) {
         self.restart_with(handle, Settings::default()).await;

@@ -1,28 +1,30 @@
 //! Failover, as the leader drives it: whose ranges need another owner, who refuses the old one
 //! already, and whether the successor holds their tails.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use annulus_ring::{Availability, Handle, Member, NodeId, SessionId, Slot, Step};
+use annulus_ring::{Availability, Handle, Member, NodeId, RangeSets, SessionId, Slot, Step};
 
 use super::current;
 use crate::{
-    HandOver, MAX_FAILOVER, MAX_WAVE, NodeEvidence, NodeReport, Reports, RingState, State, Wave,
-    Word,
+    HandOver, MAX_FAILOVER, MAX_WAVE, NodeEvidence, OutageCause, Reports, RingCommand, RingState,
+    State, Wave, Word,
     batches::parties,
     decide::{needed, successors},
+    joint_blocker,
+    serving::{Fleet, Replica},
 };
 
-/// Ranges of one silent owner, by who could take them over; and those that nobody can, for now.
+/// The slots that need a new owner and can get one.
 #[derive(Debug, Default)]
-pub(crate) struct Orphans {
-    /// By successor.
-    pub by_successor: BTreeMap<Handle, Vec<Slot>>,
-    /// Too few members of their lists are there.
-    pub stuck: Vec<Slot>,
+pub(crate) struct Takeovers {
+    /// By owner and successor.
+    pub by_pair: BTreeMap<(Handle, Handle), Vec<Slot>>,
+    /// Only an outgoing replica can take these over, so the transition must be undone first.
+    pub after_rollback: Vec<Slot>,
 }
 
-/// A batch for every pair of an owner that is down and a successor that can take over.
+/// The batches for every pair of a failed owner and a successor that can take over.
 pub(super) fn due(
     state: &State,
     ring: &RingState,
@@ -33,129 +35,152 @@ pub(super) fn due(
     let is_cache = ring.config.is_cache();
     // A handover that runs alone is refused during a pause, and for most moving slots.
     let restricted = is_cache && !state.rules().concurrent_batches;
+    let fleet = Fleet::of(ring, reports, now_ms);
+    let mut pairs = Vec::from_iter(takeovers(ring, reports, &fleet).by_pair);
+    pairs.sort_by_key(|((owner, successor), slots)| {
+        let owner = ring.by_handle(*owner).map(|member| &member.node_id);
+        (owner, Reverse((slots.len(), *successor)))
+    });
     let mut steps = Vec::new();
-    for (owner, orphans) in orphans(ring, reports, now_ms) {
-        let mut groups = Vec::from_iter(orphans.by_successor);
-        groups.sort_by_key(|(_, slots)| slots.len());
-        for (handle, mut slots) in groups.into_iter().rev() {
-            let Some(successor) = ring.by_handle(handle) else {
-                continue;
+    for ((owner, handle), mut slots) in pairs {
+        let (Some(owner), Some(successor)) = (ring.by_handle(owner), ring.by_handle(handle)) else {
+            continue;
+        };
+        if (reports.batches).is_deferred(&owner.node_id, &successor.node_id) {
+            continue;
+        }
+        if restricted {
+            slots.retain(|slot| {
+                let sets = ring.sets(*slot);
+                ring.paused.is_none()
+                    && sets
+                        .step
+                        .is_none_or(|step| step == Step::Prepared && sets.new[0] == handle)
+            });
+        }
+        // A node fences a batch as a whole or not at all, so slots in which it is not trusted get
+        // batches of their own.
+        let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
+        for slot in slots {
+            let is_untrusted = |handle: &Handle| {
+                let report = fleet.get(*handle).and_then(|one| one.report);
+                report.is_some_and(|report| report.untrusted.contains(&slot))
             };
-            if reports
-                .batches
-                .is_deferred(&owner.node_id, &successor.node_id)
-            {
-                continue;
-            }
-            if restricted {
-                slots.retain(|slot| {
-                    let sets = ring.sets(*slot);
-                    ring.paused.is_none()
-                        && sets
-                            .step
-                            .is_none_or(|step| step == Step::Prepared && sets.new[0] == handle)
-                });
-            }
-            for slots in slots.chunks(if is_cache { MAX_WAVE } else { MAX_FAILOVER }) {
-                let (owner, successor, slots) = (
-                    owner.node_id.clone(),
-                    successor.node_id.clone(),
-                    slots.to_vec(),
-                );
-                steps.push(match is_cache {
-                    true => HandOver::Begin {
-                        owner,
-                        successor,
-                        slots,
-                    },
-                    false => HandOver::Intend {
-                        owner,
-                        successor,
-                        slots,
-                    },
-                });
-            }
+            let untrusted = ring.slots.list(slot).iter().copied().filter(is_untrusted);
+            groups.entry(untrusted.collect()).or_default().push(slot);
+        }
+        let most = if is_cache { MAX_WAVE } else { MAX_FAILOVER };
+        for slots in groups.values().flat_map(|slots| slots.chunks(most)) {
+            let (owner, successor, slots) = (
+                owner.node_id.clone(),
+                successor.node_id.clone(),
+                slots.to_vec(),
+            );
+            steps.push(match is_cache {
+                true => HandOver::Begin {
+                    owner,
+                    successor,
+                    slots,
+                },
+                false => HandOver::Intend {
+                    owner,
+                    successor,
+                    slots,
+                },
+            });
         }
     }
     steps
 }
 
-/// Members that are committed as down, not heard again, and still own something: what. By node id.
-/// O(slots x rf) if anybody is silent.
-pub(crate) fn orphans<'a>(
-    ring: &'a RingState,
-    reports: &Reports,
-    now_ms: u64,
-) -> Vec<(&'a Member, Orphans)> {
-    let is_silent = |member: &&Member| {
-        member.availability == Availability::Down && reports.word(member, now_ms) == Word::Down
-    };
-    let silent = ring.members.values().filter(is_silent);
-    let mut silent: BTreeMap<Handle, (&Member, Orphans)> = silent
-        .map(|member| (member.handle, (member, Orphans::default())))
-        .collect();
-    if silent.is_empty() {
-        return Vec::new();
+/// Undoes a transition that keeps slots from taking writes, if the old replica sets would take them.
+pub(super) fn requeue(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
+    let transition = ring.transition.as_ref().filter(|_| reports.by_slot)?;
+    if transition.step == Step::FlippingBack || ring.seals_at_switch() {
+        return None;
     }
-    // Who has come back a moment ago owns nothing yet, but refuses the old owner and tells its tail as well
-    // as anybody: these ranges take no writes while they wait.
-    let is_there = |member: &&Member| {
-        let back = reports.word(member, now_ms) == Word::Recovering;
-        member.availability == Availability::Up || back
-    };
-    let there: BTreeMap<Handle, &NodeReport> = ring
-        .members
-        .values()
-        .filter(is_there)
-        .filter_map(|member| Some((member.handle, current(ring, reports, &member.node_id)?)))
-        .filter(|(_, report)| report.linked && report.unheld == 0)
-        .collect();
+    let fleet = Fleet::of(ring, reports, now_ms);
+    let stopped = transition.step == Step::Joint && joint_blocker(ring, reports, now_ms).is_some();
+    (stopped || !takeovers(ring, reports, &fleet).after_rollback.is_empty()).then_some(
+        RingCommand::Requeue {
+            transition: transition.id,
+        },
+    )
+}
+
+/// Chooses a successor for each slot whose owner cannot serve it, and that is in no batch.
+/// O(slots x rf) while any member has a fault.
+pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) -> Takeovers {
+    let mut found = Takeovers::default();
+    if fleet.is_healthy() {
+        return found;
+    }
     let w = ring.replication().w;
-    // One walk through the ranges for all of them: a zone may fall silent at once.
+    let is_cache = ring.config.is_cache();
+    let is_down = |one: &Replica<'_>| {
+        one.member.availability == Availability::Down && one.liveness == Word::Down
+    };
     for slot in ring.slots.slots() {
-        let list = ring.slots.list(slot);
-        let Some((owner, orphans)) = list.first().and_then(|owner| silent.get_mut(owner)) else {
+        let (sets, list) = (ring.sets(slot), ring.slots.list(slot));
+        let Some(owner) = list.first().and_then(|owner| fleet.get(*owner)) else {
             continue;
         };
-        if reports.batches.contains(slot) {
+        let cause = fleet.fault(slot).filter(|_| reports.by_slot && !is_cache);
+        let cut_off = match cause.map(|(_, cause)| cause) {
+            _ if is_down(owner) => false,
+            Some(OutageCause::OwnerDataOld) => false,
+            Some(OutageCause::OwnerCutOff) => true,
+            _ => continue,
+        };
+        // The state machine does not count on the seal of an owner that is marked down.
+        let counted = usize::from(owner.member.availability == Availability::Down);
+        let fences = |handle: &Handle| fleet.get(*handle).is_some_and(|one| one.can_fence(slot));
+        let fencing = list[counted..].iter().filter(|handle| fences(handle));
+        if reports.batches.contains(slot) || fencing.count() < needed(ring, w, slot) {
             continue;
         }
-        let present = list.iter().filter(|handle| there.contains_key(handle));
-        let enough = present.count() >= needed(ring, w, slot);
-        // Who lags, or is about to be stopped, takes over only where nobody else can; then who has been
-        // given least.
-        let leaves = |handle: &Handle| {
-            let member = ring.by_handle(*handle);
-            member.is_some_and(|member| ring.maintenance.contains_key(&member.node_id))
+        let is_deferred = |one: &Replica<'_>| {
+            (reports.batches).is_deferred(&owner.member.node_id, &one.member.node_id)
         };
-        let is_up = |handle: &Handle| {
-            let member = ring.by_handle(*handle);
-            member.is_some_and(|member| member.availability == Availability::Up)
-        };
+        let able =
+            |one: &&Replica<'_>| one.can_fence(slot) && one.member.availability == Availability::Up;
+        let from = owner.member.handle;
         let choice = successors(ring, slot)
-            .filter(|handle| there.contains_key(handle) && is_up(handle))
-            .min_by_key(|handle| {
-                let given = orphans.by_successor.get(handle).map_or(0, Vec::len);
-                let failed = ring
-                    .by_handle(*handle)
-                    .is_some_and(|one| reports.batches.is_deferred(&owner.node_id, &one.node_id));
-                (failed, there[handle].behind > 0, leaves(handle), given)
+            .filter_map(|handle| fleet.get(handle))
+            .filter(able)
+            .min_by_key(|one| {
+                let to = one.member.handle;
+                (
+                    !fleet.reaches_quorum(sets, to),
+                    is_deferred(one),
+                    one.report.is_some_and(|report| report.behind > 0),
+                    ring.maintenance.contains_key(&one.member.node_id),
+                    found.by_pair.get(&(from, to)).map_or(0, Vec::len),
+                )
+            })
+            // An owner that runs is replaced only by one that would do better.
+            .filter(|one| {
+                !cut_off
+                    || (one.liveness == Word::Up && fleet.reaches_quorum(sets, one.member.handle))
             });
-        match choice {
-            Some(successor) if enough => {
-                orphans
-                    .by_successor
-                    .entry(successor)
-                    .or_default()
-                    .push(slot);
-            }
-            _ => orphans.stuck.push(slot),
+        if let Some(successor) = choice {
+            let pair = (from, successor.member.handle);
+            found.by_pair.entry(pair).or_default().push(slot);
+            continue;
+        }
+        let mut outgoing = sets.losers().filter_map(|handle| fleet.get(handle));
+        let helps = outgoing.any(|one| {
+            let to = one.member.handle;
+            to != from
+                && able(&one)
+                && !is_deferred(one)
+                && fleet.reaches_quorum(RangeSets::steady(list), to)
+        });
+        if helps && reports.by_slot {
+            found.after_rollback.push(slot);
         }
     }
-    let mut owners: Vec<_> = silent.into_values().collect();
-    owners.retain(|(_, of)| !of.by_successor.is_empty() || !of.stuck.is_empty());
-    owners.sort_by_key(|(owner, _)| &owner.node_id);
-    owners
+    found
 }
 
 /// Who refuses the silent owner of a failover already, as far as this leader has heard: linked, in
@@ -167,7 +192,8 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
     let refuses = |member: &Member| {
         let report = current(ring, reports, &member.node_id)?;
         let fenced = report.linked && report.fenced.contains(&wave.id) && report.adopted >= intent;
-        fenced.then(|| NodeEvidence {
+        let trusted = || !(wave.slots.iter()).any(|slot| report.untrusted.contains(slot));
+        (fenced && trusted()).then(|| NodeEvidence {
             node: member.node_id.clone(),
             incarnation: member.incarnation,
             session: SessionId(0),
@@ -184,10 +210,12 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
 }
 
 /// Whose tails the successor should store: all that refuse, once they are enough for every range.
-/// A node that reaches the leader, but that no peer can reach, cannot serve its tail.
+/// A node that reaches the leader, but that the successor cannot reach, cannot serve its tail.
 pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<Vec<NodeId>> {
     let mut fenced = fenced(ring, reports, wave);
-    fenced.retain(|one| reports.down_ms(&one.node, 0).is_none());
+    let failing = &current(ring, reports, &wave.successor)?.failing;
+    fenced
+        .retain(|one| reports.down_ms(&one.node, 0).is_none() && !failing.contains_key(&one.node));
     let handle = |node: &NodeId| ring.members.get(node).map(|member| member.handle);
     let handles: Vec<Handle> = fenced.iter().filter_map(|one| handle(&one.node)).collect();
     let w = ring.replication().w;

@@ -52,15 +52,24 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
             .get(node)
             .is_none_or(|one| one.availability == Availability::Down)
     };
+    let mut timed_out = std::collections::BTreeSet::new();
     for batch in unfinished {
-        let budget_ms = batch.intent.map_or(SEAL_BUDGET_MS, |_| FAILOVER_BUDGET_MS);
+        let budget_ms = batch.intent.map_or(SEAL_BUDGET_MS, |_| {
+            FAILOVER_BUDGET_MS << reports.batches.doublings(batch)
+        });
         // These slots must not wait out the budget before they fail over.
         if is_down(&batch.successor) || (batch.intent.is_none() && is_down(&batch.owner)) {
             steps.push(HandOver::Abort { wave: batch.id });
         } else if reports.batches.age_ms(batch.id, now_ms) > budget_ms {
             reports.batches.defer(batch, now_ms);
+            if failover::tails(ring, reports, batch).is_some() {
+                timed_out.insert(&batch.owner);
+            }
             steps.push(HandOver::Abort { wave: batch.id });
         }
+    }
+    for owner in timed_out {
+        reports.batches.extend_budget(owner, now_ms);
     }
     steps
 }

@@ -24,7 +24,7 @@ use crate::{
     Command, Founder, HandOver, MAX_TICK_MS, MAX_WAVES, NodeReport, Rejection, Reports,
     RingCommand, RingState, State, TransitionState, burial, cache, chain, conversion,
     decide::{collected, leaving_owners, soak_left_ms},
-    fold, repartition, single, strategy, window,
+    fold, joint_blocker, repartition, single, strategy, window,
 };
 
 /// How long a failover may wait for refusals and tails before another successor is tried, in ms.
@@ -125,6 +125,7 @@ fn under_way(
     if let Some(command) = window::due(ring, reports, now_ms)
         .or_else(|| start_batches(state, ring, failover::due(state, ring, reports, now_ms)))
         .or_else(|| replan(ring, reports, now_ms))
+        .or_else(|| failover::requeue(ring, reports, now_ms))
         .or_else(|| single::unseal(ring, reports, now_ms))
     {
         return ControlFlow::Break(Some(command));
@@ -361,7 +362,7 @@ fn transition_due(
         return start_batches(
             state,
             ring,
-            wave::round(ring, reports, wave::leaving(ring, transition)),
+            wave::round(ring, reports, wave::leaving(ring, transition), now_ms),
         );
     }
     if !ring.waves.is_empty() {
@@ -373,6 +374,7 @@ fn transition_due(
     if unverified_joiners(transition, reports).next().is_some()
         || reports.blocking_problems(ring, transition).next().is_some()
         || single::delay(ring, transition, reports, now_ms).is_some()
+        || (transition.step == Step::Verified && joint_blocker(ring, reports, now_ms).is_some())
     {
         return None;
     }

@@ -26,7 +26,7 @@ pub(super) fn tidy(
     }
     match fill_up(ring) {
         Some(start) => ring.waves.is_empty().then_some(start),
-        None => start_batches(state, ring, evening(ring, reports)),
+        None => start_batches(state, ring, evening(ring, reports, now_ms)),
     }
 }
 
@@ -126,14 +126,17 @@ pub(super) fn maintenance_wave(
     let hand_overs = even_owners(ring, &mut reports.preferred_owners)
         .into_iter()
         .filter(|(slot, _)| leaves(*slot));
-    wave::round(ring, reports, hand_overs)
+    wave::round(ring, reports, hand_overs, now_ms)
 }
 
 /// Evens the owners out when nothing else runs: hand-overs inside unchanged lists.
-fn evening(ring: &RingState, reports: &mut Reports) -> Vec<HandOver> {
-    let wanted = even_owners(ring, &mut reports.preferred_owners);
+fn evening(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+    let mut wanted = even_owners(ring, &mut reports.preferred_owners);
     if wanted.is_empty() && ring.waves.is_empty() {
         reports.note_tidy(ring);
     }
-    wave::round(ring, reports, wanted)
+    wanted.retain(|(_, successor)| {
+        (ring.by_handle(*successor)).is_some_and(|one| !reports.is_damped(&one.node_id))
+    });
+    wave::round(ring, reports, wanted, now_ms)
 }

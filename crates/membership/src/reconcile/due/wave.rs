@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_ring::{Availability, Handle, Member, Slot};
 
 use super::current;
-use crate::{HandOver, MAX_SEALED, MAX_WAVE, Reports, RingState, TransitionState, Wave};
+use crate::{
+    HandOver, MAX_SEALED, MAX_WAVE, Reports, RingState, TransitionState, Wave, serving::Fleet,
+};
 
 /// Slots sealed by one round. The rest of [`MAX_SEALED`] is room for slow batches of earlier rounds.
 const ROUND_SLOTS: usize = MAX_SEALED / 2;
@@ -54,11 +56,21 @@ pub(super) fn round(
     ring: &RingState,
     reports: &Reports,
     wanted: impl IntoIterator<Item = (Slot, Handle)>,
+    now_ms: u64,
 ) -> Vec<HandOver> {
+    let fleet = Fleet::of(ring, reports, now_ms);
+    let is_trusted = |handle, slot| {
+        let report = fleet.get(handle).and_then(|one| one.report);
+        report.is_none_or(|report| report.is_trusted(slot))
+    };
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
     for (slot, successor) in wanted {
         if let Some(owner) = ring.slots.list(slot).first()
             && !reports.batches.contains(slot)
+            && is_trusted(*owner, slot)
+            && is_trusted(successor, slot)
+            && (fleet.reaches_quorum(ring.sets(slot), successor)
+                || !fleet.is_writable(ring.sets(slot)))
         {
             by_pair.entry((*owner, successor)).or_default().push(slot);
         }

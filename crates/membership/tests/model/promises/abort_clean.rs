@@ -40,6 +40,8 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
     }
     let withdrawn = |id| after.changes.get(id).map(|record| &record.phase);
     let replanned = matches!(command, Some(RingCommand::Replan { .. }));
+    let requeued = matches!(command, Some(RingCommand::Requeue { .. }))
+        || (was.step == annulus_ring::Step::FlippingBack && was.withdrawn.is_none());
     let mut aborted = 0;
     for id in &was.changes {
         match withdrawn(id) {
@@ -58,7 +60,7 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
     if let Some(id) = named.filter(|id| !was.changes.contains(id)) {
         aborted += usize::from(withdrawn(id) == Some(&ChangePhase::Aborted));
     }
-    ensure(aborted == usize::from(!replanned), || {
+    ensure(aborted == usize::from(!replanned && !requeued), || {
         format!("{aborted} changes were withdrawn by one abort")
     })
 }

@@ -90,7 +90,10 @@ fn steps(before: &RingState, after: &RingState, command: &RingCommand) -> Result
     let legal = match (was, is) {
         (None, Some(is)) => is == Step::Prepared,
         (Some(Step::Switched), Some(Step::FlippingBack)) => {
-            matches!(command, RingCommand::Abort { .. })
+            matches!(
+                command,
+                RingCommand::Abort { .. } | RingCommand::Requeue { .. }
+            )
         }
         (Some(Step::Joint), Some(Step::Verified)) => {
             matches!(command, RingCommand::Unseal { .. }) && before.config.replication.rf == 1

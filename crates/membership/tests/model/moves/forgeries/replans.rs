@@ -13,6 +13,11 @@ pub const FORGERIES: &[Forgery] = &[
             member.availability == Availability::Down && one.joining.contains(&member.node_id)
         })
     }),
+    // Legal in every step, and without the reason that a leader would have.
+    ("requeue", |world, _| {
+        let transition = transition(world)?.1.id;
+        Some(world.on_ring(RingCommand::Requeue { transition }))
+    }),
     ("replan-after-the-switch", |world, pick| {
         let switched = |one: &TransitionState| one.step >= Step::Switched;
         without(world, pick, |_, one, _| switched(one))

@@ -1,0 +1,48 @@
+//! Faults that keep a running node from serving: a stalled disk, and peers that it cannot call.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use annulus_ring::NodeId;
+use tokio::time::Instant;
+
+use super::Shared;
+
+/// A disk write that lasts this long is reported.
+const STALL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Faults(Mutex<State>);
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// When the running write of the marks began.
+    pub writing_since: Option<Instant>,
+    /// Peers whose last `Witness` call failed.
+    pub unanswered: BTreeSet<NodeId>,
+    /// Peers to which the store's last replication failed.
+    pub unreplicated: BTreeSet<NodeId>,
+}
+
+impl Faults {
+    pub(crate) fn get(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn failing(&self) -> BTreeSet<NodeId> {
+        let state = self.get();
+        &state.unanswered | &state.unreplicated
+    }
+}
+
+impl Shared {
+    /// The age of the oldest unfinished disk write of the agent or the store, if it is a stall.
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
+        let own = self.faults.get().writing_since.map(|at| at.elapsed());
+        let oldest = own.max(self.store.inner().stalled_for());
+        oldest.filter(|age| *age >= STALL)
+    }
+}

@@ -1,0 +1,110 @@
+//! One `Witness` call, and what its response shows.
+
+use std::sync::Arc;
+
+use annulus_client::explain;
+use annulus_proto::v1;
+use annulus_ring::{NodeId, Position, Slot};
+
+use super::verdict::Evidence;
+use crate::{
+    context::Shared,
+    guard::{NodeView, trust::shared_slots},
+    store::{Copy, RangeStore, StoreError},
+};
+
+/// Tells `peer` a mark. Without one, it asks for newer records of the slots that this node owns.
+pub(super) async fn call(
+    shared: &Arc<Shared>,
+    peer: &NodeId,
+    mark: Option<u64>,
+) -> Result<Option<Evidence>, String> {
+    let view = shared.guard.view();
+    let endpoint = view.endpoint(peer).ok_or("it is no longer a member")?;
+    let mut owned = Vec::new();
+    if mark.is_none() {
+        let (view, peer) = (view.clone(), peer.clone());
+        let positions = shared
+            .store
+            .call(move |store| positions(store, &view, &peer));
+        owned = positions.await.map_err(|error| error.to_string())?;
+    }
+    let request = v1::WitnessRequest {
+        stamp: Some(shared.stamp(&view, Slot(0))),
+        receiver: peer.to_string(),
+        mark: mark.unwrap_or(0),
+        owned,
+    };
+    let mut client = shared.peer(endpoint).map_err(|error| error.to_string())?;
+    let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
+        Ok(response) => response.into_inner(),
+        // A released agent runs, but has nothing to tell.
+        Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(None),
+        Err(status) => return Err(explain::status(&status)),
+    };
+    if !shared.marks.get().accounts_for(mark) {
+        let reason = format!("{peer} has seen a later state of it");
+        return Ok(Some(Evidence { mark, reason }));
+    }
+    if newer.is_empty() {
+        return Ok(None);
+    }
+    let lacking = shared.store.call(move |store| lacking(store, newer));
+    let lacking = lacking.await.map_err(|error| error.to_string())?;
+    // In a newer term, this node may rightly have dropped an unacknowledged record.
+    let now = shared.guard.view();
+    let unchanged = |(slot, _): &(Slot, Position)| now.reign(*slot) == view.reign(*slot);
+    Ok(lacking.into_iter().find(unchanged).map(|(slot, version)| {
+        let reason = format!("{peer} holds write {version} of slot {slot}, which it lacks");
+        Evidence { mark, reason }
+    }))
+}
+
+/// How far this node is in each slot that it owns and `peer` replicates.
+fn positions(
+    store: &dyn RangeStore,
+    view: &NodeView,
+    peer: &NodeId,
+) -> Result<Vec<v1::OwnedSlot>, StoreError> {
+    let member = (view.lookup.as_ref()).and_then(|lookup| lookup.snapshot().member(peer));
+    let replicates = |slot: Slot| {
+        member.is_some_and(|member| view.sets(slot).read_set().contains(&member.handle))
+    };
+    let mut owned = Vec::new();
+    for slot in shared_slots(view).filter(|slot| view.owns(*slot) && replicates(*slot)) {
+        let mut held = match store.watermark(slot, Copy::Live) {
+            Err(StoreError::Missing { .. }) => continue,
+            mark => mark?.held,
+        };
+        if held.is_some_and(|held| held.seq == 0) {
+            // The term began here on the view's word. The fork is what the directory really held.
+            let fork = store.fork(slot)?;
+            held = fork.filter(|fork| fork.reign >= view.converted).or(held);
+        }
+        owned.push(v1::OwnedSlot {
+            slot: slot.0,
+            term: view.reign(slot).0,
+            held: held.map(Into::into),
+        });
+    }
+    Ok(owned)
+}
+
+/// The records that this node neither holds nor has overwritten.
+fn lacking(
+    store: &dyn RangeStore,
+    newer: Vec<v1::NewerRecord>,
+) -> Result<Vec<(Slot, Position)>, StoreError> {
+    let mut lacking = Vec::new();
+    for record in newer {
+        let (slot, version) = (Slot(record.slot), record.version.map(Position::from));
+        let here = match store.find(slot, Copy::Live, &record.key) {
+            Err(StoreError::Missing { .. }) => continue,
+            here => here?.map(|here| here.version),
+        };
+        if here.max(store.collected(slot, Copy::Live)) < version {
+            lacking.extend(version.map(|version| (slot, version)));
+        }
+    }
+    Ok(lacking)
+}

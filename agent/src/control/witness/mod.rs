@@ -1,0 +1,239 @@
+//! The rule for old directories: a node must hold everything that a peer has seen it hold.
+//!
+//! Every second, the node advances its directory's [mark](crate::identity::marks) and tells it to the
+//! next peers in turn. After a start it first asks every peer for the mark that it holds, and for
+//! records that this node lacks as owner. The same write and the same calls reveal a stalled disk and
+//! peers that this node cannot reach.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use annulus_ring::{Availability, Member, NodeId, Slot};
+use futures::{StreamExt, future::join3, stream::FuturesUnordered};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tracing::{debug, warn};
+
+use crate::{
+    context::Shared,
+    guard::{NodeView, trust::shared_slots},
+    types::slot_set::SlotSet,
+};
+
+mod ask;
+mod verdict;
+
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// Between rounds of calls while a replica is unproven.
+const PROOF_INTERVAL: Duration = Duration::from_millis(200);
+/// Peers that are told each mark, besides those whose last call failed.
+const PEERS_PER_MARK: usize = 2;
+/// How long the proof waits for a peer that is up, and for one that is marked down.
+const PROOF_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(500));
+/// The time for a call that only tells a mark, and for one that also reads the peer's store.
+const CALL_TIMEOUT: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
+
+/// Runs until the agent stops. Cache rings take no part, because lost entries are only misses.
+pub(crate) async fn run(shared: Arc<Shared>) {
+    let (durable, marks) = watch::channel(0);
+    let exchange = async {
+        loop {
+            let view = membership(&shared).await;
+            let round = shared.guard.trust().round;
+            Round::new(&shared, round, &view).run(&marks).await;
+        }
+    };
+    let work = join3(
+        advance(&shared, durable),
+        exchange,
+        verdict::hear_store(&shared),
+    );
+    shared.stop.run_until_cancelled(work).await;
+}
+
+/// Waits until this node is a member of a durable ring.
+async fn membership(shared: &Shared) -> Arc<NodeView> {
+    let mut views = shared.guard.changes();
+    loop {
+        let view = views.borrow_and_update().clone();
+        if view.own.is_some() && !shared.guard.is_cache() {
+            return view;
+        }
+        // The guard holds the sender.
+        drop(views.changed().await);
+    }
+}
+
+async fn advance(shared: &Arc<Shared>, durable: watch::Sender<u64>) {
+    let mut failed = false;
+    loop {
+        let view = membership(shared).await;
+        (shared.marks.get().peers).retain(|node, _| view.endpoint(node).is_some());
+        verdict::accept_if_asked(shared, &view).await;
+        shared.faults.get().writing_since = Some(Instant::now());
+        let saved = shared.save_marks().await;
+        shared.faults.get().writing_since = None;
+        match &saved {
+            Ok(mark) => drop(durable.send_replace(*mark)),
+            Err(error) if !failed => warn!(%error, "cannot save the directory's mark, retrying"),
+            Err(_) => {}
+        }
+        failed = saved.is_err();
+        sleep(MARK_INTERVAL).await;
+    }
+}
+
+fn peers(view: &NodeView) -> impl Iterator<Item = &Member> + Clone {
+    let members = (view.lookup.iter()).flat_map(|lookup| lookup.snapshot().members.iter());
+    members.filter(|member| member.node_id != view.node)
+}
+
+/// The calls since a start, or since this process regained its place from another one.
+struct Round<'a> {
+    shared: &'a Arc<Shared>,
+    number: u64,
+    began: Instant,
+    /// The peers at its beginning that have not answered. They are told no mark, which could replace
+    /// the one that shows this directory's age.
+    unheard: BTreeSet<NodeId>,
+    calling: BTreeSet<NodeId>,
+    turn: usize,
+}
+
+impl<'a> Round<'a> {
+    fn new(shared: &'a Arc<Shared>, number: u64, view: &NodeView) -> Self {
+        Self {
+            shared,
+            number,
+            began: Instant::now(),
+            unheard: peers(view).map(|peer| peer.node_id.clone()).collect(),
+            calling: BTreeSet::new(),
+            // Nodes begin at different peers, so that each peer gets about the same number of calls.
+            turn: view.own.map_or(0, |own| usize::from(own.0)),
+        }
+    }
+
+    async fn run(mut self, marks: &watch::Receiver<u64>) {
+        let shared = self.shared;
+        let mut calls = FuturesUnordered::new();
+        let (mut next, mut call_all) = (Instant::now(), false);
+        while shared.guard.trust().round == self.number {
+            let view = shared.guard.view();
+            if Instant::now() >= next {
+                for peer in self.next_peers(&view, std::mem::take(&mut call_all)) {
+                    let mark = (!self.unheard.contains(&peer)).then(|| *marks.borrow());
+                    let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
+                    calls.push(async move {
+                        let answer = timeout(limit, ask::call(shared, &peer, mark)).await;
+                        (peer, answer.unwrap_or_else(|late| Err(late.to_string())))
+                    });
+                }
+                let proving = self.prove(&view);
+                next = Instant::now()
+                    + if proving {
+                        PROOF_INTERVAL
+                    } else {
+                        MARK_INTERVAL
+                    };
+            }
+            let (peer, answer) = tokio::select! {
+                biased;
+                Some(call) = calls.next() => call,
+                () = tokio::time::sleep_until(next) => continue,
+            };
+            self.calling.remove(&peer);
+            match answer {
+                Ok(evidence) => {
+                    shared.faults.get().unanswered.remove(&peer);
+                    // Until the verdict is durable, the peer must keep its evidence.
+                    let settled = match evidence {
+                        Some(evidence) => verdict::condemn(shared, evidence).await,
+                        None => true,
+                    };
+                    if settled {
+                        self.unheard.remove(&peer);
+                    }
+                }
+                Err(error) => {
+                    debug!(%peer, %error, "cannot exchange marks with a peer");
+                    // One failure may be the first of many.
+                    call_all |= shared.faults.get().unanswered.insert(peer);
+                }
+            }
+            self.prove(&shared.guard.view());
+        }
+    }
+
+    fn next_peers(&mut self, view: &NodeView, all: bool) -> Vec<NodeId> {
+        let count = peers(view).count();
+        let mut faults = self.shared.faults.get();
+        faults
+            .unanswered
+            .retain(|peer| view.endpoint(peer).is_some());
+        faults
+            .unreplicated
+            .retain(|peer| view.endpoint(peer).is_some());
+        self.turn = (self.turn + PEERS_PER_MARK) % count.max(1);
+        let is_due = |(at, peer): &(usize, &NodeId)| {
+            all || (at + count - self.turn) % count < PEERS_PER_MARK
+                || self.unheard.contains(*peer)
+                || faults.unanswered.contains(*peer)
+        };
+        let due = peers(view)
+            .map(|peer| &peer.node_id)
+            .enumerate()
+            .filter(is_due);
+        let mut due = Vec::from_iter(due.map(|(_, peer)| peer.clone()));
+        due.retain(|peer| self.calling.insert(peer.clone()));
+        due
+    }
+
+    /// Marks the replicas as proven for which enough peers have answered. Returns whether any is left.
+    fn prove(&self, view: &NodeView) -> bool {
+        let trust = self.shared.guard.trust();
+        if !trust.unasked && trust.unproven.slots.is_empty() {
+            return false;
+        }
+        let is_awaited = |peer: &Member| {
+            let wait = match peer.availability {
+                Availability::Up => PROOF_WAIT.0,
+                Availability::Down => PROOF_WAIT.1,
+            };
+            self.unheard.contains(&peer.node_id)
+                && !self.shared.faults.get().unanswered.contains(&peer.node_id)
+                && self.began.elapsed() < wait
+        };
+        if view.own.is_none() || peers(view).any(is_awaited) {
+            return true;
+        }
+        let unheard = peers(view).filter(|peer| self.unheard.contains(&peer.node_id));
+        let unheard = BTreeSet::from_iter(unheard.map(|peer| peer.handle));
+        let lacks_answers = |slot: &Slot| {
+            let replicas = view.sets(*slot).read_set();
+            let others = replicas.iter().filter(|one| Some(**one) != view.own);
+            let answers = others.filter(|one| !unheard.contains(one)).count();
+            // As many as a write or a fence needs anyway, so the proof costs no availability.
+            let w = view.confirmations(*slot);
+            let to_write = w.saturating_sub(1);
+            let to_fence = replicas.len().saturating_sub(w);
+            answers
+                < if view.owns(*slot) {
+                    to_write
+                } else {
+                    to_write.min(to_fence)
+                }
+        };
+        let unproven = shared_slots(view).filter(|slot| trust.is_unproven(view, *slot));
+        let unproven = SlotSet::of(view, unproven.filter(lacks_answers));
+        let left = !unproven.slots.is_empty();
+        if trust.unasked || trust.unproven != unproven {
+            self.shared.guard.change_trust(|trust| {
+                if trust.round == self.number {
+                    (trust.unasked, trust.unproven) = (false, unproven);
+                }
+            });
+        }
+        left
+    }
+}

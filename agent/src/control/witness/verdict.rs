@@ -1,0 +1,75 @@
+//! Records that the directory is old, and an operator's decision to use it anyway.
+
+use std::sync::Arc;
+
+use tracing::{error, warn};
+
+use crate::{
+    context::Shared,
+    guard::{NodeView, trust::shared_slots},
+    types::{simulated, slot_set::SlotSet},
+};
+
+/// The file that an operator creates in the agent's directory to accept the loss of writes.
+const ACCEPT_FILE: &str = "accept-old-data";
+
+/// A peer's proof that this directory is old.
+pub(super) struct Evidence {
+    /// The mark that the peer holds.
+    pub mark: u64,
+    pub reason: String,
+}
+
+/// Distrusts every replica. Returns whether the verdict is durable.
+pub(super) async fn condemn(shared: &Arc<Shared>, evidence: Evidence) -> bool {
+    let view = super::membership(shared).await;
+    let is_news = shared.guard.trust().old.slots.is_empty();
+    shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
+    let before = shared.marks.get().clone();
+    shared.marks.get().cover(evidence.mark);
+    let saved = shared.save_marks().await;
+    if let Err(error) = &saved {
+        warn!(%error, "cannot record that the data directory is old");
+        *shared.marks.get() = before;
+    }
+    shared.condemned.notify_one();
+    if is_news {
+        let (node, reason) = (&view.node, evidence.reason);
+        error!(epoch = %view.epoch(),
+            "the data directory of {node} is older than what {node} acknowledged: {reason}. It was \
+             copied or restored from a backup. Its slots fail over, and its replicas are repaired");
+    }
+    saved.is_ok()
+}
+
+/// Acts on [`Repairer::step_back`](crate::Repairer::step_back).
+pub(super) async fn hear_store(shared: &Arc<Shared>) {
+    loop {
+        shared.step_back.notified().await;
+        // A store repeats this until the slot has failed over.
+        let (view, trust) = (shared.guard.view(), shared.guard.trust());
+        if shared_slots(&view).any(|slot| view.owns(slot) && !trust.is_old(&view, slot)) {
+            let reason = "its store found a write missing".to_owned();
+            condemn(shared, Evidence { mark: 0, reason }).await;
+        }
+    }
+}
+
+/// Lets old replicas fence again if [`ACCEPT_FILE`] exists. Owned slots must still fail over, which
+/// merges what the replicas hold, unless w is 1 and so no failover can happen without the owner.
+pub(super) async fn accept_if_asked(shared: &Arc<Shared>, view: &NodeView) {
+    let trust = shared.guard.trust();
+    if trust.old.slots.is_empty() {
+        return;
+    }
+    let path = shared.config.dir.join(ACCEPT_FILE);
+    let removed = simulated::blocking(move || std::fs::remove_file(path)).await;
+    if !matches!(removed, Ok(Ok(()))) {
+        return;
+    }
+    let stays = shared_slots(view).filter(|slot| {
+        trust.is_old(view, *slot) && view.owns(*slot) && view.confirmations(*slot) > 1
+    });
+    shared.change_old(|old| *old = SlotSet::of(view, stays));
+    warn!("an operator accepted the old replicas; acknowledged writes may be lost");
+}

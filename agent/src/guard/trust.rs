@@ -1,0 +1,49 @@
+//! Which of this node's replicas hold everything that it acknowledged.
+//!
+//! After a start, a replica is *unproven* until peers have had their say. A replica that they show to
+//! be *old* stays so until it has matched an owner's digest. Neither kind serves as owner, fences, or
+//! is a source of data.
+
+use annulus_ring::{Slot, admission::NodeView};
+
+use crate::types::slot_set::SlotSet;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Trust {
+    /// Counts the times that the proof had to start over.
+    pub round: u64,
+    /// No peer has been asked in this round, so every replica is unproven.
+    pub unasked: bool,
+    pub unproven: SlotSet,
+    pub old: SlotSet,
+}
+
+impl Trust {
+    pub(crate) fn is_unproven(&self, view: &NodeView, slot: Slot) -> bool {
+        has_peers(view, slot) && (self.unasked || self.unproven.contains(view, slot))
+    }
+
+    pub(crate) fn is_old(&self, view: &NodeView, slot: Slot) -> bool {
+        self.old.contains(view, slot) && has_peers(view, slot)
+    }
+
+    /// Starts the proof over.
+    pub(crate) fn reset(&mut self) {
+        self.round += 1;
+        self.unasked = true;
+    }
+}
+
+/// A single replica is all that there is, whatever its age.
+fn has_peers(view: &NodeView, slot: Slot) -> bool {
+    view.sets(slot).old.len() > 1
+}
+
+/// The slots that this node receives writes for, and that other nodes replicate.
+pub(crate) fn shared_slots(view: &NodeView) -> impl Iterator<Item = Slot> {
+    let slots = (0..).map(Slot).take(view.slot_count());
+    slots.filter(|slot| {
+        let hosts = |own| view.sets(*slot).write_set().contains(&own);
+        has_peers(view, *slot) && view.own.is_some_and(hosts)
+    })
+}

@@ -1,0 +1,154 @@
+//! The marks that reveal a restored directory.
+//!
+//! A directory's *mark* is a counter that rises every second, and by a random jump at each start. The
+//! node tells its peers only marks that are durable. The directory therefore accounts for every mark
+//! that a peer can hold, unless it was replaced by an earlier copy of itself. A later mark is then
+//! above the counter, or inside the jump of the copy's start.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use annulus_ring::{Incarnation, NodeId};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::{IdentityError, disk::Disk, io_error};
+use crate::types::{simulated, slot_set::SlotSet};
+
+const FILE: &str = "marks";
+/// The least and the most that a start adds. Two starts from one copy practically never overlap.
+const JUMP: (u64, u64) = (1 << 24, 1 << 36);
+/// Starts whose jumps are remembered.
+const JUMPS: usize = 64;
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Marks {
+    own: u64,
+    /// The marks on either side of each recent jump.
+    jumps: Vec<(u64, u64)>,
+    /// The highest mark that each peer has told this node.
+    pub peers: BTreeMap<NodeId, (Incarnation, u64)>,
+    /// Replicas that are known to be old.
+    pub old: SlotSet,
+}
+
+impl Marks {
+    fn start(&mut self) {
+        let before = self.own;
+        let jump = JUMP.0 + simulated::unique() as u64 % (JUMP.1 - JUMP.0);
+        self.own = before.saturating_add(jump);
+        self.jumps.push((before, self.own));
+        self.jumps.drain(..self.jumps.len().saturating_sub(JUMPS));
+    }
+
+    /// Whether this directory has had the mark that a peer holds for it.
+    pub(crate) fn accounts_for(&self, mark: u64) -> bool {
+        let skipped = |(before, after): &(u64, u64)| *before < mark && mark < *after;
+        mark <= self.own && !self.jumps.iter().any(skipped)
+    }
+
+    /// Takes over the marks of the lost history, so that a late peer raises no second alarm.
+    pub(crate) fn cover(&mut self, mark: u64) {
+        self.own = self.own.max(mark).saturating_add(16 * JUMP.1);
+        self.jumps.clear();
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct MarkFile {
+    path: PathBuf,
+    marks: Mutex<Marks>,
+    /// Locked apart from `marks`, so that a hanging sync blocks no reader.
+    disk: Mutex<Option<Disk>>,
+}
+
+impl MarkFile {
+    /// Reads the file, and begins a new start in memory. Without an intact file, the directory
+    /// accounts for no earlier mark.
+    pub(crate) fn open(dir: &Path) -> Result<Self, IdentityError> {
+        let path = dir.join(FILE);
+        let found = match Disk::open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            found => {
+                let found = found.map_err(io_error("read", &path))?;
+                let read = found
+                    .and_then(|one| Some((serde_json::from_slice(&one.record).ok()?, one.disk)));
+                if read.is_none() {
+                    warn!(path = %path.display(), "the marks are damaged; replicas will be verified");
+                }
+                read
+            }
+        };
+        let (marks, disk): (Option<Marks>, _) = found.unzip();
+        let mut marks = marks.unwrap_or_default();
+        marks.start();
+        Ok(Self {
+            path,
+            marks: Mutex::new(marks),
+            disk: Mutex::new(disk),
+        })
+    }
+
+    /// The marks in memory. Changes become durable with the next [`Self::advance`].
+    pub(crate) fn get(&self) -> MutexGuard<'_, Marks> {
+        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Raises the mark and syncs the file. Returns the mark, which peers may now be told. Blocks.
+    pub(crate) fn advance(&self) -> Result<u64, IdentityError> {
+        let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let marks = {
+            let mut marks = self.get();
+            marks.own = marks.own.saturating_add(1);
+            marks.clone()
+        };
+        let record = serde_json::to_vec(&marks).map_err(io::Error::other);
+        let written = record.and_then(|record| match &mut *disk {
+            Some(disk) => disk.replace(&record),
+            None => Disk::create(&self.path, &record).map(|new| *disk = Some(new)),
+        });
+        written.map_err(io_error("write", &self.path))?;
+        Ok(marks.own)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Starts on `dir`, and returns the last of three marks.
+    fn run(dir: &Path) -> u64 {
+        let file = MarkFile::open(dir).unwrap();
+        (0..3).map(|_| file.advance().unwrap()).max().unwrap()
+    }
+
+    fn accounts_for(dir: &Path, mark: u64) -> bool {
+        MarkFile::open(dir).unwrap().get().accounts_for(mark)
+    }
+
+    #[test]
+    fn a_directory_accounts_for_all_its_marks() {
+        let dir = tempfile::tempdir().unwrap();
+        let marks = Vec::from_iter((0..JUMPS + 5).map(|_| run(dir.path())));
+        assert!(marks.iter().all(|mark| accounts_for(dir.path(), *mark)));
+    }
+
+    #[test]
+    fn a_copy_accounts_for_no_later_mark_however_often_it_starts() {
+        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let file = MarkFile::open(dir.path()).unwrap();
+        let before = file.advance().unwrap();
+        std::fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
+        let later = [file.advance().unwrap(), run(dir.path())];
+        for _ in 0..5 {
+            assert!(accounts_for(copy.path(), before));
+            assert!(!later.iter().any(|mark| accounts_for(copy.path(), *mark)));
+            run(copy.path());
+        }
+    }
+}

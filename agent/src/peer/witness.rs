@@ -1,0 +1,83 @@
+//! Tells a peer what this node has seen of its directory.
+
+use annulus_proto::v1;
+use annulus_ring::{Epoch, Position, Slot};
+use tonic::Status;
+
+use super::{CHUNK_BYTES, broken};
+use crate::{
+    context::Shared,
+    guard::SourceStamp,
+    store::{Copy, RangeStore, StoreError},
+};
+
+/// Works without a view, because all nodes may be starting at once.
+pub(super) async fn answer(
+    shared: &Shared,
+    caller: SourceStamp,
+    request: v1::WitnessRequest,
+) -> Result<v1::WitnessResponse, Status> {
+    if request.receiver != shared.config.node_id.as_str() {
+        let own = &shared.config.node_id;
+        return Err(Status::failed_precondition(format!(
+            "this node is {own}, but the request is for {:?}",
+            request.receiver
+        )));
+    }
+    let is_member = super::member(&shared.guard.view(), &caller).is_ok();
+    let mark = {
+        let peers = &mut shared.marks.get().peers;
+        let held = (peers.get(&caller.node)).filter(|(of, _)| *of == caller.incarnation);
+        let held = held.map_or(0, |(_, mark)| *mark);
+        if is_member && request.mark > held {
+            peers.insert(caller.node, (caller.incarnation, request.mark));
+        }
+        held
+    };
+    let mut newer = Vec::new();
+    if !request.owned.is_empty() {
+        let found = shared.store.call(move |store| {
+            let mut bytes = 0;
+            for owned in &request.owned {
+                match newest_above(store, owned) {
+                    Ok(Some(record)) if bytes < CHUNK_BYTES => {
+                        bytes += record.key.len() + 32;
+                        newer.push(record);
+                    }
+                    Ok(_) | Err(StoreError::Missing { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(newer)
+        });
+        newer = found.await.map_err(|error| broken(&error))?;
+    }
+    Ok(v1::WitnessResponse { mark, newer })
+}
+
+/// The newest record above the owner's position that the owner must hold.
+fn newest_above(
+    store: &dyn RangeStore,
+    owned: &v1::OwnedSlot,
+) -> Result<Option<v1::NewerRecord>, StoreError> {
+    let (slot, term) = (Slot(owned.slot), Epoch(owned.term));
+    let from = owned.held.map(Position::from);
+    let mark = store.watermark(slot, Copy::Live)?;
+    if mark.held <= from && !mark.pending {
+        return Ok(None);
+    }
+    // Until a replica has joined the term, its older records may be divergent ones.
+    let joined = mark.held.is_some_and(|held| held.reign == term);
+    let mut newest = None;
+    for record in store.versions(slot, Copy::Live, from)? {
+        let (key, version) = record?;
+        if version.reign == term || (joined && version.reign < term) {
+            newest = newest.max(Some((version, key)));
+        }
+    }
+    Ok(newest.map(|(version, key)| v1::NewerRecord {
+        slot: slot.0,
+        key,
+        version: Some(version.into()),
+    }))
+}

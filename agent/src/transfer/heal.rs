@@ -1,0 +1,57 @@
+//! Trusts an old replica again once it has matched the digest of an owner.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use annulus_ring::Slot;
+use futures::{StreamExt, stream};
+use tracing::{debug, info};
+
+use super::catch_up::{AT_ONCE, compare_one};
+use crate::{context::Shared, guard::trust::shared_slots, types::slot_set::SlotSet};
+
+/// Repairs old replicas until the agent stops.
+pub(crate) async fn heal(shared: Arc<Shared>) {
+    let work = async {
+        loop {
+            tokio::time::sleep(shared.config.tend).await;
+            shared.coordinates.meanwhile(round(&shared)).await;
+        }
+    };
+    shared.stop.run_until_cancelled(work).await;
+}
+
+async fn round(shared: &Arc<Shared>) {
+    let (view, trust) = (shared.guard.view(), shared.guard.trust());
+    let Some(own) = view.own.filter(|_| !trust.old.slots.is_empty()) else {
+        return;
+    };
+    // Follows conversions, and drops the slots that have moved away.
+    let old = SlotSet::of(
+        &view,
+        shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)),
+    );
+    shared.change_old(|known| {
+        if *known == trust.old {
+            known.clone_from(&old);
+        }
+    });
+    let comparable = |slot: &Slot| {
+        let is_live = view.sets(*slot).read_set().contains(&own) && !view.unheld.contains(slot);
+        is_live && !view.owns(*slot)
+    };
+    let slots = Vec::from_iter(old.slots.into_iter().filter(comparable));
+    let compare = |slot| async move {
+        let matched = compare_one(shared, slot).await;
+        let matched = matched.inspect_err(|error| debug!(%error, %slot, "cannot verify a replica"));
+        matched.is_ok_and(|matched| matched).then_some(slot)
+    };
+    let results = stream::iter(slots).map(compare).buffer_unordered(AT_ONCE);
+    let mut results = results.ready_chunks(AT_ONCE);
+    while let Some(results) = results.next().await {
+        let matched = BTreeSet::from_iter(results.into_iter().flatten());
+        shared.change_old(|old| old.slots.retain(|slot| !matched.contains(slot)));
+    }
+    if shared.guard.trust().old.slots.is_empty() {
+        info!("all old replicas were repaired and verified");
+    }
+}

@@ -1,0 +1,239 @@
+//! Which slots can take writes, judged from the nodes' reports. Failover, rebalancing, transitions
+//! and status all use this one judgment.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Availability, Handle, Member, NodeId, Quorums, RangeSets, Slot, Step};
+
+use crate::{
+    NodeReport, Reports, RingState, Word,
+    decide::needed,
+    due::{current, failover},
+};
+
+/// Why a slot takes no writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutageCause {
+    /// The owner is unresponsive or unreachable, or its store is down.
+    OwnerDown,
+    /// A write to the owner's disk has lasted for the down time.
+    OwnerDiskStalled,
+    /// The owner's replica is old or missing.
+    OwnerDataOld,
+    /// Enough replicas run, but the owner cannot call them.
+    OwnerCutOff,
+    /// The owner runs, but too few replicas do.
+    NoWriteQuorum,
+}
+
+/// Slots of one owner that take no writes for one reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outage {
+    /// The reason.
+    pub cause: OutageCause,
+    /// The owner.
+    pub node: NodeId,
+    /// In order.
+    pub slots: Vec<Slot>,
+    /// A failover or rollback is under way or will start.
+    pub recoverable: bool,
+}
+
+/// One member's ability to serve.
+pub(crate) struct Replica<'a> {
+    pub member: &'a Member,
+    pub report: Option<&'a NodeReport>,
+    pub liveness: Word,
+    stalled: bool,
+}
+
+impl Replica<'_> {
+    /// It can store writes.
+    fn works(&self) -> bool {
+        self.liveness != Word::Down && !self.stalled
+    }
+
+    /// It is connected, and its replica of `slot` has every write that it acknowledged.
+    pub(crate) fn can_fence(&self, slot: Slot) -> bool {
+        let running =
+            self.member.availability == Availability::Up || self.liveness == Word::Recovering;
+        running && (self.report).is_some_and(|report| report.linked && report.is_trusted(slot))
+    }
+}
+
+/// All members of a ring at one moment.
+pub(crate) struct Fleet<'a> {
+    ring: &'a RingState,
+    quorums: Quorums,
+    replicas: BTreeMap<Handle, Replica<'a>>,
+}
+
+impl<'a> Fleet<'a> {
+    /// O(members).
+    pub(crate) fn of(ring: &'a RingState, reports: &'a Reports, now_ms: u64) -> Self {
+        let replica = |member: &'a Member| Replica {
+            member,
+            report: current(ring, reports, &member.node_id),
+            liveness: reports.word(member, now_ms),
+            stalled: reports.stalled_ms(&member.node_id, now_ms)
+                >= Some(ring.config.liveness.down_ms),
+        };
+        let members = ring.members.values();
+        Self {
+            ring,
+            quorums: ring.quorums(),
+            replicas: members.map(|one| (one.handle, replica(one))).collect(),
+        }
+    }
+
+    pub(crate) fn get(&self, handle: Handle) -> Option<&Replica<'a>> {
+        self.replicas.get(&handle)
+    }
+
+    /// No member has a fault, so no slot needs to be examined.
+    pub(crate) fn is_healthy(&self) -> bool {
+        let sound = |report: &NodeReport| report.untrusted.is_empty() && report.cut_off.is_empty();
+        (self.replicas.values()).all(|one| one.works() && one.report.is_none_or(sound))
+    }
+
+    fn has_quorum(&self, sets: RangeSets<'_>, counts: impl Fn(&Replica<'_>) -> bool) -> bool {
+        let counts = |handle: &&Handle| {
+            self.get(**handle)
+                .is_some_and(|one| one.works() && counts(one))
+        };
+        self.ring.config.is_cache()
+            || (sets.groups(self.quorums).iter())
+                .all(|group| group.list.iter().filter(counts).count() >= group.need)
+    }
+
+    /// Whether enough replicas work to acknowledge a write.
+    pub(crate) fn is_writable(&self, sets: RangeSets<'_>) -> bool {
+        self.has_quorum(sets, |_| true)
+    }
+
+    /// Whether `owner` would reach a write quorum. One failed call is enough to exclude a peer.
+    pub(crate) fn reaches_quorum(&self, sets: RangeSets<'_>, owner: Handle) -> bool {
+        let report = self.get(owner).and_then(|one| one.report);
+        self.has_quorum(sets, |peer| {
+            report.is_none_or(|report| !report.failing.contains_key(&peer.member.node_id))
+        })
+    }
+
+    /// The owner of `slot` and the reason, if the slot takes no writes.
+    pub(crate) fn fault(&self, slot: Slot) -> Option<(&Replica<'a>, OutageCause)> {
+        let sets = self.ring.sets(slot);
+        let owner = self.get(sets.owner()?)?;
+        let reported = |fault: &dyn Fn(&NodeReport) -> bool| owner.report.is_some_and(fault);
+        let is_reached =
+            |peer: &Replica<'_>| !reported(&|report| report.cut_off.contains(&peer.member.node_id));
+        let cause = if owner.stalled {
+            OutageCause::OwnerDiskStalled
+        } else if reported(&|report| report.linked && report.untrusted.contains(&slot)) {
+            OutageCause::OwnerDataOld
+        } else if owner.liveness == Word::Down {
+            OutageCause::OwnerDown
+        } else if self.has_quorum(sets, is_reached) {
+            return None;
+        } else if self.is_writable(sets) {
+            OutageCause::OwnerCutOff
+        } else {
+            OutageCause::NoWriteQuorum
+        };
+        Some((owner, cause))
+    }
+
+    /// The recovering members of slots that have too few other replicas up to fence an owner.
+    /// Their hold-down would delay a failover, or make a forced removal give up their data.
+    pub(crate) fn needed_early(&self) -> Vec<NodeId> {
+        let is_recovering = |one: &&Replica<'_>| one.liveness == Word::Recovering;
+        if self.is_healthy() || !self.replicas.values().any(|one| is_recovering(&one)) {
+            return Vec::new();
+        }
+        let mut nodes = BTreeMap::new();
+        for slot in self.ring.slots.slots() {
+            let list = self.ring.slots.list(slot);
+            let replicas = || list.iter().filter_map(|handle| self.get(*handle));
+            let recovering = replicas().filter(is_recovering);
+            if recovering.clone().next().is_none() {
+                continue;
+            }
+            let faulty = self.fault(slot).map(|(owner, _)| owner.member.handle);
+            let up = replicas().filter(|one| {
+                one.liveness < Word::Down
+                    && one.can_fence(slot)
+                    && Some(one.member.handle) != faulty
+            });
+            let degraded = faulty.is_some() || replicas().any(|one| !one.works());
+            if degraded && up.count() < needed(self.ring, self.quorums.old.w, slot) {
+                let able = recovering.filter(|one| one.can_fence(slot));
+                nodes.extend(able.map(|one| (one.member.handle, &one.member.node_id)));
+            }
+        }
+        nodes.into_values().cloned().collect()
+    }
+}
+
+/// The slots that take no writes because of a fault, by owner and cause. It leaves out the bounded
+/// pauses of handovers and conversions. O(slots x rf) while any member has a fault.
+#[must_use]
+pub fn outages(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<Outage> {
+    let fleet = Fleet::of(ring, reports, now_ms);
+    if !ring.founded || fleet.is_healthy() {
+        return Vec::new();
+    }
+    let takeovers = failover::takeovers(ring, reports, &fleet);
+    let planned = takeovers.by_pair.values().flatten();
+    let mut recovers = vec![false; ring.slots.slot_count()];
+    for slot in planned.chain(&takeovers.after_rollback) {
+        recovers[slot.index()] = true;
+    }
+    let mut groups: BTreeMap<_, Vec<Slot>> = BTreeMap::new();
+    for slot in ring.slots.slots() {
+        if let Some((owner, cause)) = fleet.fault(slot) {
+            let recoverable = recovers[slot.index()] || reports.batches.contains(slot);
+            let key = (&owner.member.node_id, cause, recoverable);
+            groups.entry(key).or_default().push(slot);
+        }
+    }
+    let outage = |((node, cause, recoverable), slots): ((&NodeId, _, _), _)| Outage {
+        cause,
+        node: node.clone(),
+        slots,
+        recoverable,
+    };
+    groups.into_iter().map(outage).collect()
+}
+
+/// A member whose absence keeps the transition from entering the joint step, and the slots that the
+/// step would stop: their old replica sets have a write quorum, and their new ones do not.
+#[must_use]
+pub fn joint_blocker(
+    ring: &RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Option<(NodeId, Vec<Slot>)> {
+    let transition = (ring.transition.as_ref()).filter(|one| one.step <= Step::Joint)?;
+    let fleet = Fleet::of(ring, reports, now_ms);
+    // A member that is disconnected or suspect may be dead already.
+    let is_present = |one: &Replica<'_>| {
+        let excused = transition.step == Step::Joint;
+        excused || (one.liveness != Word::Suspect && one.report.is_some_and(|one| one.linked))
+    };
+    let is_absent = |one: &&Replica<'_>| !(one.works() && is_present(one));
+    fleet.replicas.values().find(is_absent)?;
+    let stops = |slot: &Slot| {
+        let sets = ring.sets(*slot);
+        let joint = RangeSets {
+            step: Some(Step::Joint),
+            ..sets
+        };
+        fleet.has_quorum(RangeSets::steady(sets.old), is_present)
+            && !fleet.has_quorum(joint, is_present)
+    };
+    let slots: Vec<Slot> = transition.target.keys().copied().filter(stops).collect();
+    let new = slots.iter().flat_map(|slot| ring.sets(*slot).new);
+    let absent = new
+        .filter_map(|handle| fleet.get(*handle))
+        .find(is_absent)?;
+    Some((absent.member.node_id.clone(), slots))
+}

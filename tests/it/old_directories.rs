@@ -1,0 +1,163 @@
+//! A node that starts on an earlier copy of its directory serves nothing old, and is repaired. A node
+//! that merely restarts is never taken for one.
+
+use std::path::PathBuf;
+
+use annulus_kv::{KvClient, pb::ReadMode};
+use annulus_ring::NodeId;
+use annulus_tests::{
+    cluster::{CHANGE, Cluster, Node, RingPlan},
+    files::copy_dir,
+    probe::Probe,
+    wait::{until, until_true},
+};
+use bytes::Bytes;
+
+use crate::reclaim::write;
+
+const RING: &str = "users";
+const ALARM: &str = "is older than";
+const REPAIRED: &str = "old replicas were repaired";
+
+struct Ring {
+    cluster: Cluster,
+    kv: KvClient,
+    keys: Vec<Bytes>,
+}
+
+impl Ring {
+    async fn start() -> Self {
+        let mut cluster = Cluster::start(crate::BINARY).await;
+        let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+        cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+        let kv = KvClient::new(cluster.client(RING).await);
+        let keys = (0..100).map(|at| Bytes::from(format!("k{at}"))).collect();
+        let ring = Self { cluster, kv, keys };
+        ring.put("old").await;
+        ring
+    }
+
+    fn node(&mut self, name: &str) -> &mut Node {
+        self.cluster.nodes.get_mut(name).expect("a node")
+    }
+
+    async fn put(&self, value: &'static str) {
+        write(&self.kv, &self.keys, Some(&Bytes::from(value))).await;
+    }
+
+    async fn back_up(&mut self, name: &str) -> PathBuf {
+        let backup = self.cluster.dir().join(format!("backup-{name}"));
+        let node = self.node(name);
+        node.process.kill().await;
+        copy_dir(&node.data_dir, &backup);
+        node.process.start();
+        backup
+    }
+
+    async fn restore(&mut self, name: &str, backup: &std::path::Path) {
+        let node = self.node(name);
+        node.process.kill().await;
+        std::fs::remove_dir_all(&node.data_dir).expect("a directory");
+        copy_dir(backup, &node.data_dir);
+        node.process.start();
+    }
+
+    async fn logs(&self, name: &str, words: &str) {
+        let process = &self.cluster.nodes[name].process;
+        until_true(CHANGE, format!("{name} to log {words:?}"), || {
+            process.log().contains(words)
+        })
+        .await;
+    }
+
+    /// The first answer for each key must be `value`.
+    async fn reads(&self, value: &'static str) {
+        for key in &self.keys {
+            let found = until(CHANGE, "a read", || async {
+                self.kv.get(key).await.map_err(|error| error.to_string())
+            });
+            assert_eq!(found.await.value, Some(Bytes::from(value)), "{key:?}");
+        }
+    }
+
+    /// Waits until `name` holds what the owners do, in every slot that it replicates.
+    async fn holds_everything(&self, name: &str) {
+        let node = NodeId::new(name).expect("a name");
+        let probe = Probe::of(self.kv.ring().current().expect("a ring").snapshot());
+        for key in &self.keys {
+            until(CHANGE, format!("{name} to hold {key:?}"), || async {
+                let now = self.kv.ring().current().expect("a ring");
+                let wanted = self.kv.get(key).await.map_err(|error| error.to_string())?;
+                let answer = probe
+                    .read(&node, now.snapshot(), key, ReadMode::Any)
+                    .await?;
+                (answer.found == Ok(wanted.version))
+                    .then_some(())
+                    .ok_or(format!("{answer:?}"))
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_owner_serves_nothing_old_even_after_another_restart() {
+    let mut ring = Ring::start().await;
+    let backup = ring.back_up("n1").await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    // Without n2 its slots cannot fail over, so n1 restarts as their owner.
+    ring.node("n2").process.kill().await;
+    ring.restore("n1", &backup).await;
+    ring.logs("n1", ALARM).await;
+    ring.node("n1").process.kill().await;
+    ring.node("n3").process.kill().await;
+    ring.node("n1").process.start();
+    until(CHANGE, "n1 to report its stored verdict", || async {
+        let status = ring.cluster.annulus(&["status", RING]).await.done().stdout;
+        status
+            .contains("restored from an older copy")
+            .then_some(())
+            .ok_or(status)
+    })
+    .await;
+    ring.node("n2").process.start();
+    ring.node("n3").process.start();
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.nobody_panicked();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_from_before_a_doubling_is_repaired_and_healthy_nodes_raise_no_alarm() {
+    let mut ring = Ring::start().await;
+    let backup = ring.back_up("n1").await;
+    ring.reads("old").await;
+    until(CHANGE, "the doubling", || async {
+        let ran = ring
+            .cluster
+            .annulus(&["ring", "convert", RING, "--double"])
+            .await;
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    })
+    .await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    for name in ["n2", "n3"] {
+        ring.node(name).process.kill().await;
+        ring.node(name).process.start();
+        ring.reads("new").await;
+    }
+    assert!(
+        !ring
+            .cluster
+            .processes()
+            .any(|one| one.log().contains(ALARM))
+    );
+    ring.restore("n1", &backup).await;
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.nobody_panicked();
+}
