@@ -41,6 +41,7 @@ use crate::{
 mod access;
 mod backup;
 mod changes;
+mod details;
 mod discovery;
 mod error;
 mod failover;
@@ -52,6 +53,7 @@ mod repartition;
 mod servers;
 mod upgrade;
 
+pub use details::{ErrorDetails, ErrorLog};
 pub use error::AdminError;
 
 use failover::{Manner, Method};
@@ -153,6 +155,7 @@ pub struct AdminClient {
     chance: Arc<Chance>,
     reason: Option<Arc<str>>,
     mutations: Arc<AtomicU64>,
+    errors: ErrorLog,
 }
 
 impl AdminClient {
@@ -179,6 +182,7 @@ impl AdminClient {
             channels: Arc::default(),
             reason: None,
             mutations: Arc::default(),
+            errors: ErrorLog::default(),
             chance,
         })
     }

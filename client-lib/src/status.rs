@@ -74,6 +74,8 @@ pub struct Status {
     pub cached: Option<EpochRef>,
     /// What went wrong last, if anything ever did.
     pub last_error: Option<String>,
+    /// The last watch stream that ended did so in the TLS handshake.
+    pub handshake_failed: bool,
     /// Set once, and for good: somebody must look.
     pub fork: Option<Fork>,
     /// A server reported that the ring does not exist, and no watch stream has opened since.

@@ -256,6 +256,10 @@ impl Watcher {
             if matches!(end, End::Silent(_)) {
                 status.silent_count += 1;
             }
+            status.handshake_failed = matches!(
+                end,
+                End::Broken(answer) if crate::security::handshake_failure(answer).is_some()
+            );
         });
         // A refusal already said what was wrong with the snapshot.
         if !matches!(end, End::Refused) {

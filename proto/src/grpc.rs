@@ -1,6 +1,9 @@
 //! The gRPC conventions that every daemon follows: error details, deadlines and reflection.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -44,6 +47,24 @@ pub fn cause(status: &Status) -> Option<v1::Refused> {
             message: status.message().to_owned(),
         })
     })
+}
+
+/// The `metadata` of an error's `ErrorInfo`. Empty if it has none.
+#[must_use]
+pub fn error_metadata(status: &Status) -> BTreeMap<String, String> {
+    let info = status.get_details_error_info();
+    let own = info.filter(|info| info.domain == ERROR_DOMAIN);
+    own.into_iter().flat_map(|info| info.metadata).collect()
+}
+
+/// The `slots` metadata of an error: the list, or its digest if `message` is too long to send.
+#[must_use]
+pub fn slots_metadata(message: &str, list: String) -> String {
+    if message.len() <= MAX_MESSAGE {
+        list
+    } else {
+        slots_digest(&list)
+    }
 }
 
 /// The forms cannot be confused: field 1 is a string here and an integer in `google.rpc.Status`.

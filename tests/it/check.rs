@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use annulus_client::{AdminClient, AdminError};
+use annulus_proto::v1;
 use annulus_tests::{
     cluster::{Cluster, RingPlan, SOON, Setup},
     command::Ran,
@@ -88,6 +90,68 @@ async fn a_viewer_follows_a_cluster_from_healthy_to_unreachable() {
     let report: Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!(report["status"], "critical");
     assert_eq!(report["findings"][0]["code"], "servers_unreachable");
+}
+
+#[tokio::test]
+#[ignore = "waits for failure detection on real processes"]
+async fn data_on_a_recovering_node_is_never_offered_as_lost() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    cluster.founded_ring(RingPlan::small("r"), &NODES).await;
+    let _ = run(&cluster, "ring liveness r --down-after 2s")
+        .await
+        .done();
+    for (node, _) in NODES {
+        kill(&mut cluster, node).await;
+    }
+    shows(
+        &cluster,
+        "check",
+        1,
+        &["failover_blocked", "down (n1, n2, n3)"],
+    )
+    .await;
+    let status = cluster.show("r").await;
+    let conditions = status["conditions"].as_array().expect("conditions");
+    let outages = conditions.iter().filter(|one| one["code"] == "owner_down");
+    let slots: u64 = outages
+        .inspect(|one| {
+            assert!(
+                one["node"].is_string() && one["since_ms"].is_string(),
+                "{one}"
+            )
+        })
+        .map(|one| one["slot_count"].as_u64().expect("a count"))
+        .sum();
+    assert_eq!(slots, 1 << status["slot_bits"].as_u64().expect("slot bits"));
+
+    let admin = AdminClient::new(&cluster.endpoints).expect("endpoints");
+    let request = v1::RemoveNodeRequest {
+        ring: "r".to_owned(),
+        node: "n3".to_owned(),
+        ..Default::default()
+    };
+    let error = admin.remove_node(request).await.expect_err("no survivor");
+    assert!(
+        matches!(&error, AdminError::Refused { name, .. } if name == "NoSurvivor"),
+        "{error}"
+    );
+    let metadata = admin.error_details(&error).metadata;
+    assert_eq!(metadata["node"], "n3");
+    assert_eq!(metadata["slots"], format!("0-{}", slots - 1));
+
+    cluster.nodes.get_mut("n1").expect("a node").process.start();
+    let report = shows(&cluster, "check", 1, &["node_recovering", "down (n2, n3)"]).await;
+    assert!(!report.contains("restart n1"), "{report}");
+    for endpoint in &cluster.endpoints {
+        let remove = ["node", "remove", "r", "n3", "--dead"];
+        let ran = cluster
+            .annulus_at(std::slice::from_ref(endpoint), &remove)
+            .await;
+        let ran = ran.refused(&["ReplicasRunning", "(n1)", "wait until"]);
+        assert!(!ran.stderr.contains("--begin-empty") && !ran.stderr.contains("--lost"));
+    }
+    let risk = shows(&cluster, "node at-risk r n3", 0, &["(n1); wait"]).await;
+    assert!(!risk.contains("confirm with"), "{risk}");
 }
 
 #[tokio::test]

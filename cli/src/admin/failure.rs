@@ -1,10 +1,14 @@
 //! Turns an [`AdminError`] into a message, a next step and an exit code.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock},
+};
 
-use annulus_client::AdminError;
+use annulus_client::{AdminError, admin::ErrorLog};
+use annulus_membership::rejection::cause;
 
-use super::survey::met;
+use super::{released, survey::met};
 use crate::exit::{Failure, Kind};
 
 /// The next step after a malformed response.
@@ -14,16 +18,28 @@ pub const REPORT_BUG: &str = "try another server with --endpoints, and report th
 pub const CHECK_TLS: &str = "check --tls-ca, --tls-cert and --tls-key, and that each server has a \
                              certificate for its address in --endpoints";
 
-/// Whether a connection failed in the TLS handshake. Client errors carry their causes as text.
-pub fn is_handshake(error: &impl ToString) -> bool {
-    error.to_string().contains("TLS handshake")
+/// Shared by every admin client of the process, so that `?` can convert an error with its details.
+pub(super) static ERRORS: LazyLock<ErrorLog> = LazyLock::new(ErrorLog::default);
+
+/// Whether a connection failed in the TLS handshake.
+pub fn is_handshake(error: &AdminError) -> bool {
+    !ERRORS.details(error).handshake_failed.is_empty()
+}
+
+/// The objects that a rejection names, and its cause.
+pub fn metadata(error: &AdminError) -> BTreeMap<String, String> {
+    let mut metadata = ERRORS.details(error).metadata;
+    if let AdminError::Refused { name, message } = error {
+        released::complete_metadata(name, message, &mut metadata);
+    }
+    metadata
 }
 
 impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
             AdminError::Refused { name, message } => {
-                return Self::rejected(name, message, &next_step(name, message));
+                return Self::rejected(name, message, &next_step(name, &metadata(&error)));
             }
             AdminError::Invalid { message } => {
                 return Self::usage(message, "correct the command; --help shows its usage");
@@ -46,21 +62,10 @@ impl From<AdminError> for Failure {
 }
 
 /// The flag or command that resolves a rejection. Empty where the message already names a step.
-fn next_step(reason: &str, message: &str) -> String {
-    // `AdminError` carries only a reason name and a message, so values come from the message.
-    let slots = message
-        .rsplit_once("(slots ")
-        .and_then(|(_, rest)| rest.split_once(')'))
-        .map(|(slots, _)| slots);
-    let node = message
-        .strip_prefix("node ")
-        .or_else(|| {
-            ["slot(s) of ", "slots of ", "is not on "]
-                .iter()
-                .find_map(|lead| Some(message.split_once(lead)?.1))
-        })
-        .and_then(|rest| rest.split([' ', ';']).next())
-        .unwrap_or("NODE");
+fn next_step(reason: &str, metadata: &BTreeMap<String, String>) -> String {
+    let value = |key: &str| metadata.get(key).map(String::as_str);
+    let is = |cause| value("cause") == Some(cause);
+    let (slots, node) = (value("slots"), value("node").unwrap_or("NODE"));
     let quoted = slots.unwrap_or("SLOTS");
     let review = if quoted.starts_with("sha256:") {
         format!("list the slots with `annulus node at-risk RING {node}`; ")
@@ -78,23 +83,23 @@ fn next_step(reason: &str, message: &str) -> String {
             return format!("to force its removal, run `annulus node remove RING {node} --dead`");
         }
         "InMaintenance" => return format!("run `annulus node maintain RING {node} --end`"),
-        "Replication" if message.contains("more than half") => {
+        "Replication" if is(cause::NO_MAJORITY) => {
             "create the ring with --safety-window, which stops an isolated owner, or pass \
              --accept to risk split brain"
         }
-        "Replication" if message.contains("more than rf") => {
+        "Replication" if is(cause::READ_MISSES_WRITE) => {
             "raise --w or --r; --accept takes the risk of losing writes"
         }
-        "UnsupportedByLayout" if message.contains("cache") => {
+        "UnsupportedByLayout" if is(cause::JUMP_REPLICAS) => {
             "run `annulus ring create NAME --kind cache --layout jump`"
         }
-        "UnsupportedByLayout" if message.contains("renumber") => {
+        "UnsupportedByLayout" if is(cause::JUMP_MIDDLE) => {
             "run `annulus node replace RING OLD NEW`"
         }
         "RingHasMembers" => "to delete it anyway, run `annulus ring delete RING --yes --force`",
         "NodesAbsent" => "`annulus ring recover RING` lists them and shows how to use --absent",
         "SingleReplica" => "raise the level with `annulus cluster upgrade finalize`",
-        "NotDurable" if message.contains("repartition") => {
+        "NotDurable" if is(cause::REPARTITION) => {
             "a cache ring keeps its seed, and changes its hash without a plan: \
              `annulus ring convert RING --hash HASH`"
         }
@@ -139,18 +144,26 @@ mod tests {
 
     #[test]
     fn next_steps_carry_the_values_of_the_rejection() {
-        for (reason, message, expected) in [
-            ("MayLose", "accept the loss (slots 3,5-7)", "`--lost 3,5-7`"),
-            ("Survivors", "name those (slots 4)", "`--begin-empty 4`"),
+        for (reason, entries, expected) in [
+            ("MayLose", &[("slots", "3,5-7")][..], "`--lost 3,5-7`"),
+            ("Survivors", &[("slots", "4")], "`--begin-empty 4`"),
             (
                 "MayLose",
-                "9 slot(s) of n1 have (slots sha256:ab)",
+                &[("node", "n1"), ("slots", "sha256:ab")],
                 "at-risk RING n1`",
             ),
-            ("Survivors", "no slot", "without `--begin-empty`"),
-            ("NodeDown", "node n3 is down", "remove RING n3 --dead`"),
+            ("Survivors", &[], "without `--begin-empty`"),
+            ("NodeDown", &[("node", "n3")], "remove RING n3 --dead`"),
+            (
+                "Replication",
+                &[("cause", cause::NO_MAJORITY)],
+                "--safety-window",
+            ),
         ] {
-            let next = next_step(reason, message);
+            let owned = entries
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+            let next = next_step(reason, &owned.collect());
             assert!(next.contains(expected), "{next}");
         }
     }

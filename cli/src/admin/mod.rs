@@ -1,6 +1,7 @@
 //! Access to the admin API. Commands call [`AdminClient`] directly and return its errors with `?`.
 
 pub mod failure;
+pub mod released;
 pub mod survey;
 
 use std::{sync::Arc, time::Duration};
@@ -50,6 +51,7 @@ impl Global {
         };
         let client = AdminClient::start(config)
             .map_err(|error| Failure::usage(error, "correct --endpoints or --timeout"))?
+            .with_error_log(failure::ERRORS.clone())
             .with_mutation_counter(Arc::clone(&self.mutations));
         Ok(match &self.reason {
             Some(reason) => client.with_reason(reason),
@@ -74,6 +76,15 @@ pub fn read_mode(local: bool) -> Read {
     } else {
         Read::Linearizable
     }
+}
+
+/// Whether every endpoint failed in the TLS handshake for a reason that a watch would meet too.
+/// A relay has the wrong role for admin calls, but can still be watched.
+fn cannot_be_watched(error: &AdminError) -> bool {
+    let details = failure::ERRORS.details(error);
+    matches!(error, AdminError::Unavailable { tried }
+        if !tried.is_empty() && details.handshake_failed.len() == tried.len())
+        && details.wrong_role.is_empty()
 }
 
 /// Waits for the first snapshot of a client's ring; a ring that the control plane does not know
@@ -102,32 +113,24 @@ pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
                     "ring {ring} is in recovery: {reason}; run `annulus ring recover {ring}`"
                 ),
             },
-            Err(AdminError::Unavailable { tried })
-                if !tried.is_empty()
-                    && tried.iter().all(|(_, why)| {
-                        failure::is_handshake(why) && !why.contains("wrong role")
-                    }) =>
-            {
-                // A relay has the wrong role for admin calls, but can still be watched.
-                AdminError::Unavailable { tried }
-            }
+            Err(error) if cannot_be_watched(&error) => error,
             // It is there, or nobody knows: what the client waits for tells.
             Ok(_) | Err(_) => std::future::pending().await,
         }
     };
     tokio::select! {
-            biased;
-            ready = client.ready(global.timeout) => match ready {
-                Ok(_) => Ok(()),
-    Err(error) if failure::is_handshake(&error) => Err(Failure::unavailable(error, failure::CHECK_TLS)),
-                Err(error) => Err(Failure::unavailable(
-                    error,
-                    "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running: \
-                     `annulus cluster status`",
-                )),
-            },
-            error = refused => Err(error.into()),
-        }
+        biased;
+        ready = client.ready(global.timeout) => ready.map(drop).map_err(|error| {
+            let next = if client.status().handshake_failed {
+                failure::CHECK_TLS
+            } else {
+                "check --endpoints (or ANNULUS_ENDPOINTS), and that the servers are running: \
+                 `annulus cluster status`"
+            };
+            Failure::unavailable(error, next)
+        }),
+        error = refused => Err(error.into()),
+    }
 }
 
 /// A snapshot's strategy name and placement. The placement is empty for a strategy that is newer

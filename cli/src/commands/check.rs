@@ -12,6 +12,7 @@ mod watchers;
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{AdminClient, AdminError, admin::Read};
+use annulus_membership::{condition::Code, reports::SUSPECT_MS};
 use annulus_ring::{Epoch, RingName};
 use clap::Args;
 
@@ -23,7 +24,7 @@ use crate::{
     input::{Global, values::parse_duration},
     output::{
         render,
-        views::{ClusterView, NodeView, RingView},
+        views::{ClusterView, ConditionView, NodeView, RingView},
     },
 };
 
@@ -149,13 +150,19 @@ fn is_presumed_up(node: &NodeView) -> bool {
     node.word.as_deref() == Some("up") && node.heard_ms_ago.is_none() && node.state != "removed"
 }
 
-/// The leader's notes on a ring, split after their first word, which is a node or a count.
-/// Some conditions have no other representation in the API.
-fn notes(ring: &RingView) -> impl Iterator<Item = (&str, &str)> {
-    let waits = ring.transition.iter().flat_map(|it| &it.waiting_for);
-    waits
-        .chain(&ring.warnings)
-        .filter_map(|note| note.split_once(' '))
+/// Whether a member sends heartbeats, although it may be marked down. It must not be restarted:
+/// that would lengthen its hold-down period.
+fn is_running(ring: &RingView, node: &NodeView) -> bool {
+    let suspect_ms = ring.suspect_ms.map_or(SUSPECT_MS, |ms| ms.0);
+    node.recovering_left_ms.is_some()
+        || node.linked == Some(true) && node.heard_ms_ago.is_some_and(|ms| ms.0 < suspect_ms)
+}
+
+/// The ring's conditions whose code this CLI knows.
+fn conditions(ring: &RingView) -> impl Iterator<Item = (Code, &ConditionView)> {
+    ring.conditions
+        .iter()
+        .filter_map(|one| Some((one.code()?, one)))
 }
 
 /// The time since `epoch` was published, by this host's clock. Downloads its snapshot.

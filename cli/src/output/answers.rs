@@ -3,6 +3,7 @@
 use annulus_proto::{convert, v1};
 
 use crate::{
+    admin::released,
     input::slots,
     output::{
         hints,
@@ -34,6 +35,12 @@ impl From<v1::ClusterStatus> for ClusterView {
             voter: server.voter,
             matched_index: server.matched_index.map(Into::into),
             heard_ms_ago: server.heard_ms_ago.map(Into::into),
+            probe_timed_out: server.probe_timed_out.unwrap_or_else(|| {
+                server
+                    .trouble
+                    .as_deref()
+                    .is_some_and(released::probe_timed_out)
+            }),
             trouble: server.trouble,
             diverged: server.diverged,
             tls: server.tls.map(Into::into),
@@ -77,6 +84,9 @@ impl From<v1::RingStatus> for RingView {
             .flat_map(|it| &mut it.waiting_for);
         let reasons = ring.changes.iter_mut().map(|change| &mut change.reason);
         hints::fill_all(waits.chain(reasons).chain(&mut ring.warnings), &ring.ring);
+        if !ring.conditions_known {
+            ring.conditions = released::conditions(&ring);
+        }
         let counts = |counts: Vec<v1::EpochCount>| {
             let view = |at: v1::EpochCount| EpochCountView {
                 epoch: at.epoch.into(),
@@ -142,6 +152,7 @@ impl From<v1::RingStatus> for RingView {
                 requests: ring.requests_skew.map(Into::into),
             },
             retained_copies: ring.retained_copies,
+            conditions: ring.conditions.into_iter().map(Into::into).collect(),
             warnings: ring.warnings,
             watchers_at: counts(ring.watchers_at),
             nodes_at: counts(ring.nodes_at),
@@ -193,6 +204,7 @@ impl From<v1::ChangeStatus> for ChangeView {
             Ok(v1::ChangeState::Unspecified) | Err(_) => "unknown",
         };
         Self {
+            replacement: (change.replacement.clone()).or_else(|| released::replacement(&change)),
             id: change.id.into(),
             kind: change.kind,
             node: change.node,

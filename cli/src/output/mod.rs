@@ -2,6 +2,7 @@
 
 mod answers;
 pub mod changes;
+mod conditions;
 pub mod hints;
 pub mod load;
 pub mod progress;

@@ -300,6 +300,7 @@ mod tests {
             kind,
             node,
             about: String::new(),
+            replacement: None,
             state,
             reason,
         }

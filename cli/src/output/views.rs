@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use crate::output::render::{self, Render, Wide, span};
 pub use crate::output::{
+    conditions::ConditionView,
     load::{HotRangeView, LoadView, RingSkewView, SkewView},
     tls::TlsView,
 };
@@ -88,6 +89,8 @@ pub struct ServerView {
     pub trouble: Option<String>,
     /// Its state cannot be trusted; `trouble` says why.
     pub diverged: bool,
+    /// `trouble` is a status probe that timed out.
+    pub probe_timed_out: bool,
     /// Absent if the server has no certificate or was not reached.
     pub tls: Option<TlsView>,
 }
@@ -171,7 +174,7 @@ pub struct RingView {
     pub short_ranges: u32,
     /// Ranges over fewer zones than possible.
     pub unspread_ranges: u32,
-    /// Ranges with too few live replicas to serve requests; none from a 0.1.0 server.
+    /// Ranges that take no writes; none from a 0.1.0 server.
     pub unavailable_ranges: Option<u32>,
     /// Ranges with a replica that is down; none from a 0.1.0 server.
     pub degraded_ranges: Option<u32>,
@@ -179,6 +182,8 @@ pub struct RingView {
     pub skew: RingSkewView,
     /// Copies kept by losers.
     pub retained_copies: u32,
+    /// What is wrong and what the ring waits for; only the leader knows.
+    pub conditions: Vec<ConditionView>,
     /// Sentences: balance, spread, shortfall.
     pub warnings: Vec<String>,
     /// Watchers at the answering server, by the epoch they act by.
@@ -299,6 +304,8 @@ pub struct ChangeView {
     pub node: String,
     /// What it is about besides the node; may be empty.
     pub about: String,
+    /// The new node of a replacement.
+    pub replacement: Option<String>,
     /// "queued", "running", "done", "aborted" or "refused".
     pub state: &'static str,
     /// Why, if it was refused.

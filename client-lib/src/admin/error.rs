@@ -97,7 +97,7 @@ pub(super) enum Verdict {
     /// Access control or a quota refused this attempt, which says nothing about earlier attempts.
     Denied(AdminError),
     /// The TLS handshake failed, so nothing was sent.
-    NoHandshake(String),
+    NoHandshake { why: String, wrong_role: bool },
     /// This server did nothing; another may.
     NotDone(String),
     /// This server is running but did nothing, for example during an election.
@@ -111,7 +111,10 @@ pub(super) enum Verdict {
 /// The one table from a status to its meaning.
 pub(super) fn judge(status: &Status) -> Verdict {
     if crate::security::handshake_failure(status).is_some() {
-        return Verdict::NoHandshake(explain::status(status));
+        return Verdict::NoHandshake {
+            why: explain::status(status),
+            wrong_role: crate::security::is_wrong_role(status),
+        };
     }
     if explain::is_no_grpc(status) {
         let why = explain::status(status);

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_proto::grpc::{REASON_METADATA, STANDARD_ERRORS};
+use annulus_proto::grpc::{REASON_METADATA, STANDARD_ERRORS, error_metadata};
 use annulus_ring::Endpoint;
 use futures::{
     FutureExt as _, StreamExt as _, TryFutureExt as _, future::BoxFuture, stream::FuturesUnordered,
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use super::{
-    AdminClient, AdminError, Wire,
+    AdminClient, AdminError, ErrorDetails, ErrorLog, Wire,
     error::{NOT_INITIALISED, Verdict, judge},
     pauses::Pauses,
 };
@@ -70,12 +70,15 @@ struct Tried {
     not_initialised: BTreeSet<Endpoint>,
     /// Servers whose last attempt failed in the TLS handshake.
     no_handshake: BTreeSet<Endpoint>,
+    /// Those of them that are not control-plane servers.
+    wrong_role: BTreeSet<Endpoint>,
 }
 
 impl Tried {
     fn note(&mut self, endpoint: Endpoint, verdict: Verdict) {
         self.not_initialised.remove(&endpoint);
         self.no_handshake.remove(&endpoint);
+        self.wrong_role.remove(&endpoint);
         let why = match verdict {
             Verdict::NotDone(why) => why,
             Verdict::NotNow(why) => {
@@ -90,7 +93,10 @@ impl Tried {
                 self.not_initialised.insert(endpoint.clone());
                 why
             }
-            Verdict::NoHandshake(why) => {
+            Verdict::NoHandshake { why, wrong_role } => {
+                if wrong_role {
+                    self.wrong_role.insert(endpoint.clone());
+                }
                 self.no_handshake.insert(endpoint.clone());
                 why
             }
@@ -108,12 +114,19 @@ impl Tried {
         Some(AdminError::Refused { name, message })
     }
 
-    fn into_error(self, manner: Manner) -> AdminError {
+    fn into_error(self, manner: Manner, log: &ErrorLog) -> AdminError {
         let tried = self.last.into_iter().collect();
-        match manner {
+        let error = match manner {
             Manner::Mutation | Manner::Once if self.may_be_done => AdminError::Unknown { tried },
             Manner::Read | Manner::Mutation | Manner::Once => AdminError::Unavailable { tried },
-        }
+        };
+        let details = ErrorDetails {
+            handshake_failed: self.no_handshake,
+            wrong_role: self.wrong_role,
+            ..ErrorDetails::default()
+        };
+        log.record(&error, details);
+        error
     }
 }
 
@@ -178,7 +191,7 @@ impl AdminClient {
                         tried.note(endpoint, verdict);
                     }
                     if manner == Manner::Once && tried.may_be_done {
-                        return Err(tried.into_error(manner));
+                        return Err(tried.into_error(manner, &self.errors));
                     }
                     // `init` answers when every server that it reaches knows, so asking again would
                     // get the same answer.
@@ -191,7 +204,7 @@ impl AdminClient {
                         let ceiling = pauses.next_ceiling(started.elapsed(), tried.running);
                         next_at = Some(Instant::now() + self.chance.up_to(ceiling));
                     } else if next_at.is_none() && under_way.is_empty() {
-                        return Err(tried.into_error(manner));
+                        return Err(tried.into_error(manner, &self.errors));
                     }
                 }
                 () = until(next_at) => {
@@ -205,7 +218,7 @@ impl AdminClient {
                     };
                     if (rounds > 1 || queue.is_empty()) && deadline.left() <= reserve {
                         if under_way.is_empty() {
-                            return Err(tried.into_error(manner));
+                            return Err(tried.into_error(manner, &self.errors));
                         }
                         queue.clear();
                         (rounds, next_at) = (usize::MAX, None);
@@ -233,7 +246,7 @@ impl AdminClient {
                             tried.note(endpoint, Verdict::MayBeDone(why));
                         }
                     }
-                    return Err(tried.into_error(manner));
+                    return Err(tried.into_error(manner, &self.errors));
                 }
             }
         }
@@ -269,11 +282,18 @@ impl AdminClient {
             }
             Ok(Err(status)) => {
                 let verdict = judge(&status);
-                match verdict {
-                    Verdict::Final(_) | Verdict::Denied(_) => self.endpoints.note_good(&endpoint),
+                match &verdict {
+                    Verdict::Final(error) | Verdict::Denied(error) => {
+                        self.endpoints.note_good(&endpoint);
+                        let details = ErrorDetails {
+                            metadata: error_metadata(&status),
+                            ..ErrorDetails::default()
+                        };
+                        self.errors.record(error, details);
+                    }
                     Verdict::NotDone(_)
                     | Verdict::NotNow(_)
-                    | Verdict::NoHandshake(_)
+                    | Verdict::NoHandshake { .. }
                     | Verdict::NotInitialised(_)
                     | Verdict::MayBeDone(_) => {
                         self.give_up_on(&endpoint);

@@ -2,21 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use annulus_membership::RingState;
+use annulus_membership::{Reports, RingState, outages};
 use annulus_ring::{Availability, Handle};
 
-/// Based on committed liveness, so every server gives the same answer.
 #[derive(Debug, Default)]
 pub(crate) struct AffectedSlots {
-    /// A replica is down.
+    /// A replica is marked down.
     pub(crate) degraded: u32,
-    /// There is no live owner or no write quorum.
+    /// They take no writes.
     pub(crate) unavailable: u32,
 }
 
 impl AffectedSlots {
-    /// O(slots).
-    pub(crate) fn of(ring: &RingState) -> Self {
+    /// `reports` is `None` on a follower, which can only estimate. O(slots x rf).
+    pub(crate) fn of(ring: &RingState, reports: Option<&Reports>, now_ms: u64) -> Self {
+        let mut affected = Self::by_committed_liveness(ring);
+        if let Some(reports) = reports.filter(|_| ring.founded) {
+            let outages = outages(ring, reports, now_ms);
+            let slots: usize = outages.iter().map(|outage| outage.slots.len()).sum();
+            affected.unavailable = u32::try_from(slots).unwrap_or(u32::MAX);
+        }
+        affected
+    }
+
+    fn by_committed_liveness(ring: &RingState) -> Self {
         let mut affected = Self::default();
         if !ring.founded {
             return affected;

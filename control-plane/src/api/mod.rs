@@ -7,6 +7,7 @@ pub(crate) mod admin;
 pub(crate) mod agent;
 mod availability;
 mod changes;
+mod conditions;
 mod hints;
 mod layout;
 mod lineage;

@@ -11,6 +11,7 @@ use annulus_proto::{
     v1::{self, admin_client::AdminClient},
 };
 use annulus_security::Caller;
+use annulus_security::handshake_failure;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -254,10 +255,23 @@ pub(crate) async fn no_leader(context: &Context) -> ApiError {
 pub(crate) struct Trouble {
     pub(crate) text: String,
     pub(crate) diverged: bool,
+    pub(crate) timed_out: bool,
+}
+
+/// Why a server did not answer a status probe.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error("no response within {} ms", .0.as_millis())]
+    TimedOut(Duration),
+    /// It runs, but one side rejects the other's credentials.
+    #[error("{0}")]
+    Denied(String),
+    #[error("{0}")]
+    Unreachable(String),
 }
 
 /// The other servers' local status, or why they did not respond, by ID.
-pub(crate) type Probes = BTreeMap<u64, Result<v1::ClusterStatus, String>>;
+pub(crate) type Probes = BTreeMap<u64, Result<v1::ClusterStatus, ProbeError>>;
 
 pub(crate) async fn probe_others(context: &Context) -> Probes {
     let standing = context.node.standing();
@@ -284,12 +298,20 @@ pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Troub
                 .as_ref()
                 .is_ok_and(|status| status.feature_level == 0);
         let diverged = divergence.is_some();
+        let timed_out = matches!(answer, Err(ProbeError::TimedOut(_)));
         let text = trouble(id, cluster_id.as_ref(), answer)
             .or(divergence)
             .or_else(|| {
                 too_old.then(|| format!("does not support feature level {level}; upgrade it"))
             })?;
-        Some((id, Trouble { text, diverged }))
+        Some((
+            id,
+            Trouble {
+                text,
+                diverged,
+                timed_out,
+            },
+        ))
     });
     troubles.collect()
 }
@@ -298,11 +320,11 @@ pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Troub
 fn trouble(
     id: u64,
     ours: Option<&Bytes>,
-    answer: Result<v1::ClusterStatus, String>,
+    answer: Result<v1::ClusterStatus, ProbeError>,
 ) -> Option<String> {
     let status = match answer {
         Ok(status) => status,
-        Err(why) if why.contains("TLS") || why.contains("revoked") => {
+        Err(ProbeError::Denied(why)) => {
             return Some(format!("is unreachable ({why})"));
         }
         Err(why) => return Some(format!("is unreachable ({why}); start it")),
@@ -334,8 +356,12 @@ fn probe_timeout(context: &Context) -> Duration {
 }
 
 /// What a server says of itself, if it lives.
-pub(crate) async fn probe(context: &Context, endpoint: &str) -> Result<v1::ClusterStatus, String> {
-    let mut client = admin_of(context, endpoint).map_err(|error| error.to_string())?;
+pub(crate) async fn probe(
+    context: &Context,
+    endpoint: &str,
+) -> Result<v1::ClusterStatus, ProbeError> {
+    let mut client =
+        admin_of(context, endpoint).map_err(|error| ProbeError::Unreachable(error.to_string()))?;
     let mut request = Request::new(v1::ClusterStatusRequest {
         mode: v1::ReadMode::Local.into(),
     });
@@ -343,8 +369,18 @@ pub(crate) async fn probe(context: &Context, endpoint: &str) -> Result<v1::Clust
     request.set_timeout(limit);
     match tokio::time::timeout(limit, client.get_cluster_status(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no response within {} ms", limit.as_millis())),
+        Ok(Err(status)) => Err(match status.code() {
+            _ if handshake_failure(&status).is_some() => {
+                ProbeError::Denied(status.message().to_owned())
+            }
+            Code::Unauthenticated | Code::PermissionDenied => {
+                ProbeError::Denied(status.message().to_owned())
+            }
+            // tonic reports the request's own timeout as a cancellation.
+            Code::Cancelled | Code::DeadlineExceeded => ProbeError::TimedOut(limit),
+            _ => ProbeError::Unreachable(status.message().to_owned()),
+        }),
+        Err(_) => Err(ProbeError::TimedOut(limit)),
     }
 }
 
@@ -368,7 +404,10 @@ mod tests {
         assert_eq!(found(Ok(answer(2, b"ours", 3))), None);
         assert_eq!(found(Ok(answer(2, b"", 3))), None, "not applied yet");
         for (answer, word) in [
-            (Err("refused".to_owned()), "is unreachable (refused)"),
+            (
+                Err(ProbeError::Unreachable("refused".to_owned())),
+                "is unreachable (refused)",
+            ),
             (Ok(answer(3, b"ours", 3)), "server 3 responds"),
             (Ok(answer(2, b"", 0)), "belongs to no cluster"),
             (Ok(answer(2, b"theirs", 3)), "another cluster"),

@@ -3,13 +3,15 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
-    ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingCommand, RingState, Spans, State,
-    TransitionState, waiting_for,
+    Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingCommand, RingState, Spans,
+    State, TransitionState, condition,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
 
-use super::{AffectedSlots, RingLoad, changes::span_messages, hints, layout, pass_on::Trouble};
+use super::{
+    AffectedSlots, RingLoad, changes::span_messages, conditions, hints, layout, pass_on::Trouble,
+};
 use crate::{
     leader::recovery,
     server::{clock::whole_ms, context::Context},
@@ -26,7 +28,7 @@ pub(super) fn ring(
     let now_ms = context.clock.now_ms();
     let recovery = recovery::reason(context, state, name);
     let load = RingLoad::of(context, name, ring);
-    let affected = AffectedSlots::of(ring);
+    let wall_ms = context.node.wall_ms();
     let mut status = context.links.while_leading(name, |reports| {
         // Before it is founded nothing is missing: no list was ever made.
         let shortfall = if ring.founded {
@@ -35,9 +37,10 @@ pub(super) fn ring(
             annulus_ring::place::Shortfall::default()
         };
         let replication = ring.config.replication;
-        let waiting = reports.map(|reports| {
-            hints::fill_all(&waiting_for(state, ring, reports, now_ms), name.as_str())
-        });
+        let affected = AffectedSlots::of(ring, reports, now_ms);
+        let found = reports.map(|reports| condition::conditions(state, ring, reports, now_ms));
+        let waiting = (found.as_ref())
+            .map(|found| hints::fill_all(&condition::sentences(found), name.as_str()));
         let mut warnings = hints::fill_all(&ring.warnings(), name.as_str());
         warnings.extend(
             ring.roster.keys().filter_map(|node| {
@@ -143,6 +146,10 @@ pub(super) fn ring(
             requests_skew: load.requests,
             unavailable_ranges: Some(affected.unavailable),
             degraded_ranges: Some(affected.degraded),
+            conditions_known: found.is_some(),
+            conditions: (found.iter().flatten())
+                .map(|one| conditions::message(one, name, wall_ms))
+                .collect(),
         }
     });
     if let Some(running) = &mut status.transition
@@ -333,6 +340,10 @@ pub(super) fn change(id: u64, record: &ChangeRecord) -> v1::ChangeStatus {
             .map(ToString::to_string)
             .unwrap_or_default(),
         about: record.change.about(),
+        replacement: match &record.change {
+            Change::Replace { by, .. } => Some(by.to_string()),
+            _ => None,
+        },
         state: state.into(),
         reason,
     }
@@ -451,6 +462,7 @@ pub(super) fn cluster(
             Trouble {
                 text,
                 diverged: true,
+                timed_out: false,
             },
         );
     }
@@ -480,6 +492,7 @@ pub(super) fn cluster(
                     .get(id)
                     .map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
                 diverged: troubles.get(id).is_some_and(|trouble| trouble.diverged),
+                probe_timed_out: Some(troubles.get(id).is_some_and(|trouble| trouble.timed_out)),
                 trouble: troubles.remove(id).map(|trouble| trouble.text),
                 tls: None,
             })

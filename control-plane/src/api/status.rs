@@ -11,10 +11,16 @@
 //! Every one carries a [`v1::Refused`] in its details, so that callers tell the causes apart
 //! by name and need not read the text. `annulus_proto::grpc::standard` converts it for each caller.
 
-use annulus_membership::Rejection;
-use annulus_proto::{convert::ConvertError, grpc::ERROR_METADATA, v1};
+use annulus_membership::{Rejection, rejection::cause};
+use annulus_proto::{
+    convert::ConvertError,
+    grpc::{ERROR_METADATA, slots_metadata},
+    v1,
+};
 use annulus_publish::TooManyStreams;
-use annulus_ring::{ClusterId, Epoch, FeatureLevel, NameError, RingName, hash::UnknownHash};
+use annulus_ring::{
+    ClusterId, Epoch, FeatureLevel, NameError, NodeId, RingName, hash::UnknownHash,
+};
 use bytes::Bytes;
 use prost::Message;
 use tonic::{
@@ -23,7 +29,7 @@ use tonic::{
 };
 
 use super::hints;
-use crate::raft::{Divergence, InitError, ProposeError, ReadError};
+use crate::raft::{Divergence, InitError, ProposeError, ReadError, ServerChangeError};
 
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +56,7 @@ pub(crate) enum ApiError {
     Init(InitError),
     /// A change of the servers was refused.
     #[error(transparent)]
-    Servers(#[from] crate::raft::ServerChangeError),
+    Servers(#[from] ServerChangeError),
     /// A server named for a new cluster does not do.
     #[error("server {id} at {endpoint} {reason}; nothing was changed")]
     BadPeer {
@@ -163,6 +169,14 @@ pub(crate) enum ApiError {
     /// No peer has reached an initial member at its advertised address.
     #[error("{0}")]
     NodeUnreachable(String),
+    /// A forced removal would ask to give up data that running nodes hold.
+    #[error(
+        "cannot remove {node} yet: slots at risk have replicas on nodes that are running but still \
+         marked down ({}); wait until `annulus node list RING` shows them as up, then retry. If a \
+         node cannot recover, stop it first",
+        .running.join(", ")
+    )]
+    ReplicasRunning { node: NodeId, running: Vec<String> },
     /// A repartition would fill a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
@@ -213,10 +227,14 @@ impl ApiError {
             name: self.name(),
             message: message.clone(),
         };
-        let metadata = match &self {
-            Self::Rejected(rejection) => subjects(rejection),
-            _ => MetadataMap::new(),
-        };
+        let metadata = headers(match &self {
+            Self::Rejected(rejection) => subjects(rejection, &message),
+            Self::ReplicasRunning { node, .. } => vec![("node", node.to_string())],
+            Self::Servers(ServerChangeError::Unavailable { .. }) => {
+                vec![("cause", cause::SERVER_UNAVAILABLE.to_owned())]
+            }
+            _ => Vec::new(),
+        });
         let details = Bytes::from(refused.encode_to_vec());
         Status::with_details_and_metadata(self.code(), message, details, metadata)
     }
@@ -241,6 +259,7 @@ impl ApiError {
             | Self::UpgradeBlocked(_)
             | Self::NodeUnreachable(_)
             | Self::NotEnoughSpace(_)
+            | Self::ReplicasRunning { .. }
             | Self::WrongCluster { .. }
             | Self::AgentTooOld { .. } => Code::FailedPrecondition,
             Self::UnknownEpoch { .. } => Code::NotFound,
@@ -297,6 +316,7 @@ impl ApiError {
             Self::AgentTooOld { .. } => "AgentTooOld",
             Self::NodeUnreachable(_) => "NodeUnreachable",
             Self::NotEnoughSpace(_) => "NotEnoughSpace",
+            Self::ReplicasRunning { .. } => "ReplicasRunning",
             Self::Servers(error) => error.name(),
             Self::Recovering { .. } => "Recovering",
             Self::WrongCluster { .. } => "WrongCluster",
@@ -308,17 +328,31 @@ impl ApiError {
 }
 
 /// The objects that a rejection names. Its serialized field names are stored, so they are stable.
-fn subjects(rejection: &Rejection) -> MetadataMap {
+fn subjects(rejection: &Rejection, message: &str) -> Vec<(&'static str, String)> {
     let serialized = serde_json::to_value(rejection).unwrap_or_default();
     let fields = &serialized[rejection.name()];
+    let named = ["ring", "node", "change", "plan"]
+        .into_iter()
+        .filter_map(|name| {
+            let value = match &fields[name] {
+                serde_json::Value::String(text) => text.clone(),
+                other => other.as_u64()?.to_string(),
+            };
+            Some((name, value))
+        });
+    let slots = rejection.slots_to_confirm();
+    named
+        .chain(slots.map(|slots| ("slots", slots_metadata(message, slots.quote()))))
+        .chain(rejection.cause().map(|cause| ("cause", cause.to_owned())))
+        .collect()
+}
+
+/// The response headers that become the `metadata` of the `ErrorInfo`.
+fn headers(entries: Vec<(&'static str, String)>) -> MetadataMap {
     let mut metadata = MetadataMap::new();
-    for name in ["ring", "node", "change", "plan"] {
-        let value = match &fields[name] {
-            serde_json::Value::String(text) => text.parse().ok(),
-            other => other.as_u64().map(Into::into),
-        };
+    for (name, value) in entries {
         let key = format!("{ERROR_METADATA}{name}").parse::<AsciiMetadataKey>();
-        if let (Ok(key), Some(value)) = (key, value) {
+        if let (Ok(key), Ok(value)) = (key, value.parse()) {
             metadata.insert(key, value);
         }
     }
@@ -518,6 +552,20 @@ mod tests {
     use annulus_proto::{convert::node_id, grpc::cause};
 
     use super::*;
+
+    #[test]
+    fn a_long_slot_list_is_sent_as_its_digest() {
+        let sent = |count: u32| {
+            let slots =
+                annulus_membership::Spans::of((0..count).map(|at| annulus_ring::Slot(at * 2)));
+            let node = NodeId::new("n1").unwrap();
+            let status = Status::from(ApiError::from(Rejection::NoSurvivor { node, slots }));
+            let value = status.metadata().get("annulus-error-slots").unwrap();
+            value.to_str().unwrap().to_owned()
+        };
+        assert_eq!(sent(3), "0,2,4");
+        assert!(sent(3_000).starts_with("sha256:"));
+    }
 
     #[test]
     fn the_kinds_are_told_apart_by_code_and_name() {

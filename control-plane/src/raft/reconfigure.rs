@@ -63,6 +63,13 @@ pub(crate) enum ServerChangeError {
         endpoint: String,
         problem: String,
     },
+    #[error("server {id} at {endpoint} is unavailable ({reason}); {remedy}")]
+    Unavailable {
+        id: u64,
+        endpoint: String,
+        reason: String,
+        remedy: String,
+    },
     #[error("server {0} is the only voter; add another server first")]
     LastVoter(u64),
     #[error("the change would lose quorum: {live} of the resulting {total} voters respond, and {} are needed; first start, replace or remove server {down}", total / 2 + 1)]
@@ -80,7 +87,7 @@ impl ServerChangeError {
             Self::Unknown(_) => "UnknownServer",
             Self::Retired(_) | Self::IdUsed { .. } => "ServerIdUsed",
             Self::AddressUsed { .. } => "ServerAddressUsed",
-            Self::NotReady { .. } => "ServerNotReady",
+            Self::NotReady { .. } | Self::Unavailable { .. } => "ServerNotReady",
             Self::LastVoter(_) | Self::Quorum { .. } => "QuorumAtRisk",
         }
     }
@@ -460,11 +467,13 @@ impl<'a> Group<'a> {
                 Ok(report) => return Ok(report),
                 Err(_) if began.elapsed() < WAIT => sleep(WAIT / 10).await,
                 Err(reason) => {
-                    return Err(not_ready(
+                    return Err(ServerChangeError::Unavailable {
                         id,
-                        endpoint,
-                        format!("is unavailable ({reason}); {remedy}"),
-                    ));
+                        endpoint: endpoint.to_owned(),
+                        reason,
+                        remedy: remedy.to_owned(),
+                    }
+                    .into());
                 }
             }
         }

@@ -19,10 +19,12 @@
 //! | `rules/` | Shared rules: preflight checks, [`evidence`], feature levels |
 //! | `decide/`, `evolve.rs` | Validate a command, then apply its events |
 //! | `reconcile/` | The leader's next command ([`mod@due`]) and the agents' directives ([`wanted`]) |
+//! | `condition/` | Typed status conditions and their sentences ([`condition`]) |
 //! | `plan/` | Previews of changes ([`plan`]) |
 //! | `recovery/` | Rebuilding a ring from what its nodes hold ([`recovery`]) |
 //! | `query/` | Snapshots and status ([`view`]) |
 
+pub mod condition;
 mod decide;
 mod evolve;
 mod model;
@@ -45,6 +47,7 @@ use rules::{cache, chain, preflight, single, strategy, window};
 pub use cache::WarmUp;
 pub use chain::Chain;
 pub use command::*;
+pub use condition::waiting_for;
 pub use conversion::{CONVERSION_BUDGET_MS, Conversion, Coordinates};
 pub use due::{Next, due, found_command, founders, next, starting, tick_due};
 pub use event::Event;
@@ -70,7 +73,7 @@ pub use state::{
     Requorum, RetainedCopies, RingState, RosterEntry, State, TransitionState, Wave,
 };
 pub use told::{Moved, change_waits, moved};
-pub use wanted::{Directive, WaveOrder, directive, waiting_for};
+pub use wanted::{Directive, WaveOrder, directive};
 pub use window::SAFETY_WINDOW_MS;
 
 /// Most ranges of one hand-over wave.

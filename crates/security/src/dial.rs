@@ -57,7 +57,30 @@ impl Expect {
 #[error("TLS handshake with {address} failed: {cause}")]
 struct HandshakeError {
     address: String,
-    cause: String,
+    cause: Cause,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Cause {
+    /// The peer's certificate is valid, but not for the expected party.
+    #[error("{0}")]
+    WrongRole(String),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for Cause {
+    fn from(message: String) -> Self {
+        Self::Other(message)
+    }
+}
+
+/// Whether a call failed in the TLS handshake because the peer is not what [`Expect`] names.
+#[must_use]
+pub fn is_wrong_role(status: &Status) -> bool {
+    std::iter::successors(status.source(), |&error| error.source())
+        .filter_map(|error| error.downcast_ref::<HandshakeError>())
+        .any(|error| matches!(error.cause, Cause::WrongRole(_)))
 }
 
 /// The cause, if a call failed in the TLS handshake. Such a call was not sent.
@@ -106,7 +129,7 @@ async fn connect(
     let socket = tcp.oneshot(uri).await?.into_inner();
     let stream = timeout(HANDSHAKE_TIMEOUT, handshake(socket, tls, expect, name))
         .await
-        .unwrap_or_else(|_| Err(format!("no response within {HANDSHAKE_TIMEOUT:?}")))
+        .unwrap_or_else(|_| Err(format!("no response within {HANDSHAKE_TIMEOUT:?}").into()))
         .map_err(|cause| HandshakeError { address, cause })?;
     Ok(TokioIo::new(stream))
 }
@@ -116,7 +139,7 @@ async fn handshake(
     tls: Tls,
     expect: Expect,
     name: ServerName<'static>,
-) -> Result<Checked<Outgoing>, String> {
+) -> Result<Checked<Outgoing>, Cause> {
     let explain = |error: io::Error| Failure::from(error).message;
     let credentials = tls.current();
     let connector = TlsConnector::from(credentials.client.clone());
@@ -125,7 +148,7 @@ async fn handshake(
         .await
         .map_err(explain)?;
     let peer = Peer::new(stream.get_ref().1, &credentials)?;
-    expect.check(&peer.identity)?;
+    expect.check(&peer.identity).map_err(Cause::WrongRole)?;
     peer.revalidate(&tls, Some(&name))?;
     // In TLS 1.3 the server verifies our certificate after our side has finished. Wait for its
     // alert or its HTTP/2 settings, or a rejection would show only as a broken connection.

@@ -25,7 +25,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use caller::{CALLER_HEADER, Caller};
 pub use credentials::TlsFiles;
-pub use dial::{Expect, handshake_failure};
+pub use dial::{Expect, handshake_failure, is_wrong_role};
 pub use error::Error;
 #[cfg(feature = "server")]
 pub use gate::{Connection, Gate, Incoming};

@@ -17,7 +17,7 @@ use prost::Message as _;
 use tonic::{Status, service::Routes};
 use tonic_reflection::{pb, server::Builder};
 
-use super::{ERROR_METADATA, STANDARD_ERRORS, error, legacy_cause, shorten, split_slots};
+use super::{ERROR_METADATA, STANDARD_ERRORS, error, legacy_cause, shorten};
 use crate::v1;
 
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/annulus.descriptors"));
@@ -86,16 +86,14 @@ fn size(headers: &HeaderMap) -> usize {
     headers.values().map(|value| value.len()).sum()
 }
 
-fn metadata(headers: &HeaderMap, message: &str) -> HashMap<String, String> {
+fn metadata(headers: &HeaderMap) -> HashMap<String, String> {
     let named = headers.iter().filter_map(|(name, value)| {
         Some((
             name.as_str().strip_prefix(ERROR_METADATA)?,
             value.to_str().ok()?,
         ))
     });
-    let slots = split_slots(message).map(|(_, list)| ("slots", list));
     named
-        .chain(slots)
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
         .collect()
 }
@@ -115,7 +113,7 @@ fn convert(headers: &mut HeaderMap, legacy: bool) {
             let cause = v1::Refused { name, message };
             Status::with_details(code, &cause.message, cause.encode_to_vec().into())
         }
-        Some(cause) => error(code, &cause.name, &message, metadata(headers, &message)),
+        Some(cause) => error(code, &cause.name, &message, metadata(headers)),
         // Details that are already standard stay in the headers.
         None => Status::new(code, message),
     };

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_membership::condition::Code;
 use futures::future::join_all;
 
 use super::{
-    current_rings, epoch_age, notes,
+    conditions, current_rings, epoch_age,
     report::{Check, Status::Warning},
 };
 use crate::{
@@ -76,7 +77,7 @@ fn is_waiting(ring: &RingView) -> bool {
         || ring.batches > 0
         || ring.transitions_left.is_some()
         || pending(ring).next().is_some();
-    unfinished && !notes(ring).any(|(first, _)| matches!(first, "soak:" | "warm-up:"))
+    unfinished && !conditions(ring).any(|(code, _)| matches!(code, Code::Soak | Code::WarmUp))
 }
 
 async fn idle_time(admin: &AdminClient, ring: &RingView) -> Result<Duration, AdminError> {

@@ -52,6 +52,7 @@ pub fn check(cluster: &ClusterView) -> Check {
     for server in &cluster.servers {
         let name = format!("server {} at {}", server.id, server.endpoint);
         let trouble = server.trouble.as_deref();
+        check.server = Some(server.id);
         match trouble.map(|text| text.trim_end_matches("; start it")) {
             Some(trouble) if server.diverged => check.add(
                 Critical,
@@ -60,7 +61,7 @@ pub fn check(cluster: &ClusterView) -> Check {
                 format!("{name} {trouble}"),
                 "run `annulus cluster verify`, then see `annulus cluster replace --help`",
             ),
-            Some(trouble) if is_slow(server, trouble) && !lags(cluster, server) => {
+            Some(_) if is_slow(server) && !lags(cluster, server) => {
                 healthy += usize::from(server.voter);
                 check.add(
                     Warning,
@@ -87,6 +88,7 @@ pub fn check(cluster: &ClusterView) -> Check {
             None => healthy += usize::from(server.voter),
         }
     }
+    check.server = None;
     let voters = cluster.servers.iter().filter(|server| server.voter).count();
     let spare = healthy.saturating_sub(voters / 2 + 1);
     check.summary = format!("{healthy} of {voters} voters healthy; {spare} more may fail");
@@ -119,8 +121,8 @@ pub fn check(cluster: &ClusterView) -> Check {
 }
 
 /// Whether the leader's short status probe timed out on a server that still takes part in Raft.
-fn is_slow(server: &ServerView, trouble: &str) -> bool {
-    (trouble.contains("no response within") || trouble.contains("Timeout expired"))
+fn is_slow(server: &ServerView) -> bool {
+    server.probe_timed_out
         && server
             .heard_ms_ago
             .is_some_and(|ms| ms.0 <= RECENT_CONTACT_MS)
@@ -172,14 +174,15 @@ pub(super) mod tests {
     #[test]
     fn raft_contact_distinguishes_slow_servers_from_a_lost_majority() {
         let down = &["server_down", "server_down", "quorum_at_risk"][..];
-        for (cause, contact_ms, expected) in [
-            ("no response within 600 ms", 100, &["server_slow"; 2][..]),
-            ("no response within 600 ms", 9_000, down),
-            ("connection refused", 100, down),
+        for (timed_out, contact_ms, expected) in [
+            (true, 100, &["server_slow"; 2][..]),
+            (true, 9_000, down),
+            (false, 100, down),
         ] {
             let mut cluster = voters(3);
             for server in &mut cluster.servers[1..] {
-                server.trouble = Some(format!("is unreachable ({cause}); start it"));
+                server.trouble = Some("is unreachable; start it".to_owned());
+                server.probe_timed_out = timed_out;
                 server.heard_ms_ago = Some(contact_ms.into());
             }
             let check = check(&cluster);

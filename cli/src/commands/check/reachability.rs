@@ -2,11 +2,12 @@
 
 use std::io;
 
+use annulus_membership::condition::Code;
 use futures::{StreamExt, stream};
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    current_rings, is_presumed_up, notes,
+    conditions, current_rings, is_presumed_up, is_running,
     report::{Check, Status::Warning},
 };
 use crate::{
@@ -77,8 +78,16 @@ async fn connect(endpoint: &str) -> io::Result<()> {
 
 /// Records what the leader knows against a member, and returns whether it is up.
 fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
+    let running = is_running(ring, node);
+    let stalled = conditions(ring).find(|(code, condition)| {
+        *code == Code::DiskStalled && condition.node.as_ref() == Some(&node.node)
+    });
     let (name, ring) = (&node.node, Some(ring.ring.as_str()));
-    if let Some(problem) = &node.problem {
+    if let Some((_, condition)) = stalled {
+        let remedy = "check the disk and the kernel log; if the disk has failed, stop the node and see \
+                      `annulus node replace --help`";
+        check.add(Warning, "disk_stalled", ring, &condition.message, remedy);
+    } else if let Some(problem) = &node.problem {
         let message = format!("{name} reports: {problem}");
         check.add(
             Warning,
@@ -118,6 +127,13 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
                 "wait for it to catch up and pass its hold-down period; see `annulus node show RING {name}`"
             ),
         ),
+        _ if running => (
+            "node_down",
+            format!(
+                "its process is running; resolve the other findings about it, or see \
+                 `annulus node show RING {name}`"
+            ),
+        ),
         _ => (
             "node_down",
             format!(
@@ -136,23 +152,55 @@ fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
 }
 
 fn peers(check: &mut Check, ring: &RingView) {
-    for (first, rest) in notes(ring) {
-        // Without its advice, the second note is only a joining node's pending first probe.
-        if rest.starts_with("cannot reach ")
-            || rest.ends_with("advertised address and the firewall")
-        {
-            let message = match rest.split_once("peer to reach ") {
-                Some((_, target)) => format!("no peer can reach {target}"),
-                None => format!("{first} {rest}"),
-            };
-            let remedy = "let the nodes connect to every endpoint in `annulus node list RING`";
-            check.add(
-                Warning,
-                "peer_unreachable",
-                Some(&ring.ring),
-                message,
-                remedy,
-            );
-        }
+    for (code, condition) in conditions(ring) {
+        let message = match (code, &condition.node) {
+            (Code::NodeUnreachable, Some(node)) => {
+                format!("no peer can reach {node}: {}", condition.message)
+            }
+            (Code::PeerUnreachable | Code::ReplicationFailing, _) => condition.message.clone(),
+            _ => continue,
+        };
+        let remedy = "let the nodes connect to every endpoint in `annulus node list RING`";
+        check.add(
+            Warning,
+            "peer_unreachable",
+            Some(&ring.ring),
+            message,
+            remedy,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::views::ConditionView;
+
+    #[test]
+    fn a_stalled_disk_is_named_and_its_running_node_is_not_called_lost() {
+        let node = NodeView {
+            node: "n1".to_owned(),
+            down: true,
+            linked: Some(true),
+            heard_ms_ago: Some(10.into()),
+            ..NodeView::default()
+        };
+        let ring = RingView {
+            conditions: vec![ConditionView {
+                code: Code::DiskStalled.as_str().to_owned(),
+                node: Some("n1".to_owned()),
+                message: "/data/n1".to_owned(),
+                ..ConditionView::default()
+            }],
+            ..RingView::default()
+        };
+        let mut check = Check::new(NAME, "");
+        assert!(!liveness(&mut check, &ring, &node));
+        assert_eq!(check.codes(), ["disk_stalled", "node_down"]);
+        let shown = format!("{check:?}");
+        assert!(
+            shown.contains("/data/n1") && !shown.contains("--dead"),
+            "{shown}"
+        );
     }
 }

@@ -1,7 +1,9 @@
 //! Whether every slot is available, fully replicated and spread over zones.
 
+use annulus_membership::condition::Code;
+
 use super::{
-    current_rings, notes,
+    conditions, current_rings, is_running,
     report::{
         Check,
         Status::{Critical, Warning},
@@ -10,9 +12,8 @@ use super::{
 use crate::output::views::{ClusterView, RingView};
 
 pub const NAME: &str = "replication";
-/// Another restart would lengthen a node's hold-down period.
-const WAIT_FOR_RECOVERY: &str =
-    "wait for the recovering nodes in `annulus node list RING`; do not restart them";
+/// The most nodes that a remedy names.
+const NAMED: usize = 5;
 
 pub fn check(cluster: &ClusterView) -> Check {
     let total = |count: fn(&RingView) -> Option<u32>| {
@@ -65,9 +66,33 @@ fn unconfirmed(ring: &RingView) -> usize {
         .count()
 }
 
-fn all_down_are_recovering(ring: &RingView) -> bool {
-    let mut down = ring.nodes.iter().filter(|node| node.down).peekable();
-    down.peek().is_some() && down.all(|node| node.recovering_left_ms.is_some())
+/// How to get the missing replicas back. It advises a restart only for nodes that do not run.
+fn restore_replicas(ring: &RingView) -> String {
+    let down = || ring.nodes.iter().filter(|node| node.down);
+    let stopped = down().filter(|node| !is_running(ring, node));
+    let stopped = Vec::from_iter(stopped.map(|node| node.node.as_str()));
+    if !stopped.is_empty() {
+        let mut names = stopped[..stopped.len().min(NAMED)].join(", ");
+        if stopped.len() > NAMED {
+            names += " and the others in `annulus node list RING`";
+        }
+        format!(
+            "restart the nodes that are down ({names}); before removing or replacing one, see \
+             `annulus node at-risk --help`"
+        )
+    } else if down().next().is_some() && down().all(|node| node.recovering_left_ms.is_some()) {
+        "wait for the recovering nodes in `annulus node list RING`; do not restart them".to_owned()
+    } else {
+        "the nodes are running; resolve the findings about their disks, data and network".to_owned()
+    }
+}
+
+/// Whether the leader is ending every outage by itself.
+fn is_failing_over(ring: &RingView) -> bool {
+    let mut outages = conditions(ring)
+        .filter(|(code, _)| code.is_outage())
+        .peekable();
+    outages.peek().is_some() && outages.all(|(_, outage)| outage.recoverable)
 }
 
 fn slots(check: &mut Check, ring: &RingView) {
@@ -89,31 +114,26 @@ fn slots(check: &mut Check, ring: &RingView) {
         check.add(Warning, "incomplete", name, format!("slots may be unavailable: {count} member(s) are out of contact with the leader but not yet marked down"),
 "check the heartbeats in `annulus node list RING`, then retry");
     }
-    let unless_recovering = |remedy| {
-        if all_down_are_recovering(ring) {
-            WAIT_FOR_RECOVERY
-        } else {
-            remedy
-        }
+    let restore = restore_replicas(ring);
+    let outage_remedy = if is_failing_over(ring) {
+        "wait for the failover; `annulus status RING` shows its progress"
+    } else {
+        restore.as_str()
     };
     for (count, severity, code, problem, remedy) in [
         (
             ring.unavailable_ranges.unwrap_or(0),
             Critical,
             "slots_unavailable",
-            "have too few live replicas to serve requests",
-            unless_recovering(
-                "restart the nodes that are down; before removing one, see `annulus node at-risk --help`",
-            ),
+            "take no writes",
+            outage_remedy,
         ),
         (
             ring.degraded_ranges.unwrap_or(0),
             Warning,
             "slots_degraded",
             "have a replica that is down",
-            unless_recovering(
-                "restart or replace the nodes that are down in `annulus node list RING`",
-            ),
+            restore.as_str(),
         ),
         (
             ring.short_ranges,
@@ -140,49 +160,87 @@ fn slots(check: &mut Check, ring: &RingView) {
             );
         }
     }
-    for (first, rest) in notes(ring) {
-        let (code, remedy) = if rest.starts_with("lost the data of ") {
-            (
+    for (code, condition) in conditions(ring) {
+        let (severity, finding, remedy) = match code {
+            Code::ReplicaLost => (
+                Critical,
                 "replica_lost",
                 "if the data is gone, see `annulus node replace --help`",
-            )
-        } else if rest.starts_with("slot(s) reject writes") {
-            (
-                "failover_blocked",
-                unless_recovering("restart the nodes that are down in `annulus node list RING`"),
-            )
-        } else {
-            continue;
+            ),
+            Code::ReplicaUntrusted => (
+                Warning,
+                "replica_repairing",
+                "wait for the repair; do not restart the node",
+            ),
+            Code::NoWriteQuorum if !condition.recoverable => {
+                (Critical, "no_write_quorum", restore.as_str())
+            }
+            _ if code.is_outage() && !condition.recoverable => {
+                (Critical, "failover_blocked", restore.as_str())
+            }
+            _ => continue,
         };
-        check.add(Critical, code, name, format!("{first} {rest}"), remedy);
+        check.add(severity, finding, name, &condition.message, remedy);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::views::NodeView;
+    use crate::output::views::{ConditionView, NodeView};
+
+    fn down(name: &str, recovering: bool) -> NodeView {
+        NodeView {
+            node: name.to_owned(),
+            down: true,
+            recovering_left_ms: recovering.then(|| 8_000.into()),
+            ..NodeView::default()
+        }
+    }
+
+    fn checked(nodes: Vec<NodeView>, outage: Option<(Code, bool)>) -> Check {
+        let condition = |(code, recoverable): (Code, bool)| ConditionView {
+            code: code.as_str().to_owned(),
+            recoverable,
+            ..ConditionView::default()
+        };
+        let ring = RingView {
+            founded: true,
+            unavailable_ranges: Some(outage.map_or(0, |_| 3)),
+            conditions: Vec::from_iter(outage.map(condition)),
+            nodes,
+            ..RingView::default()
+        };
+        let mut check = Check::new(NAME, "");
+        slots(&mut check, &ring);
+        check
+    }
 
     #[test]
-    fn a_restart_is_advised_only_while_a_node_is_not_yet_recovering() {
-        for (left_ms, advice) in [
-            (None, "restart the"),
-            (Some(8_000.into()), "do not restart"),
+    fn a_restart_is_advised_only_for_nodes_that_do_not_run() {
+        let blocked = Some((Code::OwnerDown, false));
+        for (nodes, advice) in [
+            (vec![down("a", true), down("b", false)], "that are down (b)"),
+            (vec![down("a", true), down("b", true)], "do not restart"),
+            (Vec::new(), "the nodes are running"),
         ] {
-            let node = |recovering_left_ms| NodeView {
-                down: true,
-                recovering_left_ms,
-                ..NodeView::default()
-            };
-            let ring = RingView {
-                founded: true,
-                unavailable_ranges: Some(3),
-                nodes: vec![node(Some(0.into())), node(left_ms)],
-                ..RingView::default()
-            };
-            let mut check = Check::new(NAME, "");
-            slots(&mut check, &ring);
+            let check = checked(nodes, blocked);
             assert!(format!("{check:?}").contains(advice), "{check:?}");
         }
+    }
+
+    #[test]
+    fn findings_follow_the_codes_of_conditions_without_any_sentence() {
+        let codes = |outage| checked(Vec::new(), outage).codes();
+        assert!(codes(None).is_empty());
+        assert_eq!(codes(Some((Code::OwnerDown, true))), ["slots_unavailable"]);
+        assert_eq!(
+            codes(Some((Code::OwnerCutOff, false))),
+            ["slots_unavailable", "failover_blocked"]
+        );
+        assert_eq!(
+            codes(Some((Code::NoWriteQuorum, false))),
+            ["slots_unavailable", "no_write_quorum"]
+        );
     }
 }

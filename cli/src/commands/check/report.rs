@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::output::{
     hints,
-    render::{self, Render},
+    render::{self, Render, Wide},
 };
 
 /// Findings listed per code and ring. One more finding counts the rest.
@@ -44,6 +44,7 @@ struct Finding {
     code: &'static str,
     severity: Status,
     ring: Option<String>,
+    server: Option<Wide>,
     message: String,
     remedy: String,
 }
@@ -54,6 +55,9 @@ pub struct Check {
     name: &'static str,
     status: Status,
     pub summary: String,
+    /// The server that the next findings concern.
+    #[serde(skip)]
+    pub server: Option<Wide>,
     #[serde(skip)]
     findings: Vec<Finding>,
 }
@@ -64,6 +68,7 @@ impl Check {
             name,
             status: Status::Ok,
             summary: summary.to_string(),
+            server: None,
             findings: Vec::new(),
         }
     }
@@ -90,6 +95,7 @@ impl Check {
             code,
             severity,
             ring: ring.map(str::to_owned),
+            server: self.server,
             // Messages quote watcher names and reasons, which must not control a terminal.
             message: message.to_string().replace(char::is_control, " "),
             remedy: hints::fill(&remedy.to_string(), ring.unwrap_or("RING")),
@@ -134,6 +140,7 @@ impl Report {
                 findings.extend(group.get(LISTED).map(|next| Finding {
                     message: format!("{} more of this kind", group.len() - LISTED),
                     remedy: "look for a common cause in `annulus status`".to_owned(),
+                    server: None,
                     ..next.clone()
                 }));
             }

@@ -6,12 +6,14 @@ use std::{
 };
 
 use annulus_client::{AdminClient, AdminError};
+use annulus_membership::rejection::cause;
 use annulus_proto::v1;
 use annulus_ring::Endpoint;
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
+    admin::failure,
     exit::Result,
     input::{Global, values::from_one},
     output::render::{self, Render, Wide},
@@ -80,13 +82,14 @@ impl ServerCommand {
     }
 
     /// Whether a refusal may only mean that the named server is still starting.
-    fn may_be_starting(&self, reason: &str, message: &str) -> bool {
+    fn may_be_starting(&self, error: &AdminError) -> bool {
         // The other causes of `ServerNotReady` are permanent, and the leader does not pace them.
         matches!(
             self,
             Self::Add { .. } | Self::Replace { .. } | Self::SetAddress { .. }
-        ) && reason == "ServerNotReady"
-            && message.contains(" is unavailable (")
+        ) && failure::metadata(error)
+            .get("cause")
+            .is_some_and(|found| found == cause::SERVER_UNAVAILABLE)
     }
 
     fn summary(&self) -> String {
@@ -114,8 +117,8 @@ pub async fn run(global: &Global, command: &ServerCommand) -> Result {
         let progress = match command.send(&admin).await {
             Ok(response) if response.done => break response,
             Ok(response) => format!("waiting for {}", response.waiting_for),
-            Err(AdminError::Refused { name, message })
-                if command.may_be_starting(&name, &message) && began.elapsed() < global.timeout =>
+            Err(ref error @ AdminError::Refused { ref message, .. })
+                if command.may_be_starting(error) && began.elapsed() < global.timeout =>
             {
                 format!("retrying: {message}")
             }

@@ -36,6 +36,7 @@ pub(super) async fn run(
     let view = AtRisk {
         lost: set(&risk.lost, risk.lost_digest),
         begin_empty: set(&risk.empty, risk.empty_digest),
+        running: risk.running,
     };
     render::print(global.output, &view)
 }
@@ -91,6 +92,8 @@ impl BurialArgs {
 struct AtRisk {
     lost: SlotSet,
     begin_empty: SlotSet,
+    /// Replicas of these slots that run but are still marked down.
+    running: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -117,13 +120,18 @@ impl Render for AtRisk {
         ] {
             writeln!(out, "{} slot(s) {risk}", set.count)?;
             if set.count > 0 {
-                writeln!(
-                    out,
-                    "  {}\n  confirm with `{flag} {}`",
-                    abridged(&set.slots),
-                    set.digest
-                )?;
+                writeln!(out, "  {}", abridged(&set.slots))?;
+                if self.running.is_empty() {
+                    writeln!(out, "  confirm with `{flag} {}`", set.digest)?;
+                }
             }
+        }
+        if !self.running.is_empty() {
+            writeln!(
+                out,
+                "running nodes hold replicas of these slots ({}); wait until they are marked up",
+                self.running.join(", ")
+            )?;
         }
         Ok(())
     }

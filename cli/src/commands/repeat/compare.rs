@@ -348,5 +348,5 @@ fn removes(change: &ChangeView, node: &NodeView) -> bool {
 }
 
 fn replaces_with(change: &ChangeView, node: &NodeId) -> bool {
-    change.kind == "replace" && change.about.strip_prefix("by ") == Some(node.as_str())
+    change.replacement.as_deref() == Some(node.as_str())
 }

@@ -100,7 +100,7 @@ export function serversCard(view, cluster) {
     // Only a leader that responds can confirm that the servers are up.
     if (readCluster().error) return 'unknown';
     // The findings are polled separately, and this table must not contradict them.
-    const finding = findings.find(({ code, message }) => code in SERVER_STATES && message.startsWith(`server ${id} `));
+    const finding = findings.find(({ code, server }) => code in SERVER_STATES && server === id);
     if (finding) return SERVER_STATES[finding.code];
     return trouble ? 'suspect' : 'healthy';
   };

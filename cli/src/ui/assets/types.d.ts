@@ -100,7 +100,14 @@ export interface Transition {
 export interface Report {
   status: string;
   checks: { name: string; status: string; summary: string }[];
-  findings: { severity: string; code: string; ring: string | null; message: string; remedy: string }[];
+  findings: {
+    severity: string;
+    code: string;
+    ring: string | null;
+    server: string | null;
+    message: string;
+    remedy: string;
+  }[];
 }
 
 export interface Layout {

@@ -13,6 +13,7 @@ mod plan;
 mod recovery;
 mod repartition;
 mod ring;
+mod risk;
 mod servers;
 mod service;
 pub(super) mod upgrade;
@@ -81,7 +82,10 @@ impl Admin {
             command,
         };
         let outcome = audit::submit(&self.context, call, kind, request_id, command).await?;
-        let mut response = answer(outcome, &ring)?;
+        let mut response = match answer(outcome, &ring) {
+            Ok(response) => response,
+            Err(error) => return Err(risk::unless_held(self, call, &ring, error).await),
+        };
         if joins {
             let shared = self.context.node.shared();
             response

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use annulus_membership::{Blocked, Change, Restart, RingCommand, restart};
-use annulus_proto::{convert, grpc, v1};
+use annulus_proto::{convert, v1};
 use annulus_ring::NodeId;
 
 use super::{Admin, Decoded, change_command, unknown_ring};
@@ -100,28 +100,6 @@ pub(super) fn maintain(request: &v1::MaintainRequest) -> Decoded {
 
 pub(super) fn settle(_: &v1::SettleRequest) -> Decoded {
     Ok(RingCommand::Settle)
-}
-
-pub(super) async fn slots_at_risk(
-    admin: &Admin,
-    call: &Call,
-    request: v1::SlotsAtRiskRequest,
-) -> Result<v1::SlotsAtRisk, ApiError> {
-    let name = convert::ring_name("ring", &request.ring)?;
-    let node = convert::node_id("node", &request.node)?;
-    admin
-        .freshness(call, v1::ReadMode::Linearizable.into())
-        .await?;
-    let (lost, empty) = admin.context.node.shared().read(|state, _| {
-        let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        annulus_membership::slots_at_risk(ring, &node).map_err(ApiError::from)
-    })?;
-    Ok(v1::SlotsAtRisk {
-        lost: changes::span_messages(&lost),
-        empty: changes::span_messages(&empty),
-        lost_digest: grpc::slots_digest(&lost.quote()),
-        empty_digest: grpc::slots_digest(&empty.quote()),
-    })
 }
 
 pub(super) async fn ok_to_restart(

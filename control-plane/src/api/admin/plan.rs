@@ -61,8 +61,10 @@ pub(super) async fn make(
         Err(answer) => return answer,
     };
     let name = ring.clone();
-    let command = computed(move || plan_command(&name, &base, &planned)).await??;
-    admin.propose(call, request_id, ring, command).await
+    match computed(move || plan_command(&name, &base, &planned)).await? {
+        Ok(command) => admin.propose(call, request_id, ring, command).await,
+        Err(rejection) => Err(super::risk::unless_held(admin, call, &ring, rejection.into()).await),
+    }
 }
 
 pub(super) fn commit(request: &v1::PlanRequest) -> Decoded {

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, repartition,
-    ring, servers, upgrade, verify,
+    ring, risk, servers, upgrade, verify,
 };
 use crate::api::pass_on::Call;
 
@@ -89,7 +89,7 @@ service! {
         list_epochs(ListEpochsRequest) -> ListEpochsResponse = ring::epochs;
         get_recovery(GetRecoveryRequest) -> RecoveryStatus = recovery::status;
         ok_to_restart(OkToRestartRequest) -> OkToRestartResponse = node::ok_to_restart;
-        get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = node::slots_at_risk;
+        get_slots_at_risk(SlotsAtRiskRequest) -> SlotsAtRisk = risk::slots_at_risk;
         list_changes(ListChangesRequest) -> ListChangesResponse = change::list;
         wait_change(WaitChangeRequest) -> ChangeStatus = change::wait;
         list_plans(ListPlansRequest) -> ListPlansResponse = plan::list;

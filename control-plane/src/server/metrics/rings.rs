@@ -39,7 +39,7 @@ macro_rules! ring_gauges {
 
 ring_gauges! {
     ranges: "Slots in the ring",
-    unavailable_ranges: "Slots without a live owner or without a write quorum",
+    unavailable_ranges: "Slots that take no writes",
     degraded_ranges: "Slots with a replica that is down",
     queued_changes: "Changes waiting to start",
     ring_paused: "1 if data movement is paused",
@@ -88,7 +88,9 @@ impl RingGauges {
         progress: Progress,
     ) {
         let labels = &labels(name, &[]);
-        let affected = AffectedSlots::of(ring);
+        let now_ms = context.clock.now_ms();
+        let affected =
+            (context.links).while_leading(name, |reports| AffectedSlots::of(ring, reports, now_ms));
         set(&self.ranges, labels, ring.slots.slot_count() as f64);
         set(&self.unavailable_ranges, labels, affected.unavailable);
         set(&self.degraded_ranges, labels, affected.degraded);
@@ -102,7 +104,6 @@ impl RingGauges {
         set(&self.lagging_watchers, labels, lagging as f64);
 
         self.add_load(name, ring, RingLoad::of(context, name, ring));
-        let now_ms = context.clock.now_ms();
         let activity = context.links.migration(name, now_ms).unwrap_or_default();
         context.links.while_leading(name, |reports| {
             let Some(reports) = reports else { return };

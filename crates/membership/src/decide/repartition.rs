@@ -18,7 +18,7 @@ pub(super) fn begin(
         return Err(Rejection::SameCoordinates);
     }
     if config.is_cache() {
-        let setting = "a repartition".to_owned();
+        let setting = crate::rejection::REPARTITION.to_owned();
         return Err(Rejection::NotDurable { setting });
     }
     if !ring.founded {

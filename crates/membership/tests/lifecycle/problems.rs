@@ -2,6 +2,7 @@
 
 use annulus_membership::{
     WarmUp,
+    condition::{Code, conditions},
     reports::{Problem, Severity},
     waiting_for,
 };
@@ -61,6 +62,14 @@ fn a_blocking_problem_outlasts_the_warm_up_and_a_warning_does_not_block() {
             waits.contains(&format!("node {node}: no RESTORE")),
             "{waits:?}"
         );
+        let found = conditions(
+            &world.state,
+            world.ring_state(),
+            &world.reports,
+            world.now_ms,
+        );
+        let problem = found.iter().find(|one| one.code() == Code::NodeProblem);
+        assert_eq!(problem.unwrap().node, NodeId::new(node).ok());
         report(&mut world, node, Some(Severity::Warning));
         run(&mut world, 60);
         assert!(world.owns(&NodeId::new("c").unwrap()));

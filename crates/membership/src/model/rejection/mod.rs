@@ -1,10 +1,10 @@
 //! A command refused by `decide`: an answer, not a failure. Nothing was touched.
 //!
-//! Messages name no flags. The CLI adds those, and takes their values from a leading `node NAME` or a
-//! trailing `(slots LIST)`.
+//! Messages name no flags. The CLI adds those, and takes their values from the error's metadata.
 
 mod fault;
 mod layout;
+mod metadata;
 
 use annulus_ring::{
     AssignError, Endpoint, Epoch, FeatureLevel, Generation, Incarnation, NodeId, Replication,
@@ -16,6 +16,8 @@ use crate::{ChangeId, PlanId, SAFETY_WINDOW_MS, Spans, WaveId};
 
 pub use fault::{EvidenceFault, PermitFault, TargetFault, WaveFault};
 pub use layout::LayoutFault;
+pub(crate) use metadata::REPARTITION;
+pub use metadata::cause;
 
 /// Why a command was refused. The variant's name is shown to people and is stable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

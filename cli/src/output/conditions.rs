@@ -1,0 +1,48 @@
+//! A ring's typed conditions, in the form that is printed.
+
+use annulus_membership::condition::Code;
+use annulus_proto::v1;
+use serde::Serialize;
+
+use crate::{input::slots, output::render::Wide};
+
+/// Something that is wrong with a ring, or that it waits for.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ConditionView {
+    /// Stable, for scripts.
+    pub code: String,
+    /// The node that it concerns.
+    pub node: Option<String>,
+    /// The slots that it concerns, such as `3,5-7`. It may list fewer than `slot_count`.
+    pub slots: String,
+    /// How many slots it concerns.
+    pub slot_count: u32,
+    /// When it began, in ms since the Unix epoch, if the leader knows.
+    pub since_ms: Option<Wide>,
+    /// It is an outage that a failover or a rollback will end.
+    pub recoverable: bool,
+    /// The sentence for operators.
+    pub message: String,
+}
+
+impl ConditionView {
+    /// `None` for a code that is newer than this CLI.
+    #[must_use]
+    pub fn code(&self) -> Option<Code> {
+        Code::from_name(&self.code)
+    }
+}
+
+impl From<v1::Condition> for ConditionView {
+    fn from(condition: v1::Condition) -> Self {
+        Self {
+            code: condition.code,
+            node: Some(condition.node).filter(|node| !node.is_empty()),
+            slots: slots::told(&condition.slots),
+            slot_count: condition.slot_count,
+            since_ms: condition.since_ms.map(Into::into),
+            recoverable: condition.recoverable,
+            message: condition.message,
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Conditions in messages.
+
+use annulus_membership::{
+    Spans,
+    condition::{Condition, Since},
+    spans::MAX_SPANS,
+};
+use annulus_proto::v1;
+use annulus_ring::RingName;
+
+use super::{changes::span_messages, hints};
+
+/// `wall_ms` is the current time in ms since the Unix epoch.
+pub(super) fn message(condition: &Condition, ring: &RingName, wall_ms: u64) -> v1::Condition {
+    let listed = condition.slots.0.iter().take(MAX_SPANS).copied();
+    v1::Condition {
+        code: condition.code().as_str().to_owned(),
+        node: (condition.node.as_ref()).map_or_else(String::new, ToString::to_string),
+        slots: span_messages(&Spans(listed.collect())),
+        slot_count: u32::try_from(condition.slot_count).unwrap_or(u32::MAX),
+        since_ms: condition.since.map(|since| match since {
+            Since::WallMs(at_ms) => at_ms,
+            Since::AgoMs(ago_ms) => wall_ms.saturating_sub(ago_ms),
+        }),
+        recoverable: condition.is_recoverable(),
+        message: hints::fill(&condition.to_string(), ring.as_str()),
+    }
+}

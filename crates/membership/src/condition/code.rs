@@ -1,0 +1,98 @@
+//! The stable names of conditions.
+
+macro_rules! codes {
+    ($($code:ident = $name:literal, $doc:literal;)*) => {
+        /// The kind of a [`Condition`](super::Condition).
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Code {
+            $(#[doc = $doc] $code,)*
+        }
+
+        impl Code {
+            /// Every code.
+            pub const ALL: &[Self] = &[$(Self::$code,)*];
+
+            /// The name in protobuf and JSON. It never changes.
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$code => $name,)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    OwnerDown = "owner_down", "Slots take no writes because their owner is down.";
+    OwnerDiskStalled = "owner_disk_stalled", "Slots take no writes because their owner's disk is stalled.";
+    OwnerDataOld = "owner_data_old", "Slots take no writes because their owner's data is old or lost.";
+    OwnerCutOff = "owner_cut_off", "Slots take no writes because their owner cannot reach their replicas.";
+    NoWriteQuorum = "no_write_quorum", "Slots take no writes because too few replicas can store them.";
+    DiskStalled = "disk_stalled", "A node's disk does not complete writes.";
+    ReplicaLost = "replica_lost", "A node has no data for slots that are assigned to it.";
+    ReplicaUntrusted = "replica_untrusted", "A node's replicas are old or rebuilt, and await repair.";
+    ReplicationFailing = "replication_failing", "A node's calls to some of its peers keep failing.";
+    NodeUnreachable = "node_unreachable", "No peer can reach a connected node.";
+    PeerUnreachable = "peer_unreachable", "A node reaches a peer only through other members.";
+    NodeRecovering = "node_recovering", "A node that was down is back, and is not yet marked up.";
+    NodeMaintenance = "node_maintenance", "A node is in maintenance.";
+    DrainedNodeDown = "drained_node_down", "A drained node cannot delete its retained copies.";
+    RingRecovery = "ring_recovery", "The ring is in recovery.";
+    RingPaused = "ring_paused", "Data movement is paused.";
+    DeletionHeld = "deletion_held", "Deletion is on hold.";
+    AutoRemoveSuspended = "auto_remove_suspended", "Too many members are down for automatic removal.";
+    Converting = "converting", "A conversion is running.";
+    Repartitioning = "repartitioning", "A repartition is running.";
+    RepartitionBlocked = "repartition_blocked", "Something other than its own work delays a repartition.";
+    Batches = "batches", "More batches are running than are listed.";
+    Handover = "handover", "A handover batch is running.";
+    Failover = "failover", "A failover batch is running.";
+    SafetyWindow = "safety_window", "A node that was declared dead may still serve.";
+    SlotsAbandoned = "slots_abandoned", "Slots without a live replica wait to be recreated empty.";
+    ChainBlocked = "chain_blocked", "The next transition of a chain waits for a node.";
+    NodeProblem = "node_problem", "A problem of a node's store blocks the transition.";
+    AwaitingProbe = "awaiting_probe", "No peer has reached a joining node yet.";
+    AwaitingNode = "awaiting_node", "The transition waits for a node to connect, report or finish work.";
+    AwaitingHandover = "awaiting_handover", "An outgoing owner has not handed over its slots yet.";
+    JointBlocked = "joint_blocked", "The new replica sets lack a write quorum without a node.";
+    SwitchDelayed = "switch_delayed", "The switch of single replicas is postponed.";
+    OnlyReplicaDown = "only_replica_down", "The only new replica of moved slots is down.";
+    RemovalUnfenced = "removal_unfenced", "Too few replicas remain to fence a node that was declared dead.";
+    Soak = "soak", "The soak time is running.";
+    WarmUp = "warm_up", "A cache's warm-up time is running.";
+}
+
+impl Code {
+    /// The code with this name. A newer server may send names that this version lacks.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.as_str() == name)
+    }
+
+    /// Whether the condition's slots take no writes.
+    #[must_use]
+    pub fn is_outage(self) -> bool {
+        matches!(
+            self,
+            Self::OwnerDown
+                | Self::OwnerDiskStalled
+                | Self::OwnerDataOld
+                | Self::OwnerCutOff
+                | Self::NoWriteQuorum
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_code_is_found_by_its_own_name() {
+        for code in Code::ALL {
+            assert_eq!(Code::from_name(code.as_str()), Some(*code));
+        }
+        assert_eq!(Code::from_name("from_a_newer_server"), None);
+    }
+}

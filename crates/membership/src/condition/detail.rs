@@ -1,0 +1,196 @@
+//! The facts that a condition's sentence needs besides its node and slots.
+
+use annulus_ring::{NodeId, Slot};
+
+use super::Code;
+use crate::{ChangeId, OutageCause, WaveId, due::Missing};
+
+#[derive(Clone, Debug)]
+pub(super) enum Detail {
+    Outage {
+        cause: OutageCause,
+        recoverable: bool,
+        /// The slots' replicas that a restart could bring back.
+        stopped: Vec<NodeId>,
+    },
+    DiskStalled {
+        problem: Option<String>,
+    },
+    ReplicaLost,
+    ReplicaUntrusted,
+    ReplicationFailing {
+        peers: Vec<NodeId>,
+    },
+    NodeUnreachable {
+        probe: String,
+    },
+    PeerUnreachable {
+        peer: NodeId,
+        error: String,
+    },
+    NodeRecovering {
+        left_ms: u64,
+    },
+    NodeMaintenance {
+        left_ms: u64,
+    },
+    DrainedNodeDown,
+    RingRecovery {
+        reason: String,
+    },
+    RingPaused {
+        reason: String,
+    },
+    DeletionHeld {
+        reason: String,
+    },
+    AutoRemoveSuspended,
+    Converting {
+        serving: Vec<NodeId>,
+    },
+    Repartitioning {
+        hash: String,
+        seed: u64,
+        phase: &'static str,
+        copied_percent: u32,
+        verified_percent: u32,
+    },
+    RepartitionBlocked {
+        obstacle: String,
+    },
+    Batches {
+        count: usize,
+    },
+    Handover {
+        batch: WaveId,
+        successor: NodeId,
+    },
+    Failover {
+        batch: WaveId,
+        successor: NodeId,
+    },
+    SafetyWindow {
+        left_ms: u64,
+    },
+    SlotsAbandoned {
+        /// The slots' replicas that were not declared dead, and do not run.
+        stopped: Vec<NodeId>,
+        /// Those that do run.
+        running: Vec<NodeId>,
+        /// Some live node has a nonzero weight.
+        has_target: bool,
+    },
+    ChainBlocked {
+        stopped: bool,
+    },
+    NodeProblem {
+        problem: String,
+    },
+    AwaitingProbe {
+        probe: String,
+    },
+    AwaitingReconnect {
+        heard: Heard,
+    },
+    AwaitingEvidence {
+        missing: Missing,
+        heard: Heard,
+        unresponsive_sources: Vec<(NodeId, Heard)>,
+        /// The slot that is furthest behind new writes, and by how many records.
+        lag: Option<(Slot, u64)>,
+        stopped: bool,
+    },
+    /// The condition's node is the owner or the successor, and is not connected.
+    AwaitingConnection {
+        owner: NodeId,
+        successor: NodeId,
+        heard: Heard,
+        stopped: bool,
+        change: Option<ChangeId>,
+    },
+    AwaitingHandover {
+        successor: NodeId,
+        delay: Option<HandoverDelay>,
+    },
+    JointBlocked {
+        stopped: bool,
+    },
+    SwitchDelayed {
+        reason: String,
+    },
+    OnlyReplicaDown {
+        change: Option<ChangeId>,
+    },
+    RemovalUnfenced,
+    Soak {
+        left_ms: u64,
+    },
+    WarmUp {
+        left_ms: u64,
+    },
+}
+
+/// A node's last heartbeat.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Heard {
+    Never,
+    Last { ago_ms: u64, connected: bool },
+}
+
+/// Why two connected nodes cannot begin a handover yet.
+#[derive(Clone, Debug)]
+pub(super) enum HandoverDelay {
+    MarkedDown(NodeId),
+    /// The successor lost this many slots.
+    Restoring(u32),
+    /// The successor is behind in this many slots.
+    CatchingUp(u32),
+}
+
+impl Detail {
+    pub(super) fn code(&self) -> Code {
+        match self {
+            Self::Outage { cause, .. } => match cause {
+                OutageCause::OwnerDown => Code::OwnerDown,
+                OutageCause::OwnerDiskStalled => Code::OwnerDiskStalled,
+                OutageCause::OwnerDataOld => Code::OwnerDataOld,
+                OutageCause::OwnerCutOff => Code::OwnerCutOff,
+                OutageCause::NoWriteQuorum => Code::NoWriteQuorum,
+            },
+            Self::DiskStalled { .. } => Code::DiskStalled,
+            Self::ReplicaLost => Code::ReplicaLost,
+            Self::ReplicaUntrusted => Code::ReplicaUntrusted,
+            Self::ReplicationFailing { .. } => Code::ReplicationFailing,
+            Self::NodeUnreachable { .. } => Code::NodeUnreachable,
+            Self::PeerUnreachable { .. } => Code::PeerUnreachable,
+            Self::NodeRecovering { .. } => Code::NodeRecovering,
+            Self::NodeMaintenance { .. } => Code::NodeMaintenance,
+            Self::DrainedNodeDown => Code::DrainedNodeDown,
+            Self::RingRecovery { .. } => Code::RingRecovery,
+            Self::RingPaused { .. } => Code::RingPaused,
+            Self::DeletionHeld { .. } => Code::DeletionHeld,
+            Self::AutoRemoveSuspended => Code::AutoRemoveSuspended,
+            Self::Converting { .. } => Code::Converting,
+            Self::Repartitioning { .. } => Code::Repartitioning,
+            Self::RepartitionBlocked { .. } => Code::RepartitionBlocked,
+            Self::Batches { .. } => Code::Batches,
+            Self::Handover { .. } => Code::Handover,
+            Self::Failover { .. } => Code::Failover,
+            Self::SafetyWindow { .. } => Code::SafetyWindow,
+            Self::SlotsAbandoned { .. } => Code::SlotsAbandoned,
+            Self::ChainBlocked { .. } => Code::ChainBlocked,
+            Self::NodeProblem { .. } => Code::NodeProblem,
+            Self::AwaitingProbe { .. } => Code::AwaitingProbe,
+            Self::AwaitingReconnect { .. }
+            | Self::AwaitingEvidence { .. }
+            | Self::AwaitingConnection { .. } => Code::AwaitingNode,
+            Self::AwaitingHandover { .. } => Code::AwaitingHandover,
+            Self::JointBlocked { .. } => Code::JointBlocked,
+            Self::SwitchDelayed { .. } => Code::SwitchDelayed,
+            Self::OnlyReplicaDown { .. } => Code::OnlyReplicaDown,
+            Self::RemovalUnfenced => Code::RemovalUnfenced,
+            Self::Soak { .. } => Code::Soak,
+            Self::WarmUp { .. } => Code::WarmUp,
+        }
+    }
+}

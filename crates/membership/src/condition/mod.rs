@@ -1,0 +1,235 @@
+//! Typed conditions: what is wrong with a ring, and what it waits for.
+//!
+//! Programs decide on a condition's [`Code`] and fields. Its `Display` form is for operators.
+
+mod code;
+mod detail;
+mod nodes;
+mod ring;
+mod sentence;
+mod transition;
+
+use std::collections::BTreeSet;
+
+use annulus_ring::{Availability, Handle, NodeId, Slot, Step};
+
+pub use self::code::Code;
+use self::detail::{Detail, Heard};
+use crate::{Reports, RingState, Spans, State, Word, due::current};
+
+/// One fact about a ring that an operator may need to act on or wait for.
+#[derive(Clone, Debug)]
+pub struct Condition {
+    /// The node that it concerns, if there is one.
+    pub node: Option<NodeId>,
+    /// The slots that it concerns. Empty if there are none, or if only their number is known.
+    pub slots: Spans,
+    /// How many slots it concerns.
+    pub slot_count: usize,
+    /// When it began, if the state or the reports record that.
+    pub since: Option<Since>,
+    detail: Detail,
+}
+
+/// When a condition began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Since {
+    /// The wall-clock time of a log entry, in ms since the Unix epoch.
+    WallMs(u64),
+    /// This many ms ago, by the leader's monotonic clock.
+    AgoMs(u64),
+}
+
+impl Condition {
+    /// The kind of condition.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        self.detail.code()
+    }
+
+    /// Whether this is an outage that a failover or a rollback will end.
+    #[must_use]
+    pub fn is_recoverable(&self) -> bool {
+        matches!(
+            self.detail,
+            Detail::Outage {
+                recoverable: true,
+                ..
+            }
+        )
+    }
+
+    fn new(detail: Detail) -> Self {
+        Self {
+            node: None,
+            slots: Spans::default(),
+            slot_count: 0,
+            since: None,
+            detail,
+        }
+    }
+
+    fn at(node: &NodeId, detail: Detail) -> Self {
+        Self {
+            node: Some(node.clone()),
+            ..Self::new(detail)
+        }
+    }
+
+    fn with_slots(self, slots: impl IntoIterator<Item = Slot>) -> Self {
+        let slots = Spans::of(slots);
+        Self {
+            slot_count: slots.count(),
+            slots,
+            ..self
+        }
+    }
+
+    fn with_count(self, slot_count: usize) -> Self {
+        Self { slot_count, ..self }
+    }
+
+    fn with_since(self, since: Option<Since>) -> Self {
+        Self { since, ..self }
+    }
+}
+
+/// A ring's conditions: those of the whole ring first, and the running step's blockers last.
+/// O(slots x rf).
+#[must_use]
+pub fn conditions(
+    state: &State,
+    ring: &RingState,
+    reports: &Reports,
+    now_ms: u64,
+) -> Vec<Condition> {
+    if let Some(recovery) = &ring.recovery {
+        let reason = recovery.reason.clone();
+        return vec![Condition::new(Detail::RingRecovery { reason })];
+    }
+    let observed = Observed {
+        ring,
+        reports,
+        now_ms,
+    };
+    let mut found = Vec::new();
+    observed.operations(state, &mut found);
+    for node in ring.members.keys() {
+        observed.node(node, &mut found);
+    }
+    observed.batches(&mut found);
+    observed.removals(&mut found);
+    observed.outages(&mut found);
+    observed.drained(&mut found);
+    if let Some(transition) = &ring.transition {
+        observed.transition(state, transition, &mut found);
+    }
+    found
+}
+
+/// One sentence for each condition, with the command that would help. A recoverable outage is
+/// left out, because the failover batch that ends it has its own sentence.
+#[must_use]
+pub fn sentences(conditions: &[Condition]) -> Vec<String> {
+    let shown = conditions.iter().filter(|one| !one.is_recoverable());
+    shown.map(ToString::to_string).collect()
+}
+
+/// The [`sentences`] of a ring's [`conditions`]. Empty when the ring waits for nothing.
+#[must_use]
+pub fn waiting_for(state: &State, ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String> {
+    sentences(&conditions(state, ring, reports, now_ms))
+}
+
+/// The replicas of `slots` that are marked down although they run. The rules do not count their
+/// data, but an operator must not be advised to abandon it. Sorted. O(slots x rf).
+#[must_use]
+pub fn running_but_down(
+    ring: &RingState,
+    reports: &Reports,
+    slots: impl IntoIterator<Item = Slot>,
+    now_ms: u64,
+) -> Vec<NodeId> {
+    let observed = Observed {
+        ring,
+        reports,
+        now_ms,
+    };
+    let mut replicas = observed.replicas(slots);
+    replicas.retain(|node| observed.is_marked_down(node) && observed.is_running(node));
+    replicas
+}
+
+/// A ring as its leader sees it at one instant.
+#[derive(Clone, Copy)]
+struct Observed<'a> {
+    ring: &'a RingState,
+    reports: &'a Reports,
+    now_ms: u64,
+}
+
+impl Observed<'_> {
+    /// Whether a member sends heartbeats, so that restarting or removing it is bad advice.
+    fn is_running(self, node: &NodeId) -> bool {
+        let suspect_ms = self.ring.config.liveness.suspect_ms;
+        current(self.ring, self.reports, node).is_some_and(|report| {
+            report.linked && self.now_ms.saturating_sub(report.heard_ms) < suspect_ms
+        })
+    }
+
+    fn is_connected(self, node: &NodeId) -> bool {
+        current(self.ring, self.reports, node).is_some_and(|report| report.linked)
+    }
+
+    fn is_marked_down(self, node: &NodeId) -> bool {
+        let member = self.ring.members.get(node);
+        member.is_some_and(|member| member.availability == Availability::Down)
+    }
+
+    /// Whether a member is marked down and shows no sign of life.
+    fn is_stopped(self, node: &NodeId) -> bool {
+        self.is_marked_down(node)
+            && !self.is_running(node)
+            && self.reports.recovering_ms(node, self.now_ms).is_none()
+    }
+
+    fn liveness(self, node: &NodeId) -> Option<Word> {
+        let member = self.ring.members.get(node)?;
+        Some(self.reports.word(member, self.now_ms))
+    }
+
+    fn heard(self, node: &NodeId) -> Heard {
+        match self.reports.node(node) {
+            None => Heard::Never,
+            Some(report) => Heard::Last {
+                ago_ms: self.now_ms.saturating_sub(report.heard_ms),
+                connected: report.linked,
+            },
+        }
+    }
+
+    /// The last heartbeat of a node that has stopped sending them.
+    fn unresponsive_since(self, node: &NodeId) -> Option<Since> {
+        match self.heard(node) {
+            Heard::Last { ago_ms, .. } if !self.is_running(node) => Some(Since::AgoMs(ago_ms)),
+            Heard::Last { .. } | Heard::Never => None,
+        }
+    }
+
+    /// The members in the old and new replica sets of `slots`, sorted.
+    fn replicas(self, slots: impl IntoIterator<Item = Slot>) -> Vec<NodeId> {
+        let mut handles = BTreeSet::<Handle>::new();
+        for slot in slots {
+            let sets = self.ring.sets(slot);
+            handles.extend(sets.old);
+            if sets.step >= Some(Step::Joint) {
+                handles.extend(sets.new);
+            }
+        }
+        let members = self.ring.members.values();
+        members
+            .filter(|member| handles.contains(&member.handle))
+            .map(|member| member.node_id.clone())
+            .collect()
+    }
+}

@@ -1,0 +1,103 @@
+//! Conditions of the whole ring: operations, batches and forced removals.
+
+use annulus_ring::Slot;
+
+use super::{Condition, Detail, Observed, Since};
+use crate::{State, burial, chain, conversion, due::auto_remove, repartition, window};
+
+/// How many running batches a status names.
+const LISTED_BATCHES: usize = 3;
+
+impl Observed<'_> {
+    pub(super) fn operations(self, state: &State, found: &mut Vec<Condition>) {
+        let (ring, reports) = (self.ring, self.reports);
+        if let Some(pause) = &ring.paused {
+            let reason = pause.reason.clone();
+            let since = Some(Since::WallMs(pause.since_ms));
+            found.push(Condition::new(Detail::RingPaused { reason }).with_since(since));
+        }
+        if let Some(running) = &ring.repartition {
+            let done = repartition::summary(ring, running, Some(reports));
+            found.push(Condition::new(Detail::Repartitioning {
+                hash: running.hash.to_string(),
+                seed: running.seed,
+                phase: done.phase,
+                copied_percent: done.copied_percent,
+                verified_percent: done.verified_percent,
+            }));
+            for obstacle in repartition::obstacles(ring, reports, self.now_ms) {
+                found.push(Condition::new(Detail::RepartitionBlocked { obstacle }));
+            }
+        }
+        if let Some(running) = &ring.conversion {
+            let gaps = conversion::gather(ring, running, reports).1;
+            let serving = gaps.into_iter().map(|gap| gap.node).collect();
+            found.push(Condition::new(Detail::Converting { serving }));
+        }
+        if ring.chain.is_some()
+            && ring.transition.is_none()
+            && let Some(node) = chain::blocker(ring)
+        {
+            let stopped = !self.is_running(node);
+            let blocked = Condition::at(node, Detail::ChainBlocked { stopped });
+            found.push(blocked.with_since(self.unresponsive_since(node)));
+        }
+        if let Some(hold) = &ring.held {
+            let reason = hold.reason.clone();
+            let since = Some(Since::WallMs(hold.since_ms));
+            found.push(Condition::new(Detail::DeletionHeld { reason }).with_since(since));
+        }
+        for (node, maintenance) in &ring.maintenance {
+            let left_ms = maintenance.until_ms.saturating_sub(state.ring_time_ms);
+            let handle = ring.members.get(node).map(|member| member.handle);
+            let owns = |slot: &Slot| handle.is_some() && ring.sets(*slot).owner() == handle;
+            found.push(
+                Condition::at(node, Detail::NodeMaintenance { left_ms })
+                    .with_slots(ring.slots.slots().filter(owns))
+                    .with_since(Some(Since::WallMs(maintenance.since_ms))),
+            );
+        }
+        if ring.auto_remove_ms.is_some() && auto_remove::frozen(ring) {
+            found.push(Condition::new(Detail::AutoRemoveSuspended));
+        }
+    }
+
+    pub(super) fn batches(self, found: &mut Vec<Condition>) {
+        let batches = &self.ring.waves;
+        if batches.len() > LISTED_BATCHES {
+            let count = batches.len();
+            let slots = batches.values().map(|batch| batch.slots.len()).sum();
+            found.push(Condition::new(Detail::Batches { count }).with_count(slots));
+        }
+        for running in batches.values().take(LISTED_BATCHES) {
+            let (batch, successor) = (running.id, running.successor.clone());
+            let detail = match running.intent {
+                None => Detail::Handover { batch, successor },
+                Some(_) => Detail::Failover { batch, successor },
+            };
+            let slots = running.slots.iter().copied();
+            found.push(Condition::at(&running.owner, detail).with_slots(slots));
+        }
+    }
+
+    pub(super) fn removals(self, found: &mut Vec<Condition>) {
+        let ring = self.ring;
+        for (_, node, left_ms) in window::awaited(ring, self.reports, self.now_ms) {
+            found.push(Condition::at(node, Detail::SafetyWindow { left_ms }));
+        }
+        let slots = burial::given_up(ring);
+        if slots.is_empty() {
+            return;
+        }
+        let replicas = self.replicas(slots.iter().copied()).into_iter();
+        let (running, stopped) = replicas
+            .filter(|node| !ring.buried(node))
+            .partition(|node| self.is_running(node));
+        let detail = Detail::SlotsAbandoned {
+            stopped,
+            running,
+            has_target: !burial::living(ring).is_empty(),
+        };
+        found.push(Condition::new(detail).with_slots(slots));
+    }
+}

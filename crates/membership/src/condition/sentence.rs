@@ -1,0 +1,302 @@
+//! Renders a condition for operators. Commands contain `RING`, which the caller replaces.
+
+use std::fmt::{self, Display, Formatter};
+
+use annulus_ring::NodeId;
+
+use super::{Condition, Detail, Heard, detail::HandoverDelay};
+use crate::{CONVERSION_BUDGET_MS, ChangeId, OutageCause, due::Missing, evidence::Proof};
+
+impl Display for Condition {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let node = self.node.as_ref().map_or("", NodeId::as_str);
+        let slots = self.slot_count;
+        let remove = format!("`annulus node remove RING {node} --dead`");
+        match &self.detail {
+            Detail::Outage { cause, recoverable, stopped } => {
+                write!(f, "{slots} slot(s) reject writes: their owner {node} ")?;
+                outage(f, *cause, *recoverable, stopped)
+            }
+            Detail::DiskStalled { problem } => {
+                write!(f, "{node} has a stalled disk")?;
+                problem.iter().try_for_each(|problem| write!(f, ": {problem}"))
+            }
+            Detail::ReplicaLost => write!(
+                f,
+                "{node} lost the data of {slots} assigned slot(s) and does not serve them; restore \
+                 its disk or check its log"
+            ),
+            Detail::ReplicaUntrusted => write!(
+                f,
+                "{node} has old or incomplete data for {slots} slot(s), and is repairing them from \
+                 their owners"
+            ),
+            Detail::ReplicationFailing { peers } => write!(
+                f,
+                "{node} keeps failing to call {}; check the network between them",
+                join(peers, ", ")
+            ),
+            Detail::NodeUnreachable { probe } | Detail::AwaitingProbe { probe } => f.write_str(probe),
+            Detail::PeerUnreachable { peer, error } => write!(
+                f,
+                "{node} cannot reach {peer} and is routing through other members; check the \
+                 network between them ({error})"
+            ),
+            Detail::NodeRecovering { left_ms: 0 } => {
+                write!(f, "{node} is recovering: it will be marked up once it has caught up")
+            }
+            Detail::NodeRecovering { left_ms } => write!(
+                f,
+                "{node} is recovering: {} s left until it is marked up",
+                seconds(*left_ms)
+            ),
+            Detail::NodeMaintenance { left_ms } => {
+                write!(f, "{node} is in maintenance for another {} s: ", seconds(*left_ms))?;
+                match slots {
+                    0 => f.write_str("it owns nothing and can be stopped")?,
+                    _ => write!(f, "it still has {slots} slot(s) to hand over")?,
+                }
+                write!(f, "; end maintenance with `annulus node maintain RING {node} --end`")
+            }
+            Detail::DrainedNodeDown => write!(
+                f,
+                "{node} was drained and is down: it stays a member until it deletes its retained \
+                 copies of {slots} slot(s); if it is permanently lost, run {remove}"
+            ),
+            Detail::RingRecovery { reason } => {
+                write!(f, "the ring is in recovery ({reason}); see `annulus ring recover RING`")
+            }
+            Detail::RingPaused { reason } => {
+                write!(f, "movement is paused ({reason}); continue with `annulus ring resume RING`")
+            }
+            Detail::DeletionHeld { reason } => write!(
+                f,
+                "deletion is on hold ({reason}); release the hold with `annulus ring unhold RING`"
+            ),
+            Detail::AutoRemoveSuspended => f.write_str(
+                "automatic removal is suspended because too many members are down; check the network, \
+                 then remove each dead node with `annulus node remove RING NODE --dead`",
+            ),
+            Detail::Converting { serving } if serving.is_empty() => {
+                f.write_str("the ring is being converted")
+            }
+            Detail::Converting { serving } => write!(
+                f,
+                "the ring is being converted: waiting for {} to stop serving; the conversion is \
+                 canceled after {} s",
+                join(serving, ", "),
+                seconds(CONVERSION_BUDGET_MS)
+            ),
+            Detail::Repartitioning { hash, seed, phase, copied_percent, verified_percent } => write!(
+                f,
+                "the ring is changing to hash {hash} with seed {seed}: {}, {copied_percent}% \
+                 copied, {verified_percent}% verified",
+                phase.replace('_', " ")
+            ),
+            Detail::RepartitionBlocked { obstacle } => f.write_str(obstacle),
+            Detail::Batches { count } => {
+                write!(f, "{slots} slots are changing owner in {count} batches; the oldest follow")
+            }
+            Detail::Handover { batch, successor } => write!(
+                f,
+                "handover batch {batch}: {node} is handing over {slots} slot(s) to {successor}"
+            ),
+            Detail::Failover { batch, successor } => write!(
+                f,
+                "failover batch {batch}: {successor} is taking over {slots} slot(s) from {node}, \
+                 which is unresponsive"
+            ),
+            Detail::SafetyWindow { left_ms } => write!(
+                f,
+                "{node} was declared dead, but may serve until its safety window expires in at most \
+                 {} s; slots with too few replicas to fence it wait until then",
+                seconds(*left_ms)
+            ),
+            Detail::SlotsAbandoned { stopped, running, has_target } => {
+                abandoned(f, slots, stopped, running, *has_target)
+            }
+            Detail::ChainBlocked { stopped: false } => {
+                write!(f, "the next transition waits for {node} to be marked up")
+            }
+            Detail::ChainBlocked { stopped: true } => write!(
+                f,
+                "the next transition waits for {node}, which is down; restart it, or run {remove}"
+            ),
+            Detail::NodeProblem { problem } => write!(f, "node {node}: {problem}"),
+            Detail::AwaitingReconnect { heard } => {
+                write!(f, "waiting for {node} to reconnect, {heard}")
+            }
+            Detail::AwaitingEvidence { missing, heard, unresponsive_sources, lag, stopped } => {
+                write!(f, "waiting for {node} to ")?;
+                match missing {
+                    Missing::Link => write!(f, "report, {heard}; check its agent")?,
+                    Missing::Ack(epoch) => write!(f, "acknowledge epoch {epoch}, {heard}")?,
+                    Missing::Ranges(_, proof) => {
+                        write!(f, "{} {slots} slot(s), {heard}", work(*proof))?;
+                        for (source, heard) in unresponsive_sources {
+                            write!(f, "; source {source}, {heard}")?;
+                        }
+                    }
+                }
+                if let Some((slot, lag)) = lag {
+                    write!(
+                        f,
+                        "; slot {slot} lags new writes by {lag} record(s) and will catch up when \
+                         the write rate drops"
+                    )?;
+                }
+                if *stopped {
+                    write!(f, "; if it is permanently lost, run {remove}")?;
+                }
+                Ok(())
+            }
+            Detail::AwaitingConnection { owner, successor, heard, stopped, change } => write!(
+                f,
+                "waiting for {node} to connect ({heard}) so that {owner} can hand over {slots} \
+                 slot(s) to {successor}; {} its agent, or run {}",
+                if *stopped { "restart" } else { "check" },
+                abort(*change)
+            ),
+            Detail::AwaitingHandover { successor, delay } => {
+                write!(f, "waiting for {node} to hand over {slots} slot(s) to {successor}")?;
+                match delay {
+                    None => Ok(()),
+                    Some(HandoverDelay::MarkedDown(down)) => {
+                        write!(f, "; {down} stays marked down until its heartbeats are stable")
+                    }
+                    Some(HandoverDelay::Restoring(count)) => {
+                        write!(f, "; {successor} is still restoring {count} lost slot(s)")
+                    }
+                    Some(HandoverDelay::CatchingUp(count)) => {
+                        write!(f, "; {successor} is still catching up on {count} slot(s)")
+                    }
+                }
+            }
+            Detail::JointBlocked { stopped } => {
+                write!(
+                    f,
+                    "waiting for {node} to serve, because the new replicas of {slots} slot(s) have \
+                     no write quorum without it"
+                )?;
+                if *stopped {
+                    write!(f, "; restart it, abort the change, or run {remove}")?;
+                }
+                Ok(())
+            }
+            Detail::SwitchDelayed { reason } => f.write_str(reason),
+            Detail::OnlyReplicaDown { change } => write!(
+                f,
+                "{node} is down, and would be the only replica of the slots that moved; restart it, \
+                 or roll back with {}",
+                abort(*change)
+            ),
+            Detail::RemovalUnfenced => write!(
+                f,
+                "{node} was declared dead, but too few replicas remain to fence its stale reads; \
+                 abort the removal, make sure its process is stopped, then run \
+                 `annulus node remove RING {node} --dead --stopped REASON`"
+            ),
+            Detail::Soak { left_ms } => write!(
+                f,
+                "soak: {} s left; end it now with `annulus node settle RING`",
+                seconds(*left_ms)
+            ),
+            Detail::WarmUp { left_ms } => write!(f, "warm-up: {} s left", seconds(*left_ms)),
+        }
+    }
+}
+
+impl Display for Heard {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Never => f.write_str("no heartbeat received by this leader"),
+            Self::Last { ago_ms, connected } => {
+                let stream = if *connected { "" } else { "not connected, " };
+                write!(f, "{stream}last heartbeat {} s ago", ago_ms / 1000)
+            }
+        }
+    }
+}
+
+fn outage(
+    f: &mut Formatter<'_>,
+    cause: OutageCause,
+    recoverable: bool,
+    stopped: &[NodeId],
+) -> fmt::Result {
+    f.write_str(match cause {
+        OutageCause::OwnerDown => "is down",
+        OutageCause::OwnerDiskStalled => "has a stalled disk",
+        OutageCause::OwnerDataOld => "has old or incomplete data",
+        OutageCause::OwnerCutOff => "cannot reach their replicas",
+        OutageCause::NoWriteQuorum => "has too few working replicas for a write quorum",
+    })?;
+    if recoverable {
+        return f.write_str("; a failover or a rollback will restore them");
+    }
+    if cause != OutageCause::NoWriteQuorum {
+        f.write_str(", and too few replicas are up for failover")?;
+    }
+    match stopped {
+        [] => Ok(()),
+        _ => write!(f, "; restart {}", join(stopped, " or ")),
+    }
+}
+
+fn abandoned(
+    f: &mut Formatter<'_>,
+    slots: usize,
+    stopped: &[NodeId],
+    running: &[NodeId],
+    has_target: bool,
+) -> fmt::Result {
+    if !running.is_empty() {
+        write!(
+            f,
+            "all changes are blocked by {slots} slot(s) with no replica that is marked up; wait \
+             for the recovery of {}",
+            join(running, ", ")
+        )
+    } else if !stopped.is_empty() {
+        write!(
+            f,
+            "all changes are blocked until {slots} slot(s) with no live replica are recreated \
+             empty; restart {}, or remove each with `annulus node remove RING NODE --dead`",
+            join(stopped, ", ")
+        )
+    } else if has_target {
+        write!(
+            f,
+            "{slots} slot(s) have no surviving replica and will be recreated empty"
+        )
+    } else {
+        write!(
+            f,
+            "cannot recreate {slots} slot(s) that have no surviving replica: no live node has a \
+             nonzero weight; restart a node"
+        )
+    }
+}
+
+fn work(proof: Proof) -> &'static str {
+    match proof {
+        Proof::Nothing => "report",
+        Proof::Staged => "prepare to receive",
+        Proof::Copied => "copy",
+        Proof::Digests => "verify",
+        Proof::Joint => "catch up on",
+    }
+}
+
+fn abort(change: Option<ChangeId>) -> String {
+    let change = change.map_or("CHANGE".to_owned(), |id| id.to_string());
+    format!("`annulus node abort RING {change}`")
+}
+
+fn join(nodes: &[NodeId], separator: &str) -> String {
+    Vec::from_iter(nodes.iter().map(NodeId::as_str)).join(separator)
+}
+
+fn seconds(ms: u64) -> u64 {
+    ms.div_ceil(1000)
+}

@@ -1,0 +1,178 @@
+//! What the running transition waits for.
+
+use std::collections::BTreeMap;
+
+use annulus_ring::{Handle, NodeId, SessionId, Slot, Step};
+
+use super::{Code, Condition, Detail, Observed, detail::HandoverDelay};
+use crate::{
+    NodeReport, State, TransitionState, Word,
+    cache::warm_up_left_ms,
+    decide::{leaving_owners, soak_left_ms},
+    due::{Gap, Missing, current, gather, unverified_joiners},
+    evidence::Proof,
+    joint_blocker, single,
+};
+
+impl Observed<'_> {
+    pub(super) fn transition(
+        self,
+        state: &State,
+        transition: &TransitionState,
+        found: &mut Vec<Condition>,
+    ) {
+        let (ring, reports) = (self.ring, self.reports);
+        for (node, problem) in reports.blocking_problems(ring, transition) {
+            let problem = problem.message.clone();
+            found.push(Condition::at(node, Detail::NodeProblem { problem }));
+        }
+        for (node, probe) in unverified_joiners(transition, reports) {
+            let is_unreachable = |one: &Condition| {
+                one.code() == Code::NodeUnreachable && one.node.as_ref() == Some(node)
+            };
+            if !reports.node(node).is_some_and(|report| report.linked) {
+                let heard = self.heard(node);
+                let awaited = Condition::at(node, Detail::AwaitingReconnect { heard });
+                found.push(awaited.with_since(self.unresponsive_since(node)));
+            } else if !found.iter().any(is_unreachable) {
+                found.push(Condition::at(node, Detail::AwaitingProbe { probe }));
+            }
+        }
+        if transition.step == Step::Prepared && leaving_owners(ring, transition) > 0 {
+            return self.outgoing_owners(transition, found);
+        }
+        if transition.step >= Step::Verified
+            && let Some((node, slots)) = joint_blocker(ring, reports, self.now_ms)
+        {
+            let stopped = self.is_stopped(&node);
+            let blocked = Condition::at(&node, Detail::JointBlocked { stopped });
+            found.push(
+                blocked
+                    .with_slots(slots)
+                    .with_since(self.unresponsive_since(&node)),
+            );
+        }
+        if let Some(reason) = single::delay(ring, transition, reports, self.now_ms) {
+            found.push(Condition::new(Detail::SwitchDelayed { reason }));
+        }
+        if transition.step == Step::Switched
+            && let left_ms @ 1.. = soak_left_ms(ring, transition, state.ring_time_ms)
+        {
+            found.push(Condition::new(Detail::Soak { left_ms }));
+        }
+        if let left_ms @ 1.. = warm_up_left_ms(ring, transition, state.ring_time_ms) {
+            found.push(Condition::new(Detail::WarmUp { left_ms }));
+        }
+        let gaps = gather(state, ring, transition, reports).err();
+        found.extend(
+            gaps.iter()
+                .flatten()
+                .filter_map(|gap| self.gap(transition, gap)),
+        );
+    }
+
+    fn gap(self, transition: &TransitionState, gap: &Gap) -> Option<Condition> {
+        let (ring, node) = (self.ring, &gap.node);
+        let stopped = self.is_stopped(node);
+        let at = |detail| Condition::at(node, detail).with_since(self.unresponsive_since(node));
+        if transition.step == Step::Switched
+            && ring.seals_at_switch()
+            && !ring.is_past_rollback()
+            && stopped
+            && (ring.members.get(node)).is_some_and(|one| transition.lists(one.handle))
+        {
+            let change = transition.changes.first().copied();
+            return Some(at(Detail::OnlyReplicaDown { change }));
+        }
+        if ring.buried(node) {
+            // A safety window has its own condition.
+            let unfenced = ring.config.safety_window_ms.is_none();
+            return unfenced.then(|| at(Detail::RemovalUnfenced));
+        }
+        let (count, lag) = match gap.what {
+            Missing::Ranges(count, proof) => {
+                let report = current(ring, self.reports, node).filter(|_| proof == Proof::Digests);
+                (
+                    count,
+                    report.and_then(|one| worst_lag(one, transition.session())),
+                )
+            }
+            Missing::Link | Missing::Ack(_) => (0, None),
+        };
+        let unresponsive_sources = (gap.from.iter())
+            .filter(|source| self.liveness(source).is_some_and(|word| word != Word::Up))
+            .map(|source| (source.clone(), self.heard(source)))
+            .collect();
+        let detail = Detail::AwaitingEvidence {
+            missing: gap.what,
+            heard: self.heard(node),
+            unresponsive_sources,
+            lag,
+            stopped,
+        };
+        Some(at(detail).with_count(count))
+    }
+
+    /// One condition for each pair of an outgoing owner and a successor.
+    fn outgoing_owners(self, transition: &TransitionState, found: &mut Vec<Condition>) {
+        let ring = self.ring;
+        let mut pairs: BTreeMap<(Handle, Handle), Vec<Slot>> = BTreeMap::new();
+        for (slot, new) in &transition.target {
+            if let Some(owner) = ring.slots.list(*slot).first()
+                && !new.contains(owner)
+            {
+                pairs.entry((*owner, new[0])).or_default().push(*slot);
+            }
+        }
+        let name = |handle| ring.by_handle(handle).map(|member| &member.node_id);
+        for ((owner, successor), slots) in pairs {
+            let (Some(owner), Some(successor)) = (name(owner), name(successor)) else {
+                continue;
+            };
+            let absent = [owner, successor]
+                .into_iter()
+                .find(|node| !self.is_connected(node));
+            let condition = match absent {
+                None => {
+                    let delay = self.handover_delay(owner, successor);
+                    let successor = successor.clone();
+                    Condition::at(owner, Detail::AwaitingHandover { successor, delay })
+                }
+                Some(absent) => {
+                    let detail = Detail::AwaitingConnection {
+                        owner: owner.clone(),
+                        successor: successor.clone(),
+                        heard: self.heard(absent),
+                        stopped: self.is_stopped(absent),
+                        change: transition.changes.first().copied(),
+                    };
+                    Condition::at(absent, detail).with_since(self.unresponsive_since(absent))
+                }
+            };
+            found.push(condition.with_slots(slots));
+        }
+    }
+
+    fn handover_delay(self, owner: &NodeId, successor: &NodeId) -> Option<HandoverDelay> {
+        if let Some(down) = [owner, successor]
+            .into_iter()
+            .find(|node| self.is_marked_down(node))
+        {
+            return Some(HandoverDelay::MarkedDown(down.clone()));
+        }
+        let report = current(self.ring, self.reports, successor)?;
+        if report.unheld > 0 {
+            return Some(HandoverDelay::Restoring(report.unheld));
+        }
+        (report.behind > 0).then_some(HandoverDelay::CatchingUp(report.behind))
+    }
+}
+
+/// The copy that new writes keep furthest from being verified, and its lag in records.
+fn worst_lag(report: &NodeReport, session: SessionId) -> Option<(Slot, u64)> {
+    let copies = report
+        .slots
+        .range((session, Slot(0))..=(session, Slot(u32::MAX)));
+    let lags = copies.filter_map(|((_, slot), standing)| Some((*slot, standing.lag?)));
+    lags.max_by_key(|(_, lag)| *lag)
+}
