@@ -105,7 +105,8 @@ pub fn conditions(
 ) -> Vec<Condition> {
     if let Some(recovery) = &ring.recovery {
         let reason = recovery.reason.clone();
-        return vec![Condition::new(Detail::RingRecovery { reason })];
+        let since = Some(Since::WallMs(recovery.since_ms));
+        return vec![Condition::new(Detail::RingRecovery { reason }).with_since(since)];
     }
     let observed = Observed {
         ring,
