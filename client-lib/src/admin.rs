@@ -28,6 +28,7 @@ use annulus_proto::{
 };
 use annulus_ring::{ClusterId, Endpoint, Epoch, FeatureLevel, NodeId, RingName, Snapshot};
 use bytes::Bytes;
+use tokio::time::Instant;
 use tonic::{Request, Response, transport::Channel};
 
 use crate::{
@@ -59,6 +60,10 @@ pub use error::AdminError;
 use failover::{Manner, Method};
 
 type Wire = v1::admin_client::AdminClient<Channel>;
+
+/// How long a connection takes new calls. An admin client is not bound to a cluster, so it cannot
+/// recognize a server of another one. It resolves names again after this time instead.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Every setting of an [`AdminClient`].
 #[derive(Clone, Debug)]
@@ -151,7 +156,7 @@ impl From<Read> for i32 {
 pub struct AdminClient {
     config: AdminConfig,
     endpoints: Endpoints,
-    channels: Arc<Mutex<BTreeMap<Endpoint, Channel>>>,
+    channels: Arc<Mutex<BTreeMap<Endpoint, (Channel, Instant)>>>,
     chance: Arc<Chance>,
     reason: Option<Arc<str>>,
     mutations: Arc<AtomicU64>,
@@ -651,17 +656,18 @@ impl AdminClient {
         Ok(self.ask(Manner::Mutation, request, call).await?.1)
     }
 
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<Endpoint, Channel>> {
+    fn channels(&self) -> MutexGuard<'_, BTreeMap<Endpoint, (Channel, Instant)>> {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wire(&self, endpoint: &Endpoint) -> Result<Wire, DialError> {
         let kept = self.channels().get(endpoint).cloned();
         let channel = match kept {
-            Some(channel) => channel,
-            None => {
+            Some((channel, dialed)) if dialed.elapsed() < CONNECTION_LIFETIME => channel,
+            Some(_) | None => {
                 let channel = self.config.dial.channel(endpoint)?;
-                self.channels().insert(endpoint.clone(), channel.clone());
+                let kept = (channel.clone(), Instant::now());
+                self.channels().insert(endpoint.clone(), kept);
                 channel
             }
         };

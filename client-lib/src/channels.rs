@@ -1,23 +1,74 @@
 //! Connections to data nodes: one channel an endpoint, made at its first use.
 
 use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use annulus_ring::Endpoint;
+use annulus_ring::{ClusterId, Endpoint, NodeId, RingName, admission::NodeView};
+use annulus_security::KeptChannel;
+use http::{HeaderName, HeaderValue};
 use tonic::transport::Channel;
 
-use crate::dial::{Dial, DialError};
+use crate::{
+    client::Client,
+    dial::{Dial, DialError},
+    grpc::headers,
+    router::Target,
+};
 
 /// Channels kept; beyond that the whole table is begun anew, which costs reconnecting.
 const KEPT: usize = 4_096;
+
+/// The party that a request is for. A node reports a mismatch, and the caller then reconnects.
+#[derive(Clone, Copy, Debug)]
+pub struct Addressee<'a> {
+    cluster: Option<ClusterId>,
+    ring: &'a RingName,
+    node: Option<&'a NodeId>,
+}
+
+impl<'a> Addressee<'a> {
+    /// The node that a router of `client` chose.
+    #[must_use]
+    pub fn of(client: &Client, target: &'a Target) -> Self {
+        Self {
+            cluster: client.current().map(|ring| ring.snapshot().cluster_id),
+            ring: &target.stamp.ring,
+            node: Some(&target.node_id),
+        }
+    }
+
+    /// A node of the ring that `view` shows: `node`, or any.
+    #[must_use]
+    pub fn peer(view: &'a NodeView, node: Option<&'a NodeId>) -> Self {
+        Self {
+            cluster: view.lookup.as_ref().map(|ring| ring.snapshot().cluster_id),
+            ring: &view.ring,
+            node,
+        }
+    }
+
+    fn label(self, channel: KeptChannel) -> KeptChannel {
+        let cluster = self.cluster.map(|id| format!("{:032x}", id.0));
+        [
+            (headers::CLUSTER, cluster.as_deref()),
+            (headers::RING, Some(self.ring.as_str())),
+            (headers::NODE, self.node.map(NodeId::as_str)),
+        ]
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, HeaderValue::from_str(value?).ok()?)))
+        .fold(channel, |channel, (name, value)| {
+            channel.with_header(HeaderName::from_static(name), value)
+        })
+    }
+}
 
 /// One channel per endpoint. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Channels {
     dial: Dial,
-    open: Arc<Mutex<HashMap<Endpoint, Channel>>>,
+    open: Arc<Mutex<BTreeMap<Endpoint, KeptChannel>>>,
 }
 
 impl Channels {
@@ -30,16 +81,51 @@ impl Channels {
         }
     }
 
-    /// The channel to this endpoint; it connects at its first call.
+    /// The plain channel to this endpoint; it connects at its first call. It does not notice the
+    /// wrong node, so prefer [`Self::addressed`].
     ///
     /// # Errors
     /// As [`Dial::channel`].
     pub fn to(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(self.kept(endpoint)?.current())
+    }
+
+    /// The channel to this endpoint, for requests to `addressee`. It connects again, and so
+    /// resolves the name again, when another party responds.
+    ///
+    /// # Errors
+    /// As [`Dial::channel`].
+    pub fn addressed(
+        &self,
+        endpoint: &Endpoint,
+        addressee: Addressee<'_>,
+    ) -> Result<KeptChannel, DialError> {
+        Ok(addressee.label(self.kept(endpoint)?))
+    }
+
+    /// As [`KeptChannel::reconnect`], for the channel to this endpoint.
+    pub fn reconnect(&self, endpoint: &Endpoint) {
+        if let Some(channel) = self.open().get(endpoint) {
+            channel.reconnect();
+        }
+    }
+
+    /// Drops the channels to the endpoints that `keep` rejects.
+    pub fn retain(&self, keep: impl Fn(&Endpoint) -> bool) {
+        self.open().retain(|endpoint, _| keep(endpoint));
+    }
+
+    fn open(&self) -> MutexGuard<'_, BTreeMap<Endpoint, KeptChannel>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn kept(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
+        let mut open = self.open();
         if let Some(channel) = open.get(endpoint) {
             return Ok(channel.clone());
         }
-        let channel = self.dial.node_channel(endpoint)?;
+        let (dial, address) = (self.dial.clone(), endpoint.clone());
+        let channel = KeptChannel::new(move || dial.node_channel(&address))?;
         if open.len() >= KEPT {
             open.clear();
         }

@@ -32,7 +32,7 @@ use tonic::{Code, Status, body::Body, metadata::MetadataMap};
 use tower::Service;
 
 use crate::{
-    channels::Channels,
+    channels::{Addressee, Channels},
     deadline::Deadline,
     dial::Dial,
     error::Error,
@@ -46,6 +46,10 @@ pub use held::{Held, MAX_REQUEST_BYTES};
 
 /// Names of headers.
 pub mod headers {
+    /// Of a request, optional: the cluster that it is for, in 32 hex digits.
+    pub const CLUSTER: &str = "annulus-cluster";
+    /// Of a request, optional: the node that it is for.
+    pub const NODE: &str = "annulus-node";
     /// Of a request: the ring.
     pub const RING: &str = "annulus-ring";
     /// Of a request: the generation of the snapshot that it was routed by.
@@ -151,11 +155,12 @@ impl RingChannel {
         mut request: Held,
     ) -> impl Future<Output = Result<http::Response<Body>, CallError>> + Send + use<> {
         stamp(&mut request, &target, key);
-        let channel = self.channels.to(&target.endpoint);
         let client = self.router.client().clone();
+        let addressee = Addressee::of(&client, &target);
+        let channel = self.channels.addressed(&target.endpoint, addressee);
         async move {
             let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
-            let answer = request.send(channel).await?;
+            let answer = request.send_over(channel).await?;
             if let Some(refused) = refusal(answer.headers()) {
                 return Err(refused);
             }

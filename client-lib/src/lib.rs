@@ -77,7 +77,7 @@ mod watch;
 pub use admin::{AdminClient, AdminConfig, AdminError};
 pub use annulus_security::{self as security, Tls, TlsFiles};
 pub use changes::{Callback, Change, Changes, Ranges, Reason};
-pub use channels::Channels;
+pub use channels::{Addressee, Channels};
 pub use client::Client;
 pub use config::{Builder, Config};
 pub use current::{EpochRef, SnapshotRefused};

@@ -1,13 +1,13 @@
 //! What all parts of one agent share.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     future::Future,
     num::NonZeroU64,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use annulus_client::DialError;
+use annulus_client::{Addressee, Channels, DialError, security::KeptChannel};
 use annulus_ring::{Endpoint, Slot};
 use arc_swap::ArcSwapOption;
 use tokio::sync::{
@@ -77,7 +77,7 @@ pub(crate) struct Shared {
     pub metrics: Arc<Metrics>,
     pub telemetry: Telemetry,
     pub throttles: Throttles,
-    channels: Mutex<BTreeMap<Endpoint, Channel>>,
+    pub channels: Channels,
     pub serving: Arc<Semaphore>,
     pub scans: Semaphore,
     /// The newest directive whose epoch this node has adopted.
@@ -139,7 +139,7 @@ impl Shared {
             board,
             metrics,
             telemetry: Telemetry::default(),
-            channels: Mutex::default(),
+            channels: Channels::new(config.dial.for_nodes(&config.ring)),
             serving: Arc::new(Semaphore::new(SERVED_AT_ONCE)),
             scans: Semaphore::new(SCANS_AT_ONCE),
             directive: watch::Sender::default(),
@@ -202,25 +202,11 @@ impl Shared {
         Some(annulus_proto::convert::id128_bytes(id.0))
     }
 
-    /// A channel to another data node, kept for the next call.
-    pub(crate) fn channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(channel) = channels.get(endpoint) {
-            return Ok(channel.clone());
-        }
-        let channel = self
-            .config
-            .dial
-            .for_nodes(&self.config.ring)
-            .channel(endpoint)?;
-        channels.insert(endpoint.clone(), channel.clone());
-        Ok(channel)
-    }
-
-    /// Keeps channels to the ring's present endpoints only.
-    pub(crate) fn forget_channels(&self, keep: impl Fn(&Endpoint) -> bool) {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        channels.retain(|endpoint, _| keep(endpoint));
+    /// A channel to another data node of this ring, kept for the next call.
+    pub(crate) fn channel(&self, endpoint: &Endpoint) -> Result<KeptChannel, DialError> {
+        let view = self.guard.view();
+        self.channels
+            .addressed(endpoint, Addressee::peer(&view, None))
     }
 
     pub(crate) fn want_repair(&self, slot: Slot) {

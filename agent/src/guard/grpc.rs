@@ -31,7 +31,7 @@ use std::{
 };
 
 use annulus_client::{
-    CallError, Channels, Dial,
+    Addressee, CallError, Channels, Dial,
     grpc::{Held, MAX_HOPS, headers},
 };
 use annulus_proto::{convert::grpc_timeout, grpc};
@@ -42,7 +42,11 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status, body::Body, metadata::MetadataMap, server::NamedService};
 use tower::Service;
 
-use crate::guard::{Admission, EpochGuard, Intent, Peer, Refusal, Stamp};
+pub use crate::guard::addressed::{Addressed, MISDIRECTED};
+use crate::guard::{
+    Admission, EpochGuard, Intent, Peer, Refusal, Stamp,
+    addressed::{self, OtherNode},
+};
 
 /// For requests that say no time of their own.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -108,35 +112,41 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         // The one that was ready goes; its clone stays.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let (guard, intent) = (self.guard.clone(), (self.intent)(request.uri().path()));
         let (others, come) = (self.others.clone(), Instant::now());
-        Box::pin(async move {
-            let admission = match admit(&guard, request.headers(), intent).await {
-                Ok(admission) => Arc::new(admission),
-                Err(Refused { status, owner }) => {
-                    let passed_on = match (others, owner) {
-                        (Some(others), Some(owner)) => {
-                            pass_on(&guard, &others, owner, request, intent, come).await
-                        }
-                        _ => None,
-                    };
-                    return Ok(passed_on.unwrap_or_else(|| status.into_http()));
+        let view = self.guard.view();
+        addressed::check(
+            &view,
+            OtherNode::Serve,
+            request,
+            move |mut request| async move {
+                let admission = match admit(&guard, request.headers(), intent).await {
+                    Ok(admission) => Arc::new(admission),
+                    Err(Refused { status, owner }) => {
+                        let passed_on = match (others, owner) {
+                            (Some(others), Some(owner)) => {
+                                pass_on(&guard, &others, owner, request, intent, come).await
+                            }
+                            _ => None,
+                        };
+                        return Ok(passed_on.unwrap_or_else(|| status.into_http()));
+                    }
+                };
+                request.extensions_mut().insert(Arc::clone(&admission));
+                let answer = inner.call(request).await?;
+                // What came too late was perhaps done: the client must not take it for refused.
+                if intent != Intent::ReadAny
+                    && let Err(refusal) = admission.may_answer()
+                {
+                    return Ok(Status::unknown(refusal.to_string()).into_http());
                 }
-            };
-            request.extensions_mut().insert(Arc::clone(&admission));
-            let answer = inner.call(request).await?;
-            // What came too late was perhaps done: the client must not take it for refused.
-            if intent != Intent::ReadAny
-                && let Err(refusal) = admission.may_answer()
-            {
-                return Ok(Status::unknown(refusal.to_string()).into_http());
-            }
-            Ok(answer)
-        })
+                Ok(answer)
+            },
+        )
     }
 }
 
@@ -158,7 +168,8 @@ async fn pass_on(
     let asked = request.headers().get("grpc-timeout");
     let asked = asked.and_then(|asked| grpc_timeout(asked.to_str().ok()?));
     let until = come.checked_add(asked.unwrap_or(PATIENCE))?;
-    let channel = others.to(&owner.endpoint).ok()?;
+    let addressee = Addressee::peer(&view, Some(&owner.node_id));
+    let channel = others.addressed(&owner.endpoint, addressee).ok()?;
     let mut request = match Held::take(request).await {
         Ok(request) => request,
         Err(status) => return Some(status.into_http()),
@@ -173,7 +184,7 @@ async fn pass_on(
         stamped.insert(header, HeaderValue::from(value));
     }
     guard.count_forwarded();
-    let error = match timeout_at(until, request.send(channel)).await {
+    let error = match timeout_at(until, request.send_over(channel)).await {
         Ok(Ok(mut answer)) => {
             // The caller learns by it that it is late. A refusal has the owner's own.
             let epoch = HeaderValue::from(view.epoch().0);
@@ -213,16 +224,9 @@ async fn admit(
         generation: Generation(number(headers, headers::GENERATION)?),
         epoch: Epoch(number(headers, headers::EPOCH)?),
     };
-    // An address may have been another ring's yesterday.
-    let ring = headers
-        .get(headers::RING)
-        .ok_or_else(|| missing(headers::RING))?;
-    let own = guard.view().ring.clone();
-    if ring.as_bytes() != own.as_str().as_bytes() {
-        let text = format!(
-            "this node serves ring {own}, but the request is for {ring:?}; check the client's ring name"
-        );
-        return Err(refused(Reason::Unavailable, Epoch(0), text).into());
+    // `addressed::check` has compared it.
+    if !headers.contains_key(headers::RING) {
+        return Err(missing(headers::RING).into());
     }
     let metadata = MetadataMap::from_headers(headers.clone());
     let key = metadata.get_bin(headers::KEY);

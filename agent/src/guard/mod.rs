@@ -34,6 +34,7 @@ use crate::{
     types::{metrics::Metrics, policy::Terms},
 };
 
+pub(crate) mod addressed;
 mod flight;
 pub mod grpc;
 pub(crate) mod strain;

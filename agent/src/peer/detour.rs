@@ -16,7 +16,11 @@ use std::{
     task::{Context, Poll},
 };
 
-use annulus_client::DialError;
+use annulus_client::{
+    DialError,
+    grpc::headers,
+    security::{KeptChannel, MISDIRECTED_HEADER},
+};
 use annulus_proto::{MAX_MESSAGE_BYTES, v1::peer_client::PeerClient};
 use annulus_ring::{Endpoint, NodeId, Slot};
 use futures::future::BoxFuture;
@@ -27,13 +31,13 @@ use tonic::{
     metadata::AsciiMetadataValue,
     server::NamedService,
     service::{Interceptor, interceptor::InterceptedService},
-    transport::Channel,
 };
 use tower::{Service, ServiceExt};
 use tracing::{info, warn};
 
 use crate::{
     context::Shared,
+    guard::addressed::{self, OtherNode},
     peer::{
         PeerService,
         fetch::{FetchError, Source},
@@ -44,7 +48,7 @@ use crate::{
 const FOR: &str = "annulus-for";
 
 /// A client of another data node's service.
-pub(crate) type Peer = PeerClient<InterceptedService<Channel, For>>;
+pub(crate) type Peer = PeerClient<InterceptedService<KeptChannel, For>>;
 
 type Inner = annulus_proto::v1::peer_server::PeerServer<PeerService>;
 
@@ -83,7 +87,10 @@ impl Service<Request<Body>> for PeerServer {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // Taken out, so that nothing is passed on twice.
         let Some(receiver) = request.headers_mut().remove(FOR) else {
-            return self.inner.call(request);
+            let view = self.shared.guard.view();
+            return addressed::check(&view, OtherNode::Refuse, request, |request| {
+                self.inner.call(request)
+            });
         };
         super::sender::record(&mut request);
         let shared = self.shared.clone();
@@ -118,38 +125,50 @@ async fn pass_on(
     let answer = channel
         .map_err(|error| unavailable(error.to_string()))?
         .call(request);
-    answer.await.map_err(|error| unavailable(error.to_string()))
+    let mut answer = answer
+        .await
+        .map_err(|error| unavailable(error.to_string()))?;
+    // It describes this node's connection to the receiver, not the caller's to this node.
+    answer.headers_mut().remove(MISDIRECTED_HEADER);
+    Ok(answer)
 }
 
-/// Writes for whom a request is.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct For(Option<AsciiMetadataValue>);
+/// Names the node that must answer a request, and asks for forwarding if it is not the one dialed.
+#[derive(Clone, Debug)]
+pub(crate) struct For {
+    node: Option<AsciiMetadataValue>,
+    forwarded: bool,
+}
 
 impl For {
-    pub(crate) fn of(source: &Source) -> Self {
-        let through = source.through.as_ref();
-        Self(through.and_then(|_| source.node.as_str().parse().ok()))
+    fn new(node: &NodeId, forwarded: bool) -> Self {
+        let node = node.as_str().parse().ok();
+        Self { node, forwarded }
     }
 }
 
 impl Interceptor for For {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, Status> {
-        if let Some(node) = &self.0 {
-            request.metadata_mut().insert(FOR, node.clone());
+        if let Some(node) = &self.node {
+            request.metadata_mut().insert(headers::NODE, node.clone());
+            if self.forwarded {
+                request.metadata_mut().insert(FOR, node.clone());
+            }
         }
         Ok(request)
     }
 }
 
 impl Shared {
-    /// A client of another data node; connects at its first call.
-    pub(crate) fn peer(&self, endpoint: &Endpoint) -> Result<Peer, DialError> {
-        self.peer_for(endpoint, For::default())
+    /// A client of `node`; connects at its first call. Any other node at `endpoint` refuses.
+    pub(crate) fn peer(&self, node: &NodeId, endpoint: &Endpoint) -> Result<Peer, DialError> {
+        self.peer_for(endpoint, For::new(node, false))
     }
 
     /// A client of a range's owner, perhaps through another member.
     pub(crate) fn asked(&self, source: &Source) -> Result<Peer, DialError> {
-        self.peer_for(&source.endpoint, For::of(source))
+        let receiver = For::new(&source.node, source.through.is_some());
+        self.peer_for(&source.endpoint, receiver)
     }
 
     fn peer_for(&self, endpoint: &Endpoint, receiver: For) -> Result<Peer, DialError> {

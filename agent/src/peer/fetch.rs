@@ -193,7 +193,8 @@ impl Source {
                 message,
             };
         }
-        if broke {
+        let cause = annulus_proto::grpc::cause(status);
+        if broke || cause.is_some_and(|cause| cause.name == crate::grpc::MISDIRECTED) {
             let message = explain::status(status);
             return FetchError::Unreached {
                 source_node,

@@ -127,7 +127,7 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
                         hash: read.hash,
                     }),
                 };
-                let Ok(mut client) = shared.peer(&peer.endpoint) else {
+                let Ok(mut client) = shared.peer(&peer.node_id, &peer.endpoint) else {
                     continue;
                 };
                 match tokio::time::timeout(ANSWER, client.shadow(request)).await {

@@ -207,7 +207,8 @@ async fn ask_replicas(
             verify,
         };
         let response = async {
-            let mut client = shared.peer(&view.peer(replica, None)?.endpoint).ok()?;
+            let peer = view.peer(replica, None)?;
+            let mut client = shared.peer(&peer.node_id, &peer.endpoint).ok()?;
             let response = client.collect(request).await;
             response
                 .inspect_err(|status| debug!(%status, "a replica did not catch up"))

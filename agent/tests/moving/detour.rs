@@ -1,6 +1,12 @@
 //! Owners that a gainer cannot reach itself.
 
-use annulus_ring::Step;
+use annulus_agent::grpc::MISDIRECTED;
+use annulus_client::{Addressee, Channels, Dial, security::MISDIRECTED_HEADER};
+use annulus_proto::{
+    grpc,
+    v1::{IdentifyRequest, peer_client::PeerClient},
+};
+use annulus_ring::{NodeId, Step};
 
 use crate::{SLOT, node::live, ring::Ring};
 
@@ -21,4 +27,22 @@ async fn an_owner_that_a_gainer_cannot_reach_is_asked_through_another_member() {
     assert_eq!(reported[0].node, "a", "{reported:?}");
     ring.walk_on(1, "g").await;
     assert_eq!(live(ring.node("g"), SLOT), live(ring.node("a"), SLOT));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_refuses_peer_calls_for_another_node() {
+    let ring = Ring::of_three().await;
+    let endpoint = ring.leader.script().endpoints["a"].parse().unwrap();
+    let (channels, view) = (Channels::new(Dial::default()), ring.node("g").guard.view());
+    let identify = async |node: &str| {
+        let node = NodeId::new(node).unwrap();
+        let channel = channels.addressed(&endpoint, Addressee::peer(&view, Some(&node)));
+        PeerClient::new(channel.unwrap())
+            .identify(IdentifyRequest {})
+            .await
+    };
+    assert_eq!(identify("a").await.unwrap().into_inner().node_id, "a");
+    let refused = identify("b").await.unwrap_err();
+    assert_eq!(grpc::cause(&refused).unwrap().name, MISDIRECTED);
+    assert_eq!(refused.metadata().get(MISDIRECTED_HEADER).unwrap(), "true");
 }

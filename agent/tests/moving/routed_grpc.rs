@@ -337,3 +337,40 @@ async fn a_node_passes_on_what_is_not_its_own_once() {
     }
     assert!(refused > 0);
 }
+
+#[tokio::test]
+async fn a_client_that_reached_the_wrong_node_resolves_the_name_again() {
+    let (nodes, endpoints) = nodes(false).await;
+    let dir = tempfile::tempdir().unwrap();
+    let client = left_behind(dir.path(), &ring(1, &endpoints));
+    let mut keys = (0..).map(|key| format!("key {key}"));
+    let key = keys.find(|key| client.lookup(key.as_bytes()).unwrap().handles()[0] == Handle(0));
+    let key = key.unwrap();
+    // Every name resolves to b at first, and to a afterwards.
+    let resolved = Arc::new(Mutex::new(endpoints[1].clone()));
+    let dns = resolved.clone();
+    let dial = Dial::new(annulus_client::DialSettings::default(), move |_| {
+        let address = format!("http://{}", dns.lock().unwrap());
+        tonic::transport::Endpoint::from_shared(address)
+            .unwrap()
+            .connect_lazy()
+    });
+    let channel = RingChannel::with_dial(Router::new(client, RouterConfig::default()), dial);
+    let mut notes = v1::watch_client::WatchClient::new(channel);
+    let mut write = async || {
+        let mut request = Request::new(v1::ReportAppliedRequest::default());
+        request
+            .extensions_mut()
+            .insert(RouteBy::owner_of(key.clone()));
+        request.set_timeout(Duration::from_millis(200));
+        notes.report_applied(request).await
+    };
+    write().await.unwrap_err();
+    resolved.lock().unwrap().clone_from(&endpoints[0]);
+    let served = async { while write().await.is_err() {} };
+    tokio::time::timeout(Duration::from_secs(30), served)
+        .await
+        .unwrap();
+    assert_eq!(nodes[0].0.0.lock().unwrap().len(), 1);
+    assert!(nodes[1].0.0.lock().unwrap().is_empty());
+}

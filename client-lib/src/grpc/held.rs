@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use annulus_security::KeptChannel;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, request::Parts};
 use http_body_util::{BodyExt as _, Full, Limited};
-use tonic::{Status, body::Body, transport::Channel};
-use tower::{Service as _, ServiceExt as _};
+use tonic::{
+    Status,
+    body::Body,
+    transport::{self, Channel},
+};
+use tower::{Service, ServiceExt as _};
 
 use crate::router::CallError;
 
@@ -54,7 +59,22 @@ impl Held {
     ///
     /// # Errors
     /// [`CallError::Unavailable`] where it certainly never left, else [`CallError::Unknown`].
-    pub async fn send(self, mut channel: Channel) -> Result<http::Response<Body>, CallError> {
+    pub async fn send(self, channel: Channel) -> Result<http::Response<Body>, CallError> {
+        self.call(channel).await
+    }
+
+    /// Sends it over a channel that notices the wrong party.
+    ///
+    /// # Errors
+    /// As [`Self::send`].
+    pub async fn send_over(self, channel: KeptChannel) -> Result<http::Response<Body>, CallError> {
+        self.call(channel).await
+    }
+
+    async fn call<S>(self, mut channel: S) -> Result<http::Response<Body>, CallError>
+    where
+        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = transport::Error>,
+    {
         let request = http::Request::from_parts(self.parts, Body::new(Full::new(self.body)));
         let sent = async { channel.ready().await?.call(request).await };
         sent.await.map_err(|error| {

@@ -627,6 +627,37 @@ async fn a_connection_that_never_comes_up_did_nothing() {
 }
 
 #[tokio::test]
+async fn a_long_lived_client_follows_a_name_to_another_server() {
+    let (wrong, stale, _first) = Admin::start(done).await;
+    let (right, address, _second) = Admin::start(done).await;
+    let resolved = Arc::new(Mutex::new(stale));
+    let dns = resolved.clone();
+    let dial = Dial::new(DialSettings::default(), move |_| {
+        let address = format!("http://{}", dns.lock().unwrap());
+        tonic::transport::Endpoint::from_shared(address)
+            .unwrap()
+            .connect_lazy()
+    });
+    let config = AdminConfig {
+        dial,
+        ..AdminConfig::new(vec![address.parse().unwrap()])
+    };
+    let client = AdminClient::start(config).unwrap();
+    client.join_node(join()).await.unwrap();
+    assert_eq!((wrong.calls(), right.calls()), (1, 0));
+    *resolved.lock().unwrap() = address;
+    let followed = async {
+        while right.calls() == 0 {
+            client.join_node(join()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), followed)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
 async fn a_mutation_is_repeated_under_one_id() {
     let (admin, address, _server) = Admin::start(|call| match call {
         0 => Err(Status::unavailable("no leader yet")),

@@ -12,6 +12,8 @@ import { within } from './deadline.js';
 
 const SCRIPT = readFileSync(new URL('fence.lua', import.meta.url));
 const SHA = createHash('sha1').update(SCRIPT).digest('hex');
+/** The least age at which a connection is replaced, so that stale DNS does not cost one per request. */
+const REDIAL_MS = 1_000;
 
 export class Connection {
   #redis;
@@ -22,6 +24,9 @@ export class Connection {
   /** Commands that have timed out and are still unanswered. */
   #overdue = 0;
   #closed = false;
+  #opened = performance.now();
+  #running = 0;
+  #retired = false;
 
   /** @param {string} address @param {Required<import('../redis.js').RedisCacheOptions>} options */
   constructor(address, options) {
@@ -51,6 +56,18 @@ export class Connection {
     return this.#closed || this.#redis.status === 'end';
   }
 
+  /** Whether new requests need another connection. */
+  get spent() {
+    return this.closed || this.#retired;
+  }
+
+  /** Gives up a connection that may lead to the wrong server. It closes after its running requests. */
+  retire() {
+    if (this.#overdue > 0 || performance.now() - this.#opened < REDIAL_MS) return;
+    this.#retired = true;
+    if (this.#running === 0) this.close();
+  }
+
   close() {
     if (this.closed) return;
     this.#closed = true;
@@ -66,8 +83,14 @@ export class Connection {
         throw this.#error ?? error;
       });
     // One more millisecond, because a timer can fire just before the deadline.
-    const result = await within(deadline.leftMs + 1, reply, () => new Error('no reply before the deadline'));
-    return /** @type {[status: number, epoch: number, ...results: (Buffer | null)[]]} */ (result);
+    const result = within(deadline.leftMs + 1, reply, () => new Error('no reply before the deadline'));
+    this.#running += 1;
+    try {
+      return /** @type {[status: number, epoch: number, ...results: (Buffer | null)[]]} */ (await result);
+    } finally {
+      this.#running -= 1;
+      if (this.#retired && this.#running === 0) this.close();
+    }
   }
 
   /** @param {string} command @param {Argument[]} args @param {Deadline} deadline */

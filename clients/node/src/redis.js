@@ -183,11 +183,16 @@ export class RedisCache {
     const connection = this.#connect(member);
     const { generation, epoch } = table.place;
     const keys = ['annulus:fence', 'annulus:copy', ...entries.map(({ key }) => key)];
-    const request = [keys.length, ...keys, op, `${generation}`, `${epoch}`, ...entries.map(({ slot }) => slot), ...args];
+    const head = [`${op} ${table.snapshot.ring}/${member.nodeId}`, `${generation}`, `${epoch}`];
+    const request = [keys.length, ...keys, ...head, ...entries.map(({ slot }) => slot), ...args];
     const server = `Redis of ${member.nodeId} at ${this.#address(member)}`;
     try {
       const [status, fenced, ...results] = await connection.run(request, deadline);
       if (status === OK) return results;
+      if (fenced === 0) {
+        connection.retire();
+        return new CacheError('unready', `${server} has no fence of that node; check its agent and DNS`);
+      }
       return status === STALE
         ? new CacheError('stale', `${server} is at epoch ${fenced} and rejected epoch ${epoch}; check this client's watch`)
         : new CacheError('unready', `${server} is not ready for epoch ${epoch}; check its agent`);
@@ -229,7 +234,7 @@ export class RedisCache {
       throw new CacheError('failed', `${member.nodeId} has no service address; add it to the addresses option`);
     }
     let connection = this.#connections.get(address);
-    if (connection === undefined || connection.closed) {
+    if (connection === undefined || connection.spent) {
       connection = new Connection(address, this.#options);
       this.#connections.set(address, connection);
     }

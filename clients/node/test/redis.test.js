@@ -108,6 +108,20 @@ describe('RedisCache', { skip }, () => {
     await assert.rejects(cache.get(MOVING), { kind: 'unavailable', message: /ECONNREFUSED/ });
   });
 
+  test("another node's server is not used, and its connection is dropped", async (t) => {
+    const { a, open } = await fleet(t);
+    const { ring } = tableOf().snapshot;
+    const cache = open({ redis: { connectionName: 'cache' } });
+    await a.hset(FENCE, { holder: `${ring}/a` });
+    await cache.set(MOVING, VALUE);
+    const [first] = /id=\d+ (?=.* name=cache )/.exec(await a.client('LIST'));
+    await a.hset(FENCE, { holder: `${ring}/b` });
+    await until(async () => {
+      assert.equal(await cache.get(MOVING), null);
+      return !(await a.client('LIST')).includes(first);
+    });
+  });
+
   test('survives a dropped connection and a flushed script cache', async (t) => {
     const { a, open } = await fleet(t);
     const cache = open();

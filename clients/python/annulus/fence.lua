@@ -1,10 +1,12 @@
 -- Checks a request against the agent's fence and runs it. See docs/internals/redis.md.
 -- KEYS: annulus:fence, annulus:copy, then the entries.
 -- ARGV: operation, generation, epoch, one slot per entry, then the operation's arguments.
+-- The operation may be followed by a space and the node that the request is for, as RING/NODE.
 -- Reply: status, the fence's epoch, then the results.
 local OK, STALE, UNREADY = 0, 1, 2
 local fence, copy, count = KEYS[1], KEYS[2], #KEYS - 2
-local op, generation, epoch = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
+local op, holder = string.match(ARGV[1], '(%S*) ?(.*)')
+local generation, epoch = tonumber(ARGV[2]), tonumber(ARGV[3])
 
 local function failed(reply)
   return type(reply) == 'table' and reply.err ~= nil
@@ -14,11 +16,13 @@ local function written_field(key)
   return 'w' .. string.sub(redis.sha1hex(key), 1, 12)
 end
 
-local head = redis.call('HMGET', fence, 'run', 'generation', 'epoch', 'down', 'converting')
+local head = redis.call('HMGET', fence, 'run', 'generation', 'epoch', 'down', 'converting', 'holder')
 -- A fence that came from a file or from another server has another run ID.
 if not head[1] or not string.find(redis.call('INFO', 'server'), head[1], 1, true) then
   return {UNREADY, 0}
 end
+-- Epoch 0 tells the client that the node has no fence here, so that it connects again.
+if holder ~= '' and head[6] and head[6] ~= holder then return {UNREADY, 0} end
 local fenced = tonumber(head[3])
 if generation < tonumber(head[2]) then return {STALE, fenced} end
 if generation > tonumber(head[2]) or head[5] == '1' then return {UNREADY, fenced} end

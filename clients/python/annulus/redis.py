@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -32,6 +33,7 @@ _SCRIPT = files("annulus").joinpath("fence.lua").read_bytes()
 _SHA = hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest()
 _STALE = 1
 _MAX_BATCH = 500
+_REDIAL_SECONDS = 1.0
 _MANAGED_OPTIONS = {
     "host",
     "port",
@@ -94,6 +96,7 @@ class RedisCache:
         # A write that redis-py replays could land after a later one.
         self._options = {**options, "retry": Retry(NoBackoff(), 0)}
         self._servers: dict[str, Any] = {}
+        self._reconnected: dict[str, float] = {}
         self._pruned_for: Table | None = None
 
     def __enter__(self) -> Self:
@@ -225,6 +228,7 @@ class RedisCache:
         server, name = self._server(address), f"{node.node_id} ({address})"
         keys = ["annulus:fence", "annulus:copy", *(entry.key for entry in batch)]
         slots = (entry.route.slot for entry in batch)
+        op = f"{op} {self._client.table().snapshot.ring}/{node.node_id}"
         words = [len(keys), *keys, op, route.generation, route.epoch, *slots, *args]
         try:
             try:
@@ -243,6 +247,9 @@ class RedisCache:
             raise
         if status == _STALE:
             raise _Stale(f"{name} is at epoch {epoch} and rejected epoch {route.epoch}")
+        if status and not epoch:
+            self._reconnect(address, server)
+            raise _Unready(f"{name} has no fence of that node; check its agent and DNS")
         if status:
             raise _Unready(
                 f"{name} is not ready for epoch {route.epoch}; check its agent"
@@ -257,6 +264,13 @@ class RedisCache:
             server = self._servers.setdefault(address, server)
         return server
 
+    def _reconnect(self, address: str, server: Any) -> None:
+        """Resolves the name again, since the connections may lead to another server."""
+        now = time.monotonic()
+        if now - self._reconnected.get(address, -math.inf) >= _REDIAL_SECONDS:
+            self._reconnected[address] = now
+            server.connection_pool.disconnect(inuse_connections=False)
+
     def _prune(self, table: Table) -> None:
         """Disconnects from servers that have left the ring."""
         if table is self._pruned_for:
@@ -264,6 +278,7 @@ class RedisCache:
         self._pruned_for = table
         current = {*table.services.values(), *self._addresses.values()}
         for address in self._servers.copy().keys() - current:
+            self._reconnected.pop(address, None)
             if server := self._servers.pop(address, None):
                 server.connection_pool.disconnect(inuse_connections=False)
 

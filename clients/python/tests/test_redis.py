@@ -105,6 +105,21 @@ class Cache(unittest.TestCase):
         moving = self.cache(self.ring(10, [0], [1]), timeout=0.1)
         self.assertRaisesRegex(redis.TimeoutError, "n1", moving.delete, "a")
 
+    def test_another_nodes_server_is_not_used_and_its_connection_is_dropped(self):
+        snapshot, server = self.ring(10, [0]), self.servers[0]
+        name = opened(snapshot).snapshot.ring
+        cache = self.cache(snapshot, client_name="cache")
+
+        def connected():
+            return any(one["name"] == "cache" for one in server.client_list())
+
+        server.hset("annulus:fence", "holder", f"{name}/n0")
+        cache.set("a", "1")
+        self.assertTrue(connected())
+        server.hset("annulus:fence", "holder", f"{name}/n1")
+        self.assertIsNone(cache.get("a"))
+        until(lambda: not connected())
+
     def test_reads_fail_over_only_to_replicas_that_are_up(self):
         snapshot = self.ring(10, [0, 1, 2], down=[1])
         self.cache(snapshot).set("a", "1")

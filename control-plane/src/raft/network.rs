@@ -8,6 +8,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_proto::v1::raft_client::RaftClient;
 use annulus_ring::FeatureLevel;
+use annulus_security::KeptChannel;
 use bytes::Bytes;
 use futures::{Stream, future::BoxFuture, stream::BoxStream};
 use openraft::errors::{
@@ -23,7 +24,6 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend};
 use prost::Message as _;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::coalesce::coalesce;
@@ -67,7 +67,8 @@ pub(super) enum Lane {
     Request,
 }
 
-/// Channels to the other servers, kept: a vote must not wait for a handshake each time.
+/// Channels to the other servers, kept: a vote must not wait for a handshake each time. The wrong
+/// server refuses a call with `FAILED_PRECONDITION`, after which the channel connects again.
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
     dial: Dial,
@@ -75,7 +76,7 @@ pub(super) struct Peers {
     shared: Arc<Shared>,
     pub(super) timing: Timing,
     outages: Arc<Outages>,
-    channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
+    channels: Arc<Mutex<BTreeMap<(String, Lane), KeptChannel>>>,
     /// The current address of each server.
     addresses: Arc<Mutex<BTreeMap<u64, String>>>,
 }
@@ -132,13 +133,14 @@ impl Peers {
         &self,
         endpoint: &str,
         lane: Lane,
-    ) -> Result<RaftClient<Channel>, DialError> {
+    ) -> Result<RaftClient<KeptChannel>, DialError> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (endpoint.to_owned(), lane);
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = self.dial.dial(endpoint)?;
+                let (dial, address) = (self.dial.clone(), endpoint.to_owned());
+                let channel = KeptChannel::new(move || dial.dial(&address))?;
                 channels.insert(key, channel.clone());
                 channel
             }
@@ -220,7 +222,7 @@ pub(super) fn root_cause(status: &Status) -> String {
 }
 
 impl Peer {
-    fn client(&mut self, lane: Lane) -> Result<RaftClient<Channel>, RpcError> {
+    fn client(&mut self, lane: Lane) -> Result<RaftClient<KeptChannel>, RpcError> {
         // openraft keeps a replication stream when the address of its target changes.
         let addresses = &self.peers.addresses;
         if let Some(current) = addresses

@@ -84,6 +84,31 @@ async fn a_founded_cluster_decides_wherever_it_is_asked() {
     cluster.stop_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_resumes_after_two_servers_swap_addresses() {
+    let mut cluster = Cluster::new(3).await;
+    let cables = Arc::clone(cluster.cables.insert(Arc::default()));
+    cluster.found().await;
+    let leader = cluster.leader().await;
+    let [a, b] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    *cables.stale.lock().unwrap() =
+        BTreeMap::from([(a, cluster.addresses[&b]), (b, cluster.addresses[&a])]);
+    for id in [a, b] {
+        cluster.stop(id).await;
+        cluster.start(id).await;
+    }
+    eventually("connections to the wrong servers", || {
+        let count = cables.misdirected.load(std::sync::atomic::Ordering::SeqCst);
+        (count >= 4).then_some(())
+    })
+    .await;
+    cables.stale.lock().unwrap().clear();
+    let outcome = cluster.node(leader).propose(tick(1, 1), PATIENCE).await;
+    assert!(applied(&outcome.unwrap()));
+    cluster.all_equal().await;
+    cluster.stop_all().await;
+}
+
 /// An early election may replace a leader whose lease has not expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_isolated_leader_rejects_nothing_under_its_lease() {

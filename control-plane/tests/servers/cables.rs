@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use annulus_control_plane::raft::{Dial, dial};
@@ -13,18 +13,24 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Who is cut off from everybody else: a server's number, or 0.
 #[derive(Debug, Default)]
-pub struct Cables(AtomicU64);
+pub struct Cables {
+    /// Who is cut off from everybody else: a server's number, or 0.
+    cut: AtomicU64,
+    /// Stale DNS: new connections to these servers go to these addresses.
+    pub stale: Mutex<BTreeMap<u64, SocketAddr>>,
+    /// How many connections went to a stale address.
+    pub misdirected: AtomicU64,
+}
 
 impl Cables {
     /// From now on nothing reaches this server or comes from it. 0 mends all.
     pub fn cut_off(&self, server: u64) {
-        self.0.store(server, Ordering::SeqCst);
+        self.cut.store(server, Ordering::SeqCst);
     }
 
     fn are_cut(&self, ends: [u64; 2]) -> bool {
-        ends.contains(&self.0.load(Ordering::SeqCst))
+        ends.contains(&self.cut.load(Ordering::SeqCst))
     }
 
     /// What server `from` dials with.
@@ -40,8 +46,13 @@ impl Cables {
                     if cables.are_cut([from, to]) {
                         return Err(io::Error::from(io::ErrorKind::HostUnreachable));
                     }
+                    let stale = cables.stale.lock().unwrap().get(&to).copied();
+                    let stream = TcpStream::connect(stale.unwrap_or(at)).await?;
+                    cables
+                        .misdirected
+                        .fetch_add(stale.is_some().into(), Ordering::SeqCst);
                     Ok(TokioIo::new(Cable {
-                        stream: TcpStream::connect(at).await?,
+                        stream,
                         ends: [from, to],
                         cables,
                         dead: AtomicBool::new(false),

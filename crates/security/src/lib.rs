@@ -3,6 +3,7 @@
 //! A certificate carries an [`Identity`]. [`Tls`] holds a process's credentials, reloads them and
 //! dials with them. `Gate` (feature `server`) accepts connections, applies the [`policy`] and
 //! passes a [`Caller`] to each handler. `Authority` (feature `issue`) issues certificates.
+//! [`KeptChannel`] replaces a connection that has reached the wrong party.
 
 mod caller;
 mod certificate;
@@ -15,6 +16,7 @@ mod handshake;
 mod identity;
 #[cfg(feature = "issue")]
 mod issue;
+mod kept;
 mod limits;
 pub mod policy;
 mod requirement;
@@ -32,6 +34,7 @@ pub use gate::{Connection, Gate, Incoming};
 pub use identity::{Identity, Role};
 #[cfg(feature = "issue")]
 pub use issue::{Authority, CA_VALIDITY, CERT_VALIDITY, Coverage, Issued};
+pub use kept::{KeptChannel, MISDIRECTED_HEADER};
 pub use limits::Limits;
 pub use tls::{Mode, Tls};
 pub use tokio_rustls::{self, rustls};

@@ -11,19 +11,19 @@ mod batch;
 use std::time::Duration;
 
 use annulus_client::{
-    CallError, CallKind, Channels, Client, Deadline, Dial, Reach, Router, RouterConfig, Target,
-    explain,
+    Addressee, CallError, CallKind, Channels, Client, Deadline, Dial, Reach, Router, RouterConfig,
+    Target, explain, security::KeptChannel,
 };
 use annulus_ring::{Endpoint, Epoch, NodeId, Position};
 use bytes::Bytes;
 use tokio::time::Instant;
-use tonic::{Status, transport::Channel};
+use tonic::Status;
 
 pub(crate) use self::batch::Progress;
 use crate::{
     limits::{self, LimitError, MAX_MESSAGE_BYTES},
     pb::{self, kv_client::KvClient as Stub},
-    refused::{Cause, Refused, refused_at_gate},
+    refused::{Cause, Refused, reconnect_if_misdirected, refused_at_gate},
 };
 
 /// Why a request came to nothing, or may have.
@@ -294,7 +294,10 @@ impl KvClient {
                 version: version.into(),
                 epoch: Epoch(response.epoch),
             }),
-            Some(pb::write_result::Result::Refused(refused)) => Err(call_error(refused.into())),
+            Some(pb::write_result::Result::Refused(refused)) => {
+                self.note_refusal(target, &refused);
+                Err(call_error(refused.into()))
+            }
             None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
@@ -349,17 +352,25 @@ impl KvClient {
                 watermark: found.watermark.map(Into::into),
                 epoch: Epoch(response.epoch),
             }),
-            Some(pb::get_response::Result::Refused(refused)) => Err(call_error(refused.into())),
+            Some(pb::get_response::Result::Refused(refused)) => {
+                self.note_refusal(target, &refused);
+                Err(call_error(refused.into()))
+            }
             None => Err(CallError::Unknown("the node's response is empty".into())),
         }
     }
 
-    fn stub(&self, target: &Target) -> Result<Stub<Channel>, CallError> {
-        let channel = self.channels.to(&target.endpoint);
+    fn stub(&self, target: &Target) -> Result<Stub<KeptChannel>, CallError> {
+        let addressee = Addressee::of(self.ring(), target);
+        let channel = self.channels.addressed(&target.endpoint, addressee);
         let channel = channel.map_err(|error| CallError::Unavailable(error.into()))?;
         Ok(Stub::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
+    fn note_refusal(&self, target: &Target, refused: &pb::Refused) {
+        reconnect_if_misdirected(&self.channels, &target.node_id, &target.endpoint, refused);
     }
 
     /// A node that is ahead served this all the same: the ring is refreshed beside it.

@@ -17,8 +17,8 @@ use std::{
 };
 
 use annulus_agent::guard::{NodeView, Peer};
-use annulus_client::explain;
-use annulus_ring::{Epoch, NodeId, Slot};
+use annulus_client::{Addressee, explain};
+use annulus_ring::{Endpoint, Epoch, NodeId, Slot};
 use annulus_util::Backoff;
 use tokio::{
     sync::{Notify, oneshot},
@@ -315,7 +315,8 @@ impl Node {
         };
         let request = crate::wire::with_cluster(&view, request);
         let back = |sent: Vec<(Arc<Write>, _)>| sent.into_iter().map(|(write, _)| write).collect();
-        let channel = match self.channels.to(&endpoint) {
+        let addressee = Addressee::peer(&view, Some(&link.node));
+        let channel = match self.channels.addressed(&endpoint, addressee) {
             Ok(channel) => channel,
             Err(error) => return Err((back(sent), error.to_string())),
         };
@@ -334,6 +335,10 @@ impl Node {
                 sent.len()
             );
             return Err((back(sent), text));
+        }
+        let first = results.first().and_then(|result| result.refused.as_ref());
+        if let Err(why) = self.check_responder(&endpoint, first) {
+            return Err((back(sent), why));
         }
         self.metrics.replicated.inc_by(count);
         let mut refused_count = 0;
@@ -358,6 +363,21 @@ impl Node {
         }
         self.metrics.replicate_refused.inc_by(refused_count);
         Ok(())
+    }
+
+    /// Reconnects and fails if the wrong node responded. It refuses every item of a message alike.
+    fn check_responder(
+        &self,
+        endpoint: &Endpoint,
+        first: Option<&pb::Refused>,
+    ) -> Result<(), String> {
+        match first.cloned().map(Refused::from) {
+            Some(refused) if refused.cause.is_misdirected() => {
+                self.channels.reconnect(endpoint);
+                Err(refused.to_string())
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     fn own_endpoint(&self) -> String {
@@ -420,7 +440,7 @@ impl Node {
         self.metrics.confirm_rounds.inc();
         let channel = self
             .channels
-            .to(&endpoint)
+            .addressed(&endpoint, Addressee::peer(&view, Some(&link.node)))
             .map_err(|error| error.to_string())?;
         let mut client = ReplicaClient::new(channel);
         let results = tokio::time::timeout(CALL, client.confirm_reign(request))
@@ -436,6 +456,8 @@ impl Node {
                 items.len()
             ));
         }
+        let first = results.first().and_then(|result| result.refused.as_ref());
+        self.check_responder(&endpoint, first)?;
         for ask in asks {
             let at = items
                 .binary_search(&(ask.slot, ask.reign, ask.epoch))

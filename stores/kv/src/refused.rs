@@ -1,12 +1,17 @@
 //! Why a node did not serve a request, as a value and as a message.
 
-use annulus_agent::{guard::Refusal, store::StoreError};
-use annulus_client::explain;
+use annulus_agent::{grpc::MISDIRECTED, guard::Refusal, store::StoreError};
+use annulus_client::{Channels, explain};
 use annulus_proto::{grpc, v1};
-use annulus_ring::{Epoch, NodeId};
+use annulus_ring::{Endpoint, Epoch, NodeId};
 use tonic::{Code, Status};
 
 use crate::{limits::LimitError, pb};
+
+/// The names under which a node refuses a request that is for another party.
+pub(crate) const WRONG_CLUSTER: &str = "WrongCluster";
+pub(crate) const WRONG_RING: &str = "WrongRing";
+pub(crate) const WRONG_NODE: &str = "WrongNode";
 
 /// Why a request was not served. Everything but [`Cause::Unknown`] means that nothing was done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,18 +96,40 @@ impl Cause {
         }
     }
 
+    /// Whether the node said that the request names another cluster, ring or node.
+    pub(crate) fn is_misdirected(&self) -> bool {
+        matches!(self, Self::Invalid { name, .. }
+            if [WRONG_CLUSTER, WRONG_RING, WRONG_NODE].contains(&name.as_str()))
+    }
+
     pub(crate) fn at(self, epoch: Epoch) -> Refused {
         Refused { epoch, cause: self }
     }
 }
 
-/// The cause, if the listener's access rules or limits refused a call before it ran.
+/// Reconnects if the refusal of a client's request suggests that `asked` did not send it. Nodes of
+/// earlier releases do not report that in a header.
+pub(crate) fn reconnect_if_misdirected(
+    channels: &Channels,
+    asked: &NodeId,
+    endpoint: &Endpoint,
+    refused: &pb::Refused,
+) {
+    let cause = Refused::from(refused.clone()).cause;
+    if cause.is_misdirected() || cause == Cause::NotMember || cause.owner() == Some(asked) {
+        channels.reconnect(endpoint);
+    }
+}
+
+/// The cause, if the listener's access rules, its limits or the addressee check refused a call
+/// before it ran.
 pub(crate) fn refused_at_gate(status: &Status) -> Option<Cause> {
     let v1::Refused { name, message } = grpc::cause(status)?;
     if explain::is_denied(status) {
         return Some(Cause::Invalid { name, message });
     }
-    (status.code() == Code::ResourceExhausted).then_some(Cause::Unavailable(message))
+    (status.code() == Code::ResourceExhausted || name == MISDIRECTED)
+        .then_some(Cause::Unavailable(message))
 }
 
 impl From<LimitError> for Cause {

@@ -15,7 +15,7 @@ use crate::{
     limits,
     node::Node,
     pb::{self, replica_server::Replica},
-    refused::{Cause, Refused},
+    refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
 };
 
 /// The name of the refusal of a record whose position another one has.
@@ -140,21 +140,21 @@ impl Node {
                 "this node belongs to cluster {own:x}, but the sender belongs to cluster \
                  {sender:x}; check the advertised addresses"
             );
-            ("WrongCluster", message)
+            (WRONG_CLUSTER, message)
         } else if ring != view.ring.as_str() {
             let own = &view.ring;
             let message = format!(
                 "this node serves ring {own}, but the request is for ring {ring:?}; check the \
                  advertised addresses"
             );
-            ("WrongRing", message)
+            (WRONG_RING, message)
         } else if receiver != view.node.as_str() {
             let own = &view.node;
             let message = format!(
                 "this node is {own}, but the request is for {receiver:?}; check whether both \
                  advertise the same address"
             );
-            ("WrongNode", message)
+            (WRONG_NODE, message)
         } else {
             return Ok(());
         };

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard};
+use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard, grpc::Addressed};
 use annulus_daemon::HEALTH_SERVICE;
 use annulus_ring::{Endpoint, NameError};
 use annulus_security::{Gate, Limits};
@@ -345,11 +345,12 @@ pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
     let mut routes = RoutesBuilder::default();
     routes
         .add_service(node.health.service())
-        .add_service(
+        .add_service(Addressed::new(
             KvServer::new(KvService(node.clone()))
                 .max_decoding_message_size(MAX_MESSAGE_BYTES)
                 .max_encoding_message_size(MAX_MESSAGE_BYTES),
-        )
+            node.guard.clone(),
+        ))
         .add_service(
             ReplicaServer::new(ReplicaService(node.clone()))
                 .max_decoding_message_size(MAX_MESSAGE_BYTES)

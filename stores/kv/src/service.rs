@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use annulus_agent::guard::{NodeView, Place};
-use annulus_client::explain;
+use annulus_client::{Addressee, explain, security::KeptChannel};
 use annulus_ring::{NodeId, Position};
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -14,7 +14,7 @@ use crate::{
     node::Node,
     pb::{self, kv_client::KvClient, kv_server::Kv},
     read::Answer,
-    refused::{Cause, Refused, refused_at_gate},
+    refused::{Cause, Refused, WRONG_RING, reconnect_if_misdirected, refused_at_gate},
     wire,
     write::Item,
 };
@@ -59,7 +59,7 @@ impl Head {
                 "this node serves ring {}, but the request is for {:?}; check the client's ring name",
                 view.ring, stamp.ring
             );
-            return Err(invalid("WrongRing", message));
+            return Err(invalid(WRONG_RING, message));
         }
         if stamp.hops > MAX_HOPS {
             let message = format!(
@@ -120,23 +120,25 @@ impl KvService {
         })
     }
 
-    fn client(
-        &self,
-        view: &NodeView,
-        node: &NodeId,
-    ) -> Result<KvClient<tonic::transport::Channel>, String> {
+    fn client(&self, view: &NodeView, node: &NodeId) -> Result<KvClient<KeptChannel>, String> {
         let endpoint = view
             .endpoint(node)
             .ok_or_else(|| format!("{node} is not a member"))?;
         let channel = self
             .0
             .channels
-            .to(endpoint)
+            .addressed(endpoint, Addressee::peer(view, Some(node)))
             .map_err(|error| error.to_string())?;
         self.0.guard.count_forwarded();
         Ok(KvClient::new(channel)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES))
+    }
+
+    fn note_refusal(&self, view: &NodeView, node: &NodeId, refused: &pb::Refused) {
+        if let Some(endpoint) = view.endpoint(node) {
+            reconnect_if_misdirected(&self.0.channels, node, endpoint, refused);
+        }
     }
 
     async fn write(&self, head: &Head, item: Item) -> Result<Position, Refused> {
@@ -251,7 +253,13 @@ impl KvService {
             Some(write_response(view.epoch().0, Err(refused)))
         };
         match tokio::time::timeout_at(patience, answer).await {
-            Ok(Ok(response)) => Some(response.into_inner()),
+            Ok(Ok(response)) => {
+                let response = response.into_inner();
+                if let Some(refused) = response.result.as_ref().and_then(wire::refusal) {
+                    self.note_refusal(view, owner, refused);
+                }
+                Some(response)
+            }
             Ok(Err(status)) if explain::never_sent(&status) => None,
             Ok(Err(status)) if refused_at_gate(&status).is_some() => None,
             Ok(Err(status)) => unknown(explain::status(&status)),
@@ -291,7 +299,11 @@ impl KvService {
         let mut client = self.client(view, owner).ok()?;
         // A read that broke on the way is answered with the refusal: asking again is harmless.
         let answer = tokio::time::timeout_at(head.deadline, client.get(request)).await;
-        Some(answer.ok()?.ok()?.into_inner())
+        let response = answer.ok()?.ok()?.into_inner();
+        if let Some(pb::get_response::Result::Refused(refused)) = &response.result {
+            self.note_refusal(view, owner, refused);
+        }
+        Some(response)
     }
 
     /// The writes of a batch that belong to one slot.

@@ -33,6 +33,14 @@ pub(crate) fn stamp(stamp: &pb::Stamp) -> Stamp {
     }
 }
 
+/// The refusal of a write, if it was refused.
+pub(crate) fn refusal(result: &pb::WriteResult) -> Option<&pb::Refused> {
+    match result.result.as_ref()? {
+        pb::write_result::Result::Refused(refused) => Some(refused),
+        pb::write_result::Result::Written(_) => None,
+    }
+}
+
 /// The cluster of `view`, as sent to other nodes.
 pub(crate) fn cluster_id(view: &NodeView) -> Option<Bytes> {
     let id = view.lookup.as_ref()?.snapshot().cluster_id;

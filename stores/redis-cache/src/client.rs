@@ -12,7 +12,7 @@ use annulus_util::Backoff;
 use bytes::Bytes;
 
 use crate::{
-    request::{Dumped, Rejected, Write},
+    request::{Dumped, Rejected, Stamped, Write},
     server::{OWN_PREFIX, Server, ServerError},
     tls::RedisTls,
 };
@@ -248,13 +248,14 @@ impl CacheClient {
         let (mut unready, mut failure) = (false, None);
         for &node in up.chain(down_owner) {
             let server = self.server(lookup, node)?;
-            match server.at(lookup).get(keys, is_down(lookup, node)) {
+            let server = stamped(&server, lookup, node);
+            match server.get(keys, is_down(lookup, node)) {
                 Ok(values) => {
                     let hits = keys
                         .iter()
                         .zip(&values)
                         .filter(|(_, value)| value.is_some());
-                    self.warm(lookup, &server, hits.map(|(key, _)| *key));
+                    self.warm(lookup, server, hits.map(|(key, _)| *key));
                     return Ok(values);
                 }
                 Err(Rejected::Unready) => unready = true,
@@ -271,7 +272,7 @@ impl CacheClient {
     }
 
     /// Probes the incoming replicas for keys that were hits, and copies those they lack.
-    fn warm<'a>(&self, lookup: &Lookup, from: &Server, hits: impl Iterator<Item = &'a [u8]>) {
+    fn warm<'a>(&self, lookup: &Lookup, from: Stamped<'_>, hits: impl Iterator<Item = &'a [u8]>) {
         let mut incoming: BTreeMap<Handle, Vec<&[u8]>> = BTreeMap::new();
         for key in hits {
             let sets = lookup.sets(lookup.slot(key));
@@ -283,7 +284,7 @@ impl CacheClient {
         }
         for (node, keys) in incoming {
             if let Ok(to) = self.server(lookup, node)
-                && let Err(error) = copy_missing(lookup, from, &to, &keys)
+                && let Err(error) = copy_missing(from, stamped(&to, lookup, node), &keys)
             {
                 tracing::debug!(%error, "cannot write an entry to an incoming replica");
             }
@@ -297,10 +298,8 @@ impl CacheClient {
             let mut others = lookup.sets(lookup.slot(key)).write_set();
             others.retain(|node| *node != owner && !is_down(lookup, *node));
             let send = |node, order: &str| {
-                let result = self
-                    .server(lookup, node)?
-                    .at(lookup)
-                    .write(key, write, order);
+                let server = self.server(lookup, node)?;
+                let result = stamped(&server, lookup, node).write(key, write, order);
                 result.map_err(|rejected| explain(lookup, node, rejected))
             };
             let version = send(owner, if others.is_empty() { "only" } else { "first" })?;
@@ -346,16 +345,14 @@ impl CacheClient {
     }
 }
 
-fn copy_missing(
-    lookup: &Lookup,
-    from: &Server,
-    to: &Server,
-    keys: &[&[u8]],
-) -> Result<(), Rejected> {
-    for (key, present) in keys.iter().zip(to.at(lookup).probe(keys)?) {
-        if !present && let Some(Dumped::Entry(entry)) = from.at(lookup).dump(&[key])?.pop() {
-            to.at(lookup)
-                .restore(&[(Bytes::copy_from_slice(key), entry)])?;
+fn stamped<'a>(server: &'a Server, lookup: &'a Lookup, node: Handle) -> Stamped<'a> {
+    server.at(lookup).of(&member(lookup, node).node_id)
+}
+
+fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<(), Rejected> {
+    for (key, present) in keys.iter().zip(to.probe(keys)?) {
+        if !present && let Some(Dumped::Entry(entry)) = from.dump(&[key])?.pop() {
+            to.restore(&[(Bytes::copy_from_slice(key), entry)])?;
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use annulus_ring::Lookup;
+use annulus_ring::{Lookup, NodeId};
 use bytes::Bytes;
 use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, Script, ToRedisArgs, Value, cmd, pipe};
 
@@ -67,6 +67,7 @@ pub(crate) enum Write<'a> {
 pub(crate) struct Stamped<'a> {
     server: &'a Server,
     lookup: &'a Lookup,
+    node: Option<&'a NodeId>,
 }
 
 impl Server {
@@ -74,11 +75,20 @@ impl Server {
         Stamped {
             server: self,
             lookup,
+            node: None,
         }
     }
 }
 
-impl Stamped<'_> {
+impl<'a> Stamped<'a> {
+    /// Names the node that the requests are for. Another node's server rejects them as unready.
+    pub(crate) fn of(self, node: &'a NodeId) -> Self {
+        Self {
+            node: Some(node),
+            ..self
+        }
+    }
+
     /// `down`: the snapshot marks this server's node down.
     pub(crate) fn get(self, keys: &[&[u8]], down: bool) -> Result<Vec<Option<Vec<u8>>>, Rejected> {
         self.run("get a key", [self.command("get", keys, down)])
@@ -137,6 +147,10 @@ impl Stamped<'_> {
             command.arg(key.as_ref());
         }
         let snapshot = self.lookup.snapshot();
+        let operation = match self.node {
+            Some(node) => format!("{operation} {}/{node}", snapshot.ring),
+            None => operation.to_owned(),
+        };
         command.arg((operation, snapshot.generation.0, snapshot.epoch.0));
         for key in keys {
             command.arg(self.lookup.slot(key.as_ref()).0);
@@ -156,7 +170,7 @@ impl Stamped<'_> {
         for command in commands {
             pipeline.add_command(command);
         }
-        self.server.with(doing, |connection| {
+        let reply = self.server.with(doing, |connection| {
             match decode(pipeline.query(connection)?) {
                 Err(error) if error.code() == Some("NOSCRIPT") => {
                     SCRIPT.load(connection)?;
@@ -164,25 +178,43 @@ impl Stamped<'_> {
                 }
                 result => result,
             }
-        })?
+        })?;
+        match reply {
+            Reply::Done(results) => Ok(results),
+            Reply::Stale => Err(Rejected::Stale),
+            Reply::Unready => Err(Rejected::Unready),
+            Reply::Unfenced => {
+                self.server.reconnect();
+                Err(Rejected::Unready)
+            }
+        }
     }
 }
 
-fn decode<T: FromRedisValue>(replies: Vec<Value>) -> RedisResult<Result<Vec<T>, Rejected>> {
+enum Reply<T> {
+    Done(Vec<T>),
+    Stale,
+    Unready,
+    /// The server has no fence of the node, so it may be the wrong server.
+    Unfenced,
+}
+
+fn decode<T: FromRedisValue>(replies: Vec<Value>) -> RedisResult<Reply<T>> {
     let mut results = Vec::new();
     for reply in replies {
         let reply = Vec::<Value>::from_redis_value(reply.extract_error()?)?;
         match reply[..] {
             [Value::Int(0), _, _, ..] => {}
-            [Value::Int(1), _] => return Ok(Err(Rejected::Stale)),
-            [Value::Int(2), _] => return Ok(Err(Rejected::Unready)),
+            [Value::Int(1), _] => return Ok(Reply::Stale),
+            [Value::Int(2), Value::Int(0)] => return Ok(Reply::Unfenced),
+            [Value::Int(2), _] => return Ok(Reply::Unready),
             _ => return Err((ErrorKind::UnexpectedReturnType, "unexpected script reply").into()),
         }
         for value in reply.into_iter().skip(2) {
             results.push(T::from_redis_value(value)?);
         }
     }
-    Ok(Ok(results))
+    Ok(Reply::Done(results))
 }
 
 fn dumped(ttl: i64, dump: Bytes) -> Dumped {

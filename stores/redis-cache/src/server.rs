@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Mutex, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -20,6 +20,8 @@ const BATCH: usize = 500;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections kept for the next call.
 const KEPT: usize = 8;
+/// The least time between two calls of [`Server::reconnect`] that take effect.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a server did not do what was asked.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +56,7 @@ pub(crate) struct Server {
     url: String,
     client: Client,
     idle: Mutex<Vec<Kept>>,
+    reconnected: Mutex<Option<Instant>>,
 }
 
 struct Kept(Connection);
@@ -92,6 +95,7 @@ impl Server {
             url: shown,
             client,
             idle: Mutex::default(),
+            reconnected: Mutex::default(),
         })
     }
 
@@ -100,6 +104,21 @@ impl Server {
         connection.set_read_timeout(Some(TIMEOUT))?;
         connection.set_write_timeout(Some(TIMEOUT))?;
         Ok(connection)
+    }
+
+    /// Drops the idle connections, which may lead to another server, so that the name is resolved again.
+    pub(crate) fn reconnect(&self) {
+        let mut last = self
+            .reconnected
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|last| last.elapsed() >= REDIAL_INTERVAL) {
+            *last = Some(Instant::now());
+            self.idle
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clear();
+        }
     }
 
     /// `None` for a Unix socket.

@@ -414,7 +414,7 @@ impl Adopter {
             view: view.clone(),
             own,
         });
-        self.shared.forget_channels(|endpoint| {
+        self.shared.channels.retain(|endpoint| {
             view.lookup
                 .snapshot()
                 .members

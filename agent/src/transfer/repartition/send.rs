@@ -357,7 +357,7 @@ impl Route<'_> {
         } else {
             request.stamp = Some(shared.stamp(view, Slot(0)));
             let mut client = shared
-                .peer(&peer.endpoint)
+                .peer(&peer.node_id, &peer.endpoint)
                 .map_err(|error| error.to_string())?;
             let response = client.stage(request).await;
             response.map(tonic::Response::into_inner)

@@ -307,6 +307,9 @@ impl KvClient {
             }
         };
         self.note(&lot.target, response.epoch);
+        for refused in response.results.iter().filter_map(crate::wire::refusal) {
+            self.note_refusal(&lot.target, refused);
+        }
         if response.results.len() != count {
             let found = response.results.len();
             let what = format!("received {found} results for {count} writes");

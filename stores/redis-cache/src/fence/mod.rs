@@ -109,6 +109,7 @@ impl Fence {
             && other.holder != state.holder
             && !other.slots.is_empty()
         {
+            server.reconnect();
             return Err(FenceError::Taken(other.holder.clone()));
         }
         if view.own.is_none()

@@ -175,3 +175,25 @@ fn a_second_agent_or_a_replica_is_refused() {
     let error = a.store.check().unwrap_err();
     assert!(error.to_string().contains("not a primary"), "{error}");
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn another_nodes_server_rejects_a_request_and_loses_the_connection() {
+    let (a, ring) = (Node::start(A), Ring::new(&[A, B]));
+    a.adopt(&ring);
+    let get = |node| {
+        let node = &ring.lookup.member(node).unwrap().node_id;
+        a.server.at(&ring.lookup).of(node).get(&[b"k"], false)
+    };
+    let connection = || {
+        let id = |connection: &mut redis::Connection| {
+            redis::cmd("CLIENT").arg("ID").query::<u64>(connection)
+        };
+        a.server.with("identify the connection", id).unwrap()
+    };
+    let first = connection();
+    assert_eq!(get(A).unwrap(), [None]);
+    assert_eq!(connection(), first);
+    assert!(matches!(get(B), Err(Rejected::Unready)));
+    assert_ne!(connection(), first);
+}
