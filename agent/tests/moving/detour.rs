@@ -13,7 +13,7 @@ use crate::{SLOT, node::live, ring::Ring};
 /// C51, step 5: the cable between a gainer and one owner is broken, and no other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_a_gainer_cannot_reach_is_asked_through_another_member() {
-    let ring = Ring::of_three().await;
+    let ring = Ring::founded_by(&["a", "b", "c", "g"], &["a", "b", "c"], 2, None).await;
     for n in 0..300 {
         let key = format!("k{n}");
         ring.nodes.write("a", SLOT, &key, Some("x")).await.unwrap();
@@ -21,6 +21,9 @@ async fn an_owner_that_a_gainer_cannot_reach_is_asked_through_another_member() {
     let script = ring.leader.script().clone();
     let broken = ("g", script.endpoints["a"].clone());
     script.broken.lock().unwrap().insert(broken);
+    // A member connects to its peers at once, and only new connections are affected.
+    let epoch = ring.leader.publish(|script| script.members.push("g"));
+    ring.leader.adopted(&["a", "b", "c", "g"], epoch).await;
     ring.walk(1, "g", Step::Verified).await;
     let reported = ring.leader.reported("g").unreached;
     assert_eq!(reported.len(), 1, "{reported:?}");

@@ -45,7 +45,7 @@ impl Ring {
         ring
     }
 
-    async fn founded_by(
+    pub async fn founded_by(
         names: &[&'static str],
         founders: &[&'static str],
         ranges: usize,

@@ -1,6 +1,5 @@
 //! The store as the agent drives it.
 
-
 use annulus_agent::store::{
     Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
     StoreError, Stray, Versions, Watermark,
