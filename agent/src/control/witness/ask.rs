@@ -35,7 +35,9 @@ pub(super) async fn call(
         mark: mark.unwrap_or(0),
         owned,
     };
-    let mut client = shared.peer(endpoint).map_err(|error| error.to_string())?;
+    let mut client = shared
+        .peer(peer, endpoint)
+        .map_err(|error| error.to_string())?;
     let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
         // A released agent runs, but has nothing to tell.
