@@ -54,7 +54,7 @@ impl Reports {
     }
 
     /// The problems that keep a transition from advancing. O(problems x moving slots x rf).
-    pub(super) fn blocking_problems<'a>(
+    pub(crate) fn blocking_problems<'a>(
         &'a self,
         ring: &'a RingState,
         transition: &'a TransitionState,
