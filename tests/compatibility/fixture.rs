@@ -6,6 +6,7 @@ use std::{
 };
 
 use annulus_client::Client;
+use annulus_kv::KvClient;
 use annulus_tests::{
     cluster::{CHANGE, SOON},
     command::{self, Ran},
@@ -14,13 +15,13 @@ use annulus_tests::{
     wait::until,
 };
 use flate2::read::GzDecoder;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
-/// Returns the path of a recorded file. Tests must not write to it.
+/// Returns the path of a recorded file, such as `format-1/cluster.json`. Tests must not write to it.
 pub fn path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("compatibility/fixtures/format-1")
+        .join("compatibility/fixtures")
         .join(file)
 }
 
@@ -101,10 +102,15 @@ impl Fixture {
         object(&self.expected["nodes"]).keys().cloned().collect()
     }
 
-    /// Prepares a recorded node on a free port without starting it. `store` is `kv` or `redis`.
+    /// Prepares a recorded node on a free port without starting it. `store` is `kv`, `redis` or
+    /// `sidecar`.
     pub fn node(&self, store: &str, name: &str) -> Process {
         let settings = &self.expected["nodes"][name];
-        let mut node = process(self.dir.path(), name, &[store, "serve"]);
+        let program: &[&str] = match store {
+            "sidecar" => &["agent"],
+            _ => &[store, "serve"],
+        };
+        let mut node = process(self.dir.path(), name, program);
         node.set_option("--ring", self.ring());
         node.set_option("--node", name);
         node.set_option("--zone", text(&settings["zone"]));
@@ -118,6 +124,13 @@ impl Fixture {
     pub fn start_node(&mut self, mut node: Process) {
         node.start();
         self.nodes.push(node);
+    }
+
+    /// Starts every recorded node as a `kv` node.
+    pub fn start_kv_nodes(&mut self) {
+        for name in self.node_names() {
+            self.start_node(self.node("kv", &name));
+        }
     }
 
     /// Runs a command against the fixture's server.
@@ -177,6 +190,23 @@ impl Fixture {
             if done { Ok(()) } else { Err(show.to_string()) }
         })
         .await;
+    }
+
+    /// Checks the value and version of every key, including tombstones. Retries only failed reads.
+    pub async fn assert_kv_keys(&self) {
+        let kv = KvClient::new(self.client().await);
+        for (key_hex, recorded) in object(&self.expected["keys"]) {
+            let key = hex::decode(key_hex).expect("a hexadecimal key");
+            let found = until(SOON, format!("a read of key {key_hex}"), || async {
+                kv.get(&key).await.map_err(|error| error.to_string())
+            })
+            .await;
+            let found = json!({
+                "value_hex": found.value.as_ref().map(hex::encode),
+                "version": found.version.map(|version| version.to_string()),
+            });
+            assert_eq!(&found, recorded, "key {key_hex}");
+        }
     }
 
     /// Checks every recorded epoch's checksum. The server may have published later epochs.

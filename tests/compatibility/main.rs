@@ -1,8 +1,9 @@
-//! Compatibility with the last release: its stored data, its binary and its clients.
+//! Compatibility with the releases: their stored data, binaries and clients.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod fixture;
+mod level_two;
 mod stored;
 mod upgrade;
 

@@ -1,4 +1,4 @@
-//! The current code opens the data directories and client files that the release wrote.
+//! The current code opens the data directories and client files that the releases wrote.
 
 use std::{
     collections::BTreeMap,
@@ -10,11 +10,10 @@ use std::{
 };
 
 use annulus_client::Client;
-use annulus_kv::KvClient;
 use annulus_tests::{
     cluster::{SOON, wide},
     ports,
-    wait::{until, until_true},
+    wait::until_true,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -24,30 +23,29 @@ use crate::fixture::{self, Fixture, object, text};
 
 #[tokio::test]
 async fn replaying_a_recorded_log_reproduces_every_epoch() {
-    let fixture = Fixture::start("commands-log").await;
-    fixture.assert_checksums().await;
+    for name in ["format-1/commands-log", "format-2/commands-log"] {
+        Fixture::start(name).await.assert_checksums().await;
+    }
 }
 
 #[tokio::test]
 async fn a_recorded_log_snapshot_and_later_entries_reproduce_every_epoch() {
-    let fixture = Fixture::start("commands-snapshot").await;
-    fixture.assert_checksums().await;
+    for name in ["format-1/commands-snapshot", "format-2/commands-snapshot"] {
+        Fixture::start(name).await.assert_checksums().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() {
-    let mut fixture = Fixture::start("cluster").await;
+    let mut fixture = Fixture::start("format-1/cluster").await;
     let ring = fixture.ring().to_owned();
     // The pause keeps the join at its recorded step during the first round of reads.
     let pause = ["ring", "pause", &ring, "--reason", "test"];
     let _ = fixture.annulus(&pause).await.done();
-    for name in fixture.node_names() {
-        let node = fixture.node("kv", &name);
-        fixture.start_node(node);
-    }
+    fixture.start_kv_nodes();
     fixture.assert_checksums().await;
     fixture.wait_for_nodes().await;
-    assert_kv_keys(&fixture).await;
+    fixture.assert_kv_keys().await;
     let show = fixture.show().await;
     assert_eq!(
         show["transition"]["step"],
@@ -58,13 +56,13 @@ async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() 
     fixture
         .wait_for_change(text(&fixture.expected["join"]))
         .await;
-    assert_kv_keys(&fixture).await;
+    fixture.assert_kv_keys().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs redis-server"]
 async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
-    let mut fixture = Fixture::start("redis").await;
+    let mut fixture = Fixture::start("format-1/redis").await;
     let mut servers = BTreeMap::new();
     for name in fixture.node_names() {
         let redis = Redis::start(&fixture.dir.path().join(format!("{name}-redis"))).await;
@@ -86,14 +84,14 @@ async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
 
 #[tokio::test]
 async fn the_client_starts_from_every_recorded_cache_file_without_a_server() {
-    let expected = fixture::expected("clients");
+    let expected = fixture::expected("format-1/clients");
     let ring = text(&expected["ring"]);
     let unresponsive = TcpListener::bind("127.0.0.1:0").expect("bind a loopback port");
     let endpoint = unresponsive.local_addr().expect("a bound address");
     for writer in ["rust", "python", "node"] {
         for (version, extension) in [("current", "snapshot"), ("previous", "snapshot.previous")] {
             let file = format!("{ring}.{extension}");
-            let source = format!("clients/{writer}/{file}");
+            let source = format!("format-1/clients/{writer}/{file}");
             let dir = TempDir::new().expect("create a temporary directory");
             fs::copy(fixture::path(&source), dir.path().join(file)).expect("copy the cache file");
             let client = Client::builder(ring)
@@ -108,30 +106,13 @@ async fn the_client_starts_from_every_recorded_cache_file_without_a_server() {
 
 #[tokio::test]
 async fn the_client_routes_by_a_recorded_ring_export() {
-    let expected = fixture::expected("clients");
-    let source = "clients/export.snapshot";
+    let expected = fixture::expected("format-1/clients");
+    let source = "format-1/clients/export.snapshot";
     let client = Client::builder(text(&expected["ring"]))
         .file(fixture::path(source))
         .connect_lazy()
         .expect("open the export");
     assert_routes(&client, &expected["current"], source);
-}
-
-/// Checks the value and version of every key, including tombstones. Retries only failed reads.
-async fn assert_kv_keys(fixture: &Fixture) {
-    let kv = KvClient::new(fixture.client().await);
-    for (key_hex, recorded) in object(&fixture.expected["keys"]) {
-        let key = hex::decode(key_hex).expect("a hexadecimal key");
-        let found = until(SOON, format!("a read of key {key_hex}"), || async {
-            kv.get(&key).await.map_err(|error| error.to_string())
-        })
-        .await;
-        let found = json!({
-            "value_hex": found.value.as_ref().map(hex::encode),
-            "version": found.version.map(|version| version.to_string()),
-        });
-        assert_eq!(&found, recorded, "key {key_hex}");
-    }
 }
 
 async fn assert_redis_keys(fixture: &Fixture, servers: &BTreeMap<String, Redis>) {

@@ -33,7 +33,7 @@ const VERIFY: &[&str] = &["cluster", "verify"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_cluster_gets_new_features_only_after_finalize() {
-    let mut fixture = Fixture::start("cluster").await;
+    let mut fixture = Fixture::start("format-1/cluster").await;
     let _ = fixture
         .annulus(&["ring", "pause", fixture.ring(), "--reason", "test"])
         .await
@@ -46,9 +46,7 @@ async fn a_released_cluster_gets_new_features_only_after_finalize() {
         .annulus(FINALIZE)
         .await
         .refused(&["node n1", "not connected"]);
-    for name in fixture.node_names() {
-        fixture.start_node(fixture.node("kv", &name));
-    }
+    fixture.start_kv_nodes();
     fixture.wait_for_nodes().await;
     let status = fixture.annulus(STATUS).await.json();
     assert_eq!(status["feature_level"], 1);
@@ -66,6 +64,30 @@ async fn a_released_cluster_gets_new_features_only_after_finalize() {
     );
     let _ = fixture.annulus(VERIFY).await.done();
     fixture.assert_checksums().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_level_two_cluster_keeps_its_level_until_finalize_and_its_keys_after_it() {
+    let mut fixture = Fixture::start("format-2/tokens").await;
+    fixture.start_kv_nodes();
+    fixture.wait_for_nodes().await;
+    assert_eq!(fixture.annulus(STATUS).await.json()["feature_level"], 2);
+
+    let _ = fixture.annulus(FINALIZE).await.done();
+    for name in fixture.node_names() {
+        wait_until_marked(&fixture.dir.path().join(name)).await;
+    }
+    for process in fixture.nodes.iter_mut().chain([&mut fixture.server]) {
+        process.kill().await;
+        process.start();
+    }
+    assert_eq!(
+        fixture.query(&["status"]).await["feature_level"],
+        FeatureLevel::NEWEST.0
+    );
+    fixture.wait_for_nodes().await;
+    fixture.assert_checksums().await;
+    fixture.assert_kv_keys().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,13 +110,15 @@ async fn wait_until_marked(data_dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "nightly: needs a build of the last release"]
+#[ignore = "nightly: needs a build of a release"]
 async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     let release = PathBuf::from(
         std::env::var_os("ANNULUS_RELEASE").expect("run `cargo x nightly --only upgrade`"),
     );
     let old = &release.join("target/release/annulus");
     let new = Path::new(BINARY);
+    let version = command::run(old, &[], &["--version"]).await.done().stdout;
+    let version = version.trim().trim_start_matches("annulus ");
     // Frequent log snapshots, so that each version has to open those of the other.
     let setup = Setup {
         config: "[log]\nsnapshot_every = 5\n".to_owned(),
@@ -145,7 +169,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         replace(&mut cluster, &load, name, old).await;
         new_cli(&cluster, FINALIZE)
             .await
-            .refused(&["runs version 0.1.0"]);
+            .refused(&[&format!("runs version {version}")]);
         assert!(process(&mut cluster, name).stop().await.success());
         copy_dir(
             &data_dir(&cluster, name),
@@ -153,9 +177,14 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
         );
         replace(&mut cluster, &load, name, new).await;
     }
-    new_cli(&cluster, VERIFY)
-        .await
-        .refused(&["FeatureLevelTooLow"]);
+    let verified = new_cli(&cluster, VERIFY).await;
+    let newer_directory = if version == "0.1.0" {
+        verified.refused(&["FeatureLevelTooLow"]);
+        format!("format {}", FeatureLevel::NEWEST)
+    } else {
+        let _ = verified.done();
+        "written by a newer version".to_owned()
+    };
     let _ = new_cli(&cluster, FINALIZE).await.done();
     assert_eq!(
         new_cli(&cluster, STATUS).await.json()["feature_level"],
@@ -169,7 +198,7 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     timeline.at_step(CHANGE, Step::Switched).await;
     let _ = cluster.annulus(&["node", "settle", RING]).await.done();
     cluster.change_is(RING, join, "done").await;
-    old_binary_is_refused(&mut cluster, &load, old).await;
+    old_binary_is_refused(&mut cluster, &load, old, &newer_directory).await;
 
     let outcome = load.stop().await;
     let keys = outcome.read_everything_back().await;
@@ -251,7 +280,7 @@ async fn replace(cluster: &mut Cluster, load: &Load, name: &str, binary: &Path) 
 }
 
 /// The old binary refuses a finalized directory, and cannot rejoin with an earlier copy.
-async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path) {
+async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path, message: &str) {
     wait_until_marked(&data_dir(cluster, "n2")).await;
     for name in ["s2", "n2"] {
         let (own, copy) = (
@@ -261,7 +290,7 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path) {
         let refused = process(cluster, name);
         restart(refused, old).await;
         assert!(!refused.ends(SOON).await.success());
-        assert!(refused.tail().contains("format 2"), "{}", refused.tail());
+        assert!(refused.tail().contains(message), "{}", refused.tail());
 
         refused.set_option("--data-dir", copy.to_str().unwrap());
         refused.start();
@@ -293,7 +322,7 @@ async fn old_binary_is_refused(cluster: &mut Cluster, load: &Load, old: &Path) {
     }
 }
 
-/// Released clients do not know tokens, and route by the slot table.
+/// The clients of 0.1.0 do not know tokens, and route by the slot table.
 async fn old_clients_route_a_token_ring(cluster: &mut Cluster, release: &Path) {
     let ring = "tokens";
     let create = [

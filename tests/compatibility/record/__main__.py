@@ -9,6 +9,11 @@ import client_files
 import cluster
 import commands
 import redis_ring
+import repartition
+import sidecar
+import tokens
+
+NAMES = ["commands", "cluster", "tokens", "repartition", "redis", "sidecar", "clients"]
 
 
 def _absolute(text: str) -> Path:
@@ -20,7 +25,7 @@ def main() -> None:
     parser.add_argument("binary", type=_absolute, help="the release's annulus binary")
     parser.add_argument("source", type=_absolute, help="the release's source tree")
     parser.add_argument("output", type=_absolute, help="directory for the fixtures")
-    parser.add_argument("--only", choices=["commands", "cluster", "redis", "clients"])
+    parser.add_argument("--only", choices=NAMES, action="append")
     parser.add_argument("--model", type=_absolute, help="keep the model build here")
     args = parser.parse_args()
     binary, source, output = args.binary, args.source, args.output
@@ -32,10 +37,13 @@ def main() -> None:
         recorders: dict[str, Callable[[], None]] = {
             "commands": lambda: commands.record(binary, source, model, work, output),
             "cluster": lambda: cluster.record(binary, work, output),
+            "tokens": lambda: tokens.record(binary, work, output),
+            "repartition": lambda: repartition.record(binary, work, output),
+            "sidecar": lambda: sidecar.record(binary, work, output),
             "redis": lambda: redis_ring.record(binary, work, output),
             "clients": lambda: client_files.record(binary, source, work, output),
         }
-        for name in [args.only] if args.only else recorders:
+        for name in args.only or NAMES:
             print(f"recording {name}", flush=True)
             recorders[name]()
 

@@ -15,7 +15,7 @@ from release import Release, wait_until
 
 def record(binary: Path, source: Path, build: Path, work: Path, output: Path) -> None:
     model = Model(source, build)
-    log = model.replay(scripted.surround(episodes.select(model)))
+    log = model.replay(scripted.surround(model, episodes.select(model)))
     coverage = features.summarize(log, model.variants())
     entries = [decision.text for decision in log]
     schema = raft.compile_schema(source, work)

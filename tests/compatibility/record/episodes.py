@@ -5,20 +5,30 @@ from collections.abc import Iterator
 from typing import Any
 
 import features
+import scripted
 from model import Decision, Model
 
 # Episodes 11 to 14 need too many entries or edit the state without a log entry.
-CANDIDATES = [*range(11), *range(15, 90), 115, 118, 119, 124]
+CANDIDATES = [*range(11), *range(15, 90), 115, 118, 119, 124, 128, 130]
+# More repartitions and moves of single replicas.
+CANDIDATES += [*range(133, 400, 16)]
 # Rejections do not change a ring, so the log keeps only a few of each shape.
 MAX_REPEATS = 3
 MAX_TICK_MS = 10_000
 # One ring stops right after each of these, so the log snapshots hold those states.
-STOP_AFTER = ["HandOver::Begin", "HandOver::Intend"]
+STOP_AFTER = [
+    "HandOver::Begin",
+    "HandOver::Intend",
+    "RingCommand::HandOvers",
+    "RingCommand::Repartition",
+    "RingCommand::BeginCutover",
+    "RingCommand::Unseal",
+]
 
 
 def select(model: Model) -> list[dict[str, Any]]:
     """Returns entries without timestamps that cover all that the candidates cover."""
-    played = {number: model.play(number) for number in CANDIDATES}
+    played = {number: _play(model, number) for number in CANDIDATES}
     covered = {n: [features.covered(one) for one in played[n]] for n in played}
     repeats: Counter[frozenset[str]] = Counter()
     entries: list[dict[str, Any]] = []
@@ -26,6 +36,13 @@ def select(model: Model) -> list[dict[str, Any]]:
         for decision in _thin(played[number][:end], repeats):
             _append(entries, _rename(decision, ring, len(entries)))
     return entries
+
+
+def _play(model: Model, number: int) -> list[Decision]:
+    """Returns an episode's decisions at the merged log's feature level."""
+    entries = [decision.entry for decision in model.play(number)]
+    start = [{"wall_ms": 0, "command": command} for command in scripted.START]
+    return model.replay(start + entries)[len(start) :]
 
 
 def _prefixes(covered: dict[int, list[set[str]]]) -> Iterator[tuple[int, int]]:
@@ -51,12 +68,17 @@ def _prefixes(covered: dict[int, list[set[str]]]) -> Iterator[tuple[int, int]]:
 
 def _append(entries: list[dict[str, Any]], entry: dict[str, Any]) -> None:
     """Appends an entry, merging consecutive ticks to shorten the log."""
-    last = entries[-1]["command"].get("Tick") if entries else None
-    tick = entry["command"].get("Tick")
+    last = _tick(entries[-1]) if entries else None
+    tick = _tick(entry)
     if last and tick and last["elapsed_ms"] + tick["elapsed_ms"] <= MAX_TICK_MS:
         last["elapsed_ms"] += tick["elapsed_ms"]
     else:
         entries.append(entry)
+
+
+def _tick(entry: dict[str, Any]) -> Any:
+    command = entry["command"]
+    return command.get("Tick") if isinstance(command, dict) else None
 
 
 def _thin(
@@ -76,7 +98,8 @@ def _thin(
 
 
 def _ring(decision: Decision) -> Any:
-    return decision.entry["command"].get("Ring", {}).get("ring")
+    command = decision.entry["command"]
+    return command["Ring"]["ring"] if "Ring" in command else None
 
 
 def _rename(decision: Decision, episode: int, index: int) -> dict[str, Any]:

@@ -9,7 +9,10 @@ from pathlib import Path
 from typing import Any
 
 APPLY = "let effect = self.state.apply(&entry);"
-CAPTURE = "crate::export::capture(&entry, &effect.outcome);"
+# A restore replaces the state without a log entry, so episodes lose their backups.
+CAPTURE = "crate::export::capture(&entry, &effect.outcome); self.backup = None;"
+REPLACE = "self.state = state;"
+STOP = "crate::export::stop();"
 
 
 @dataclass(frozen=True)
@@ -37,8 +40,13 @@ class Model:
 
     def replay(self, entries: list[dict[str, Any]]) -> list[Decision]:
         """Applies entries to an empty state and serializes them as the release does."""
-        (self.directory / "input").write_text("\n".join(map(json.dumps, entries)))
+        self._write_input(entries)
         return _parse(self._run("replay"))
+
+    def adoption(self, entries: list[dict[str, Any]], ring: str) -> list[Any]:
+        """Returns the ring commands that end a recovery that `entries` began."""
+        self._write_input(entries)
+        return list(json.loads(self._run("adopt", RING=ring)))
 
     def variants(self) -> dict[str, list[str]]:
         """Returns the variant names of the command enums and of `Rejection`."""
@@ -47,11 +55,10 @@ class Model:
     def _patch(self, source: Path) -> None:
         ignore = shutil.ignore_patterns("target", ".git", "node_modules")
         shutil.copytree(source, self.directory, ignore=ignore, dirs_exist_ok=True)
-        tests = self.directory / "membership/tests/model"
-        shutil.copy(Path(__file__).with_name("model_export.rs"), tests / "export.rs")
-        main, world = tests / "main.rs", tests / "world.rs"
-        main.write_text(main.read_text() + "mod export;\n")
-        world.write_text(world.read_text().replace(APPLY, APPLY + CAPTURE))
+        add_export(self.directory)
+
+    def _write_input(self, entries: list[dict[str, Any]]) -> None:
+        (self.directory / "input").write_text("\n".join(map(json.dumps, entries)))
 
     def _build(self) -> None:
         command = ["cargo", "test", "-j1", "--no-run", "--locked"]
@@ -73,6 +80,16 @@ class Model:
             timeout=120,
         )
         return (self.directory / "output").read_text()
+
+
+def add_export(source: Path) -> None:
+    """Adds `model_export.rs` and its hooks to the model test in `source`."""
+    tests = source / "crates/membership/tests/model"
+    shutil.copy(Path(__file__).with_name("model_export.rs"), tests / "export.rs")
+    main, world = tests / "main.rs", tests / "world.rs"
+    main.write_text(main.read_text() + "mod export;\n")
+    text = world.read_text().replace(APPLY, APPLY + CAPTURE)
+    world.write_text(text.replace(REPLACE, REPLACE + STOP))
 
 
 def _parse(output: str) -> list[Decision]:

@@ -1,21 +1,36 @@
 //! Exports log entries from the membership model. `model.py` adds this module to a copy of the
 //! release source; it is not part of the workspace.
 
-use std::{cell::RefCell, env, fmt::Write as _, fs};
+use std::{
+    cell::{Cell, RefCell},
+    env,
+    fmt::Write as _,
+    fs,
+};
 
 use annulus_membership::{
-    Change, Command, Entry, HandOver, Outcome, Rejection, RingCommand, State,
+    Change, Command, Entry, HandOver, Outcome, Rejection, RingCommand, State, recovery,
 };
+use annulus_ring::RingName;
 use serde_json::{json, to_string};
 
 use super::{episode, variants};
 
 thread_local! {
     static LINES: RefCell<String> = const { RefCell::new(String::new()) };
+    static STOPPED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Ends the capture. Later entries apply to a state that the captured ones do not produce.
+pub fn stop() {
+    STOPPED.set(true);
 }
 
 /// Buffers one line: the entry, a tab and the outcome.
 pub fn capture(entry: &Entry, outcome: &Outcome) {
+    if STOPPED.get() {
+        return;
+    }
     let (entry, outcome) = (to_string(entry).unwrap(), to_string(outcome).unwrap());
     LINES.with_borrow_mut(|lines| writeln!(lines, "{entry}\t{outcome}").unwrap());
 }
@@ -27,14 +42,30 @@ fn play() {
     fs::write("output", LINES.take()).unwrap();
 }
 
-#[test]
-fn replay() {
+fn apply_input() -> State {
     let mut state = State::new();
     for line in fs::read_to_string("input").unwrap().lines() {
         let entry = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
         capture(&entry, &state.apply(&entry).outcome);
     }
+    state
+}
+
+#[test]
+fn replay() {
+    apply_input();
     fs::write("output", LINES.take()).unwrap();
+}
+
+/// Writes the commands that end the recovery of `RING` when no node reports.
+#[test]
+fn adopt() {
+    let state = apply_input();
+    let ring = RingName::new(&env::var("RING").unwrap()).unwrap();
+    let assessment = recovery::assess(&state, &ring, &[], None).unwrap();
+    let absent = assessment.absent.clone();
+    let commands = assessment.adopt(&absent, state.wall_ms).unwrap();
+    fs::write("output", to_string(&commands).unwrap()).unwrap();
 }
 
 #[test]

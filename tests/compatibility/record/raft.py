@@ -17,10 +17,10 @@ CLUSTER_ID = 7
 def compile_schema(source: Path, directory: Path) -> Any:
     """Returns the Python module generated from the release's `raft.proto`."""
     command = [sys.executable, "-m", "grpc_tools.protoc", f"--python_out={directory}"]
-    command += [f"-I{source}/proto/annulus/v1", "raft.proto"]
+    command += [f"-I{source}/proto", *map(str, source.glob("proto/annulus/v1/*.proto"))]
     subprocess.run(command, check=True, timeout=60)
     sys.path.append(str(directory))
-    return importlib.import_module("raft_pb2")
+    return importlib.import_module("annulus.v1.raft_pb2")
 
 
 def replicate(schema: Any, entries: list[str], commit: int) -> None:

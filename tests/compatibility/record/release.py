@@ -14,6 +14,7 @@ from typing import Any, Self
 SERVER_PORT = 11400
 NODE_PORT = 11410
 REDIS_PORT = 11420
+SERVICE_PORT = 11425
 RELAY_PORT = 11430
 
 
@@ -91,8 +92,9 @@ class Release:
 
     def start_node(self, store: str, ring: str, number: int, flags: str = "") -> None:
         """Starts node `nNUMBER` in one of three zones and waits for it to connect."""
+        program = "agent" if store == "sidecar" else f"{store} serve"
         name, zone = f"n{number}", f"z{(number - 1) % 3 + 1}"
-        line = f"{store} serve --ring {ring} --node {name} --zone {zone}"
+        line = f"{program} --ring {ring} --node {name} --zone {zone}"
         self.start(name, NODE_PORT + number, f"{line} --data-dir {name} {flags}")
         wait_until(
             f"{name} to connect",

@@ -1,9 +1,10 @@
-"""Adds the entries that the selected episodes lack: cache rings, hashes and limits."""
+"""Adds the entries that the selected episodes lack: cache rings, administration, limits."""
 
 import base64
 import struct
 from typing import Any
 
+from model import Model
 from raft import CLUSTER_ID
 
 Json = dict[str, Any]
@@ -11,11 +12,17 @@ Json = dict[str, Any]
 START_MS = 1_700_000_000_000
 HASHES = ["siphash-2-4", "murmur3-x64-128", "md5-64", "fnv1a-mix-64", "crc32-mix"]
 NODE = {"node": "n1", "incarnation": 1}
+START: list[Json] = [{"Init": {"cluster_id": CLUSTER_ID}}, {"RaiseLevel": {"level": 2}}]
 
 
-def surround(episodes: list[Json]) -> list[Json]:
+def surround(model: Model, episodes: list[Json]) -> list[Json]:
     """Returns the complete log: scripted entries around `episodes`, with timestamps."""
-    before = [_create("early"), {"Init": {"cluster_id": CLUSTER_ID}}]
+    before = [
+        _create("early"),
+        START[0],
+        _create("too-early", hash_tags=True),
+        START[1],
+    ]
     before += _cache_ring("cache-timed", {"time": {"time_ms": 60_000}})
     before += _bootstrap("weightless", bits=1, weight=0)
     before += _bootstrap("maintenance", bits=1)
@@ -24,11 +31,66 @@ def surround(episodes: list[Json]) -> list[Json]:
     )
     hit_ratio = {"hit_ratio": {"hit_ratio_permille": 900, "limit_ms": 60_000}}
     after = _cache_ring("cache-hit-ratio", hit_ratio) + _too_many_pins("pins")
+    before += _administration() + _ring_settings("settings")
+    before += _recovering("recovering") + _recovering("recovered")
+    after += _ring_settings("deleted") + [_command("deleted", "Delete", force=True)]
     entries = _requests("a", before) + episodes + _requests("b", after)
+    adoption = [
+        {"Ring": {"ring": "recovered", "command": command}}
+        for command in model.adoption(_timed(entries), "recovered")
+    ]
+    return _timed(entries + _requests("c", adoption))
+
+
+def _timed(entries: list[Json]) -> list[Json]:
     return [entry | {"wall_ms": START_MS + 100 * n} for n, entry in enumerate(entries)]
 
 
-def _requests(prefix: str, commands: list[Json]) -> list[Json]:
+def _administration() -> list[Any]:
+    """Audited commands, audit records, revocations and a retired server."""
+    action = {"actor": "admin:ada", "name": "create_ring"}
+    full = action | {"ring": "audited", "details": "rf 1", "reason": "a test"}
+    full["request_id"] = f"{1:032x}"
+    verdicts = [
+        "Started",
+        {"Applied": {"change": 1, "plan": 1}},
+        {"Rejected": {"name": "UnknownRing", "message": "no such ring"}},
+    ]
+    revoke = {"actor": "admin:ada", "reason": "a lost key"}
+    identities = ["admin:bob", "admin:eve", "admin:ada"]
+    return [
+        *[{"Audited": {"action": full, "command": _create("audited")}}] * 2,
+        *({"Record": {"action": action, "verdict": one}} for one in verdicts),
+        *({"RevokeIdentity": revoke | {"identity": one}} for one in identities),
+        *[{"RestoreIdentity": {"identity": "admin:bob"}}] * 2,
+        {"RetireServer": {"id": 9}},
+        "Checkpoint",
+    ]
+
+
+def _ring_settings(ring: str) -> list[Json]:
+    spare = {"node": "n2", "birth": "2", "endpoint": "n2:1", "zone": "z1"}
+    return [
+        *_bootstrap(ring, 1, kind="cache", hash_tags=True),
+        _command(ring, "SetService", service="n1:2", **NODE),
+        _command(ring, "SetLiveness", suspect_ms=4_000, down_ms=20_000),
+        _command(ring, "SetTimes", soak_ms=1_000, grace_ms=2_000),
+        _command(ring, "Register", weight=100, **spare),
+        _command(ring, "Forget", node="n2"),
+        _command(ring, "Forget", node="n1"),
+        _command(ring, "Delete", force=False),
+    ]
+
+
+def _recovering(ring: str) -> list[Json]:
+    return [
+        *_bootstrap(ring, 1),
+        _command(ring, "BeginRecovery", reason="a node is ahead", generation=3),
+        _command(ring, "Pause", reason="rejected during a recovery"),
+    ]
+
+
+def _requests(prefix: str, commands: list[Any]) -> list[Json]:
     return [
         {"request_id": f"{prefix}{number:031x}", "command": command}
         for number, command in enumerate(commands)

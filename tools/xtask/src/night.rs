@@ -41,9 +41,9 @@ enum Part {
     Build,
     /// `annulus dev`, to its end
     Dev,
-    /// A rolling upgrade from the last release
+    /// A rolling upgrade from each release
     Upgrade,
-    /// cargo-semver-checks against the last release
+    /// cargo-semver-checks against each release
     Api,
     /// cargo-deny
     Dependencies,
