@@ -1,4 +1,4 @@
-//! What 0.1.0 stored reads and rewrites unchanged; what a newer version stored is refused whole.
+//! What a release stored reads and rewrites unchanged; what a newer version stored is refused whole.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -14,9 +14,12 @@ use super::shared::Inner;
 use super::types::{LogEntry, Vote, log_id};
 use super::{StartError, log_snapshot, machine, state_hash};
 
-fn recorded(name: &str) -> String {
-    let dir =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/compatibility/fixtures/format-1");
+/// The feature levels that have a recorded log.
+const RELEASED: [FeatureLevel; 2] = [FeatureLevel(1), FeatureLevel(2)];
+
+fn recorded(level: FeatureLevel, name: &str) -> String {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join(format!("../tests/compatibility/fixtures/format-{level}"));
     let mut text = String::new();
     let file = File::open(dir.join(name)).unwrap();
     flate2::read::GzDecoder::new(file)
@@ -29,17 +32,22 @@ fn decode(json: &str) -> Result<LogEntry, CodecError> {
     LogEntry::from_json(json.to_owned().into())
 }
 
-/// Fails on a renamed field or variant, and on a level-1 rule that was edited.
+/// Fails on a renamed field or variant, and on a released rule that was edited.
 #[test]
 fn released_entries_keep_their_bytes_and_their_decisions() {
+    RELEASED.into_iter().for_each(assert_replays);
+}
+
+fn assert_replays(level: FeatureLevel) {
     let mut replayed = Inner::default();
-    for line in recorded("commands.jsonl.gz").lines() {
+    for line in recorded(level, "commands.jsonl.gz").lines() {
         let logged = decode(line).unwrap();
-        assert_eq!(logged.entry().command.level(), FeatureLevel::FIRST);
+        assert!(logged.entry().command.level() <= level, "{line}");
         assert_eq!(serde_json::to_string(logged.entry()).unwrap(), line);
         machine::apply(&mut replayed, logged.entry());
     }
-    let released = log_snapshot::decode(recorded("commands.snapshot.gz").as_bytes()).unwrap();
+    let released =
+        log_snapshot::decode(recorded(level, "commands.snapshot.gz").as_bytes()).unwrap();
     assert!(!released.state.rings.is_empty());
     for ring in released.state.rings.keys() {
         assert_eq!(
@@ -56,15 +64,18 @@ fn released_entries_keep_their_bytes_and_their_decisions() {
 
 #[test]
 fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
-    let text = recorded("commands.snapshot.gz");
-    let content = log_snapshot::decode(text.as_bytes()).unwrap();
-    let written = log_snapshot::encode(&content.meta, &content.state, &content.shelf).unwrap();
-    assert!(written == text, "0.1.0 could not be put back");
+    for level in RELEASED {
+        let text = recorded(level, "commands.snapshot.gz");
+        let content = log_snapshot::decode(text.as_bytes()).unwrap();
+        let written = log_snapshot::encode(&content.meta, &content.state, &content.shelf).unwrap();
+        assert!(written == text, "the level-{level} snapshot changed");
+    }
 }
 
 #[test]
 fn an_unknown_field_at_any_depth_of_any_entry_is_newer() {
-    for line in recorded("commands.jsonl.gz").lines() {
+    let logs = RELEASED.map(|level| recorded(level, "commands.jsonl.gz"));
+    for line in logs.iter().flat_map(|log| log.lines()) {
         for (at, _) in line.match_indices("{\"") {
             let json = format!("{}\"added\":1,{}", &line[..=at], &line[at + 1..]);
             assert!(matches!(decode(&json), Err(CodecError::Newer(_))), "{json}");
