@@ -63,14 +63,7 @@ async fn a_cluster_killed_during_a_join_keeps_every_key_and_finishes_the_join() 
 #[ignore = "needs redis-server"]
 async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
     let mut fixture = Fixture::start("format-1/redis").await;
-    let mut servers = BTreeMap::new();
-    for name in fixture.node_names() {
-        let redis = Redis::start(&fixture.dir.path().join(format!("{name}-redis"))).await;
-        let mut agent = fixture.node("redis", &name);
-        agent.set_option("--server", &redis.address);
-        fixture.start_node(agent);
-        servers.insert(name, redis);
-    }
+    let mut servers = start_redis_nodes(&mut fixture).await;
     fixture.assert_checksums().await;
     fixture.wait_for_nodes().await;
     assert_redis_keys(&fixture, &servers).await;
@@ -80,6 +73,28 @@ async fn recorded_redis_agents_keep_every_key_and_can_drain_a_node() {
     let _ = fixture.annulus(&drain).await.done();
     servers.remove("n1");
     assert_redis_keys(&fixture, &servers).await;
+}
+
+/// An agent that has fenced a server before must not trust that server's entries after a restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn recorded_fencing_agents_purge_restarted_servers_and_can_drain_a_node() {
+    let mut fixture = Fixture::start("format-2/redis").await;
+    let servers = start_redis_nodes(&mut fixture).await;
+    fixture.assert_checksums().await;
+    fixture.wait_for_nodes().await;
+    let client = fixture.client().await;
+    for key in object(&fixture.expected["keys"]).keys() {
+        let route = client.lookup(key.as_bytes()).expect("the key has an owner");
+        let owner = &servers[route.owner().node_id.as_str()];
+        until_true(SOON, format!("{key} to be purged"), || {
+            matches!(owner.get(key), Ok(None))
+        })
+        .await;
+    }
+
+    let drain = ["node", "drain", fixture.ring(), "n1"];
+    let _ = fixture.annulus(&drain).await.done();
 }
 
 #[tokio::test]
@@ -113,6 +128,19 @@ async fn the_client_routes_by_a_recorded_ring_export() {
         .connect_lazy()
         .expect("open the export");
     assert_routes(&client, &expected["current"], source);
+}
+
+/// Starts each recorded Redis server and its agent.
+async fn start_redis_nodes(fixture: &mut Fixture) -> BTreeMap<String, Redis> {
+    let mut servers = BTreeMap::new();
+    for name in fixture.node_names() {
+        let redis = Redis::start(&fixture.dir.path().join(format!("{name}-redis"))).await;
+        let mut agent = fixture.node("redis", &name);
+        agent.set_option("--server", &redis.address);
+        fixture.start_node(agent);
+        servers.insert(name, redis);
+    }
+    servers
 }
 
 async fn assert_redis_keys(fixture: &Fixture, servers: &BTreeMap<String, Redis>) {
