@@ -771,6 +771,7 @@ pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::
             about,
             state,
             reason,
+            replacement: _,
         } = change;
         table.add_row([&id.to_string(), kind, node, about, *state, reason]);
     }
