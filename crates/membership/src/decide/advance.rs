@@ -54,12 +54,12 @@ pub(super) fn decide(
     let barrier = cache::barrier(state, ring, transition, hits);
     check(ring, transition.session(), &barrier, evidence)
         .map_err(|reason| Rejection::Evidence { reason })?;
-    let event = match (from_step.next(), transition.withdrawn) {
-        (Some(step), _) => Event::StepEntered { step },
-        (None, Some(change)) => Event::TransitionAborted {
-            change: Some(change),
+    let event = match from_step.next() {
+        Some(step) => Event::StepEntered { step },
+        None if from_step == Step::FlippingBack => Event::TransitionAborted {
+            change: transition.withdrawn,
         },
-        (None, None) => Event::Settled,
+        None => Event::Settled,
     };
     let mut events = vec![event];
     if from_step == Step::Switched {

@@ -276,8 +276,7 @@ fn f06_the_end_waits_for_a_loser_that_is_silent() {
     assert_eq!(at(&world), None);
 }
 
-/// c is back, and owns nothing before it has been for a while; a, silent since, is replaced as owner with
-/// its help all the same, or nobody could write to a's ranges for as long.
+/// c has just returned when a fails. The failover needs c, so its hold-down ends early.
 #[test]
 fn who_is_just_back_helps_to_replace_a_silent_owner() {
     let mut world = founded(2, 2);
@@ -285,9 +284,8 @@ fn who_is_just_back_helps_to_replace_a_silent_owner() {
     assert!(!owned_by(&world, "a").is_empty());
     pass(&mut world, 15, &["a"]);
     let ring = world.ring_state();
-    assert_eq!(ring.members[&id("c")].availability, Availability::Down);
+    assert_eq!(ring.members[&id("c")].availability, Availability::Up);
     assert_eq!(owned_by(&world, "a"), []);
-    assert_eq!(owned_by(&world, "c"), []);
 }
 
 /// What is asked of g, it has from a, who is silent: g alone would be the wrong one to look at.

@@ -281,7 +281,8 @@ fn owners(
         let commits = |step: &HandOver| matches!(step, HandOver::Commit { wave: id, .. } | HandOver::Succeed { wave: id, .. } if *id == wave.id);
         assert!(steps.iter().any(commits), "ONE-OWNER: slot {slot}");
         if wave.intent.is_some() {
-            assert!(old.members[&wave.owner].availability == Availability::Down);
+            let fenced = nodes[&wave.successor].fenced.contains(&wave.id);
+            assert!(fenced, "ONE-OWNER: the successor did not fence slot {slot}");
             continue;
         }
         let owner = &nodes[&wave.owner];
