@@ -194,7 +194,7 @@ impl Source {
             };
         }
         let cause = annulus_proto::grpc::cause(status);
-        if broke || cause.is_some_and(|cause| cause.name == crate::grpc::MISDIRECTED) {
+        if broke || cause.is_some_and(|cause| cause.name == crate::guard::grpc::MISDIRECTED) {
             let message = explain::status(status);
             return FetchError::Unreached {
                 source_node,

@@ -281,8 +281,9 @@ fn owners(
         let commits = |step: &HandOver| matches!(step, HandOver::Commit { wave: id, .. } | HandOver::Succeed { wave: id, .. } if *id == wave.id);
         assert!(steps.iter().any(commits), "ONE-OWNER: slot {slot}");
         if wave.intent.is_some() {
-            let fenced = nodes[&wave.successor].fenced.contains(&wave.id);
-            assert!(fenced, "ONE-OWNER: the successor did not fence slot {slot}");
+            let succeeds =
+                |step: &HandOver| matches!(step, HandOver::Succeed { .. }) && commits(step);
+            assert!(steps.iter().any(succeeds), "ONE-OWNER: slot {slot}");
             continue;
         }
         let owner = &nodes[&wave.owner];
