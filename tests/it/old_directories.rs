@@ -161,3 +161,50 @@ async fn a_copy_from_before_a_doubling_is_repaired_and_healthy_nodes_raise_no_al
     ring.holds_everything("n1").await;
     ring.cluster.nobody_panicked();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_from_before_a_drain_rebuilds_the_replicas_that_it_lacks() {
+    let mut ring = Ring::start().await;
+    ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
+    ring.cluster.change_to_its_end("join", RING, "n4").await;
+    let backup = ring.back_up("n1").await;
+    ring.cluster.change_to_its_end("drain", RING, "n4").await;
+    ring.put("new").await;
+    ring.holds_everything("n2").await;
+    // One witness answers late.
+    ring.node("n3").process.pause();
+    ring.restore("n1", &backup).await;
+    ring.logs("n1", ALARM).await;
+    ring.node("n3").process.resume();
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.nobody_panicked();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_old_replicas_of_three_stop_their_slots_until_an_operator_accepts_them() {
+    let mut ring = Ring::start().await;
+    let backups = [ring.back_up("n1").await, ring.back_up("n2").await];
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    ring.node("n2").process.kill().await;
+    for (name, backup) in ["n1", "n2"].into_iter().zip(&backups) {
+        ring.restore(name, backup).await;
+        ring.logs(name, ALARM).await;
+    }
+    until(CHANGE, "check to report the stopped slots", || async {
+        let report = ring.cluster.annulus(&["check"]).await.stdout;
+        report
+            .contains("slots_unavailable")
+            .then_some(())
+            .ok_or(report)
+    })
+    .await;
+    for name in ["n1", "n2"] {
+        let file = ring.node(name).data_dir.join("agent/accept-old-data");
+        std::fs::write(file, "").expect("a file of the test");
+    }
+    ring.reads("new").await;
+    ring.cluster.nobody_panicked();
+}
