@@ -1,6 +1,6 @@
 //! Rebuilding the control plane from state that is older than the nodes' layout.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use annulus_client::{AdminError, admin::Read};
 use annulus_control_plane::raft::{
@@ -25,11 +25,14 @@ fn save(cluster: &mut Cluster) -> Backup {
     Backup::decode(&bytes).unwrap()
 }
 
-/// Runs until a random point after the set of owners has changed.
+/// Runs until a random point after the set of owners has changed. Once the operator has used up its
+/// spare nodes it can only change weights, so several transitions count too.
 fn change_owners(cluster: &mut Cluster) {
     let before = cluster.wait("a leader", |world| world.ownership()).owners;
+    let mut transitions = BTreeSet::new();
     cluster.wait("other owners", |world| {
-        world.ownership().filter(|now| now.owners != before)
+        transitions.extend(world.place().transition.map(|(id, _)| id));
+        (world.ownership()).filter(|now| now.owners != before || transitions.len() > 5)
     });
     let writes = cluster.random.u64(..20);
     cluster.wait_for_writes(writes);
