@@ -115,7 +115,7 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
         .await;
     load.acknowledges(CHANGE, 100, "with the copy as n4", |_| true)
         .await;
-    says(&cluster, AGAIN, &["connected to the leader"], 2).await;
+    says(&cluster, AGAIN, &["old replicas were repaired"], 1).await;
     let process = &mut cluster.nodes.get_mut(AGAIN).expect("added").process;
     process.kill().await;
 
