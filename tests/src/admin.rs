@@ -1,5 +1,7 @@
 //! An operator's requests and lists, told to the judge: EXACTLY-ONCE and DURABLE-ACK are about these.
 
+use std::time::Duration;
+
 use annulus_client::{AdminClient, AdminError, admin::Read};
 use annulus_proto::v1;
 use annulus_ring::{Epoch, HashName, RingName, Strategy};
@@ -24,6 +26,14 @@ pub enum Wish {
     Repartition(HashName, u64),
     /// Keep the current hash and seed.
     AbortRepartition,
+    /// Split every slot in two.
+    Double,
+    /// Change the replication factor, with majority writes and the smallest safe read quorum.
+    Replication(u32),
+    /// Force the removal of a dead member, confirming no loss.
+    Remove(String),
+    /// Set the down time.
+    DownAfter(Duration),
     /// Think better of a change.
     Abort(u64),
     /// End the soak now.
@@ -41,6 +51,10 @@ impl std::fmt::Display for Wish {
             Self::Layout(to) => write!(f, "layout {to}"),
             Self::Repartition(hash, seed) => write!(f, "repartition {hash} {seed}"),
             Self::AbortRepartition => write!(f, "abort repartition"),
+            Self::Double => write!(f, "double"),
+            Self::Replication(rf) => write!(f, "replication {rf}"),
+            Self::Remove(node) => write!(f, "remove {node}"),
+            Self::DownAfter(time) => write!(f, "down after {time:?}"),
             Self::Abort(change) => write!(f, "abort {change}"),
             Self::Settle => write!(f, "settle"),
         }
@@ -194,6 +208,45 @@ impl Admin {
             Wish::AbortRepartition => {
                 let request = v1::AbortRepartitionRequest { request_id, ring };
                 self.client.abort_repartition(request).await
+            }
+            Wish::Double => {
+                let request = v1::ConvertRequest {
+                    request_id,
+                    ring,
+                    double: true,
+                    ..v1::ConvertRequest::default()
+                };
+                self.client.convert_ring(request).await
+            }
+            Wish::Replication(rf) => {
+                let request = v1::SetReplicationRequest {
+                    request_id,
+                    ring,
+                    rf,
+                    w: rf / 2 + 1,
+                    r: rf - rf / 2,
+                    ..v1::SetReplicationRequest::default()
+                };
+                self.client.set_replication(request).await
+            }
+            Wish::Remove(node) => {
+                let request = v1::RemoveNodeRequest {
+                    request_id,
+                    ring,
+                    node,
+                    burial: Some(v1::Burial::default()),
+                    ..v1::RemoveNodeRequest::default()
+                };
+                self.client.remove_node(request).await
+            }
+            Wish::DownAfter(time) => {
+                let request = v1::SetLivenessRequest {
+                    request_id,
+                    ring,
+                    down_ms: time.as_millis().try_into().ok(),
+                    ..v1::SetLivenessRequest::default()
+                };
+                self.client.set_liveness(request).await
             }
             Wish::Abort(change_id) => {
                 let request = v1::AbortChangeRequest {

@@ -5,8 +5,11 @@ use crate::judge::{Act, Kept, Meanings, Observation, Recorder, Stamp};
 use annulus_client::{AdminClient, AdminConfig, admin::Read};
 use annulus_kv::{KvClient, KvClientConfig};
 use annulus_ring::{Epoch, RingName, Snapshot};
+use futures::future::join_all;
 
 use crate::{layout::check_replica_sets, load::ClientPlan, net};
+
+const READS_AT_ONCE: usize = 32;
 
 /// What is looked at.
 #[derive(Clone, Debug)]
@@ -36,10 +39,14 @@ impl Audit {
                 ..KvClientConfig::default()
             },
         );
-        for at in 0..self.reader.keys {
-            let key = crate::load::key(at);
-            if !self.reader.operate(&kv, key.clone(), Act::Get).await {
-                return Err(format!("{key} cannot be read though nothing is wrong").into());
+        let shared = (0..self.reader.keys).map(crate::load::key);
+        let canaries = self.reader.desk.with(|notes| notes.canaries.clone());
+        for keys in Vec::from_iter(shared.chain(canaries)).chunks(READS_AT_ONCE) {
+            let reads = keys
+                .iter()
+                .map(|key| self.reader.operate(&kv, key.clone(), Act::Get));
+            if let Some(at) = join_all(reads).await.iter().position(|done| !done) {
+                return Err(format!("{} cannot be read though nothing is wrong", keys[at]).into());
             }
         }
         let placed = kv.ring().placement()?.ok_or("the client has no snapshot")?;

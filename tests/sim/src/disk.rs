@@ -30,6 +30,8 @@ struct Platter {
     fuse: Option<u32>,
     dead: bool,
     sync_takes: Duration,
+    /// No sync ends before this simulated time.
+    stalled_until: Duration,
     /// What was synced some time ago, on a disk that forgets the newest syncs when its power goes.
     old: Option<Vec<u8>>,
     syncs: u32,
@@ -94,7 +96,28 @@ impl Disk {
     /// How long a sync takes now.
     #[must_use]
     pub fn sync_takes(&self) -> Duration {
-        self.platter().sync_takes
+        let (platter, now) = (self.platter(), turmoil::sim_elapsed().unwrap_or_default());
+        platter
+            .sync_takes
+            .max(platter.stalled_until.saturating_sub(now))
+    }
+
+    /// Holds syncs until this simulated time. Returns the previous such time.
+    pub fn stall_until(&self, time: Duration) -> Duration {
+        std::mem::replace(&mut self.platter().stalled_until, time)
+    }
+
+    /// Everything that was synced.
+    #[must_use]
+    pub fn image(&self) -> Vec<u8> {
+        self.platter().synced.clone()
+    }
+
+    /// Replaces the contents.
+    pub fn set_image(&self, image: &[u8]) {
+        self.wipe();
+        let mut platter = self.platter();
+        (platter.seen, platter.synced) = (image.to_vec(), image.to_vec());
     }
 
     /// An empty one, in the place of what was there.

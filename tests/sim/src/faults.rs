@@ -37,9 +37,37 @@ pub enum Fault {
     VotedOut(String),
     /// A reader's machine goes without a word, in the middle of a stream.
     Vanished(String),
+    /// A node's calls to other nodes fail. Calls to it, and its control stream, work.
+    NoOutbound(String),
+    /// A node's commits hang for this long. Ending the fault earlier restarts the node.
+    StalledDisk(String, Duration),
+    /// A node is killed, and its directory is replaced by its backup.
+    OldDirectory(String),
 }
 
 impl Fault {
+    /// Every result of [`Self::kind`].
+    pub const KINDS: [&str; 18] = [
+        "cut",
+        "one-way cut",
+        "isolated",
+        "held",
+        "far",
+        "lossy",
+        "killed",
+        "power cut",
+        "slow disk",
+        "away",
+        "torn commit",
+        "full disk",
+        "wrong clock",
+        "voted out",
+        "vanished reader",
+        "no outbound calls",
+        "stalled disk",
+        "restored backup",
+    ];
+
     /// Its kind, for counting.
     #[must_use]
     pub fn kind(&self) -> &'static str {
@@ -59,11 +87,15 @@ impl Fault {
             Self::Clock(..) => "wrong clock",
             Self::VotedOut(_) => "voted out",
             Self::Vanished(_) => "vanished reader",
+            Self::NoOutbound(_) => "no outbound calls",
+            Self::StalledDisk(..) => "stalled disk",
+            Self::OldDirectory(_) => "restored backup",
         }
     }
 
     /// Hosts that it is about: no second fault is laid on the same.
-    fn hosts(&self) -> Vec<&str> {
+    #[must_use]
+    pub fn hosts(&self) -> Vec<&str> {
         match self {
             Self::Cut(a, b) | Self::OneWay(a, b) | Self::Held(a, b) | Self::Lossy(a, b) => {
                 vec![a, b]
@@ -78,6 +110,9 @@ impl Fault {
             | Self::FullDisk(host)
             | Self::Clock(host, _)
             | Self::VotedOut(host)
+            | Self::NoOutbound(host)
+            | Self::StalledDisk(host, _)
+            | Self::OldDirectory(host)
             | Self::Vanished(host) => vec![host],
         }
     }
@@ -87,7 +122,9 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.kind(), self.hosts().join(", "))?;
         match self {
-            Self::Far(_, time) | Self::SlowDisk(_, time) => write!(f, ", {time:?}"),
+            Self::Far(_, time) | Self::SlowDisk(_, time) | Self::StalledDisk(_, time) => {
+                write!(f, ", {time:?}")
+            }
             Self::TornCommit(_, after) => write!(f, ", after {after} operations"),
             Self::Clock(_, wrong) => {
                 write!(f, ", by {} ms and {} %", wrong.ahead_ms, wrong.gains)
@@ -102,6 +139,8 @@ impl fmt::Display for Fault {
             | Self::FullDisk(_)
             | Self::VotedOut(_)
             | Self::Vanished(_)
+            | Self::NoOutbound(_)
+            | Self::OldDirectory(_)
             | Self::PowerCut(_) => Ok(()),
         }
     }

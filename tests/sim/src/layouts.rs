@@ -18,26 +18,36 @@ pub struct Layouts {
     pub repartitions: bool,
     /// Whether the ring is durable with one replica.
     pub single: bool,
+    /// Whether the operator doubles the slots.
+    pub doubles: bool,
+    /// Whether the operator changes the replication factor.
+    pub replicates: bool,
 }
 
-/// The first seed whose ring is repartitioned.
-pub const REPARTITION_SEEDS: u64 = 1_000_000_000_000;
-/// The first seed whose ring is durable with one replica. Every other one is also repartitioned.
-pub const SINGLE_REPLICA_SEEDS: u64 = 2 * REPARTITION_SEEDS;
-
 impl Layouts {
-    /// Below [`REPARTITION_SEEDS`], any five consecutive seeds cover every layout.
+    /// Any eight consecutive seeds cover every layout, repartition, single replicas and doubling.
+    #[must_use]
+    pub fn of_sweep(seed: u64) -> Self {
+        let (lap, kind) = (seed / 8, seed % 8);
+        let ring = match kind {
+            0..5 => Self::of(lap * 5 + kind),
+            _ => Self {
+                initial: [Strategy::Slots, Strategy::Slots, TOKENS][(lap % 3) as usize],
+                repartitions: kind != 6 || lap % 2 == 1,
+                single: kind == 6,
+                ..Self::default()
+            },
+        };
+        Self {
+            doubles: seed.is_multiple_of(5),
+            replicates: matches!(kind, 1 | 7),
+            ..ring
+        }
+    }
+
+    /// Any five consecutive seeds cover every layout. The hash, slot count and replication stay fixed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
-        if seed >= REPARTITION_SEEDS {
-            let single = seed >= SINGLE_REPLICA_SEEDS;
-            return Self {
-                initial: [Strategy::Slots, Strategy::Slots, TOKENS][(seed % 3) as usize],
-                repartitions: !single || seed % 2 == 1,
-                single,
-                ..Self::default()
-            };
-        }
         let (initial, chains) = match seed % 5 {
             1 => return Self::default(),
             2 => (TOKENS, seed % 2 == 1),

@@ -11,10 +11,14 @@
 #[path = "../../src/admin.rs"]
 pub mod admin;
 pub mod audit;
+pub mod availability;
+pub mod backup;
+pub mod canary;
 pub mod clock;
 pub mod copies;
 pub mod disk;
 pub mod faults;
+pub mod incident;
 #[path = "../../src/judge/mod.rs"]
 pub mod judge;
 #[path = "../../src/layout.rs"]

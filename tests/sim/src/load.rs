@@ -90,7 +90,12 @@ impl ClientPlan {
         );
         let mut random = fastrand::Rng::with_seed(self.seed);
         for number in 1.. {
-            tokio::time::sleep(self.pause.mul_f64(random.f64() * 2.0)).await;
+            let slowdown = if self.desk.with(|notes| notes.light_load) {
+                8.0
+            } else {
+                2.0
+            };
+            tokio::time::sleep(self.pause.mul_f64(random.f64() * slowdown)).await;
             let key = key(random.u32(..self.keys));
             let act = match random.u32(..10) {
                 0 => Act::Delete,

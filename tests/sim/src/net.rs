@@ -3,7 +3,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
@@ -35,6 +35,15 @@ thread_local! {
     static OPEN: RefCell<BTreeMap<u64, (IpAddr, Weak<Shared>)>> = const { RefCell::new(BTreeMap::new()) };
     static OPENED: Cell<u64> = const { Cell::new(0) };
     static ENDING: Cell<bool> = const { Cell::new(false) };
+    static NO_OUTBOUND: RefCell<BTreeSet<IpAddr>> = const { RefCell::new(BTreeSet::new()) };
+}
+
+/// Sets whether the connections that `host` opens to data nodes fail. Others are unaffected.
+pub fn block_outbound(host: IpAddr, blocked: bool) {
+    NO_OUTBOUND.with_borrow_mut(|hosts| match blocked {
+        true => hosts.insert(host),
+        false => hosts.remove(&host),
+    });
 }
 
 /// Ends or restarts a host's process: `end` drops its runtime.
@@ -52,11 +61,13 @@ pub fn ending(end: impl FnOnce()) {
 pub struct Connection {
     number: u64,
     host: IpAddr,
+    /// Whether this end opened it, to a data node.
+    calls_node: bool,
     stream: Arc<Shared>,
 }
 
 impl Connection {
-    fn new(stream: TcpStream) -> io::Result<Self> {
+    fn new(stream: TcpStream, calls_node: bool) -> io::Result<Self> {
         let (number, host) = (OPENED.get(), stream.local_addr()?.ip());
         OPENED.set(number + 1);
         let stream = Arc::new(Mutex::new(Some(stream)));
@@ -64,6 +75,7 @@ impl Connection {
         Ok(Self {
             number,
             host,
+            calls_node,
             stream,
         })
     }
@@ -72,6 +84,9 @@ impl Connection {
         &self,
         poll: impl FnOnce(Pin<&mut TcpStream>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        if self.calls_node && NO_OUTBOUND.with_borrow(|hosts| hosts.contains(&self.host)) {
+            return Poll::Ready(Err(io::ErrorKind::HostUnreachable.into()));
+        }
         match &mut *lock(&self.stream) {
             Some(stream) => poll(Pin::new(stream)),
             None => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
@@ -140,7 +155,7 @@ pub async fn listen() -> io::Result<impl Stream<Item = io::Result<Connection>> +
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     Ok(futures::stream::unfold(listener, |listener| async move {
         let accepted = listener.accept().await;
-        let accepted = accepted.and_then(|(stream, _)| Connection::new(stream));
+        let accepted = accepted.and_then(|(stream, _)| Connection::new(stream, false));
         Some((accepted, listener))
     }))
 }
@@ -163,7 +178,7 @@ pub fn connect(address: &Endpoint) -> Channel {
     address.connect_with_connector_lazy(tower::service_fn(|uri: http::Uri| async move {
         let host = uri.host().unwrap_or_default().to_owned();
         let stream = TcpStream::connect((host.as_str(), PORT)).await?;
-        Connection::new(stream).map(TokioIo::new)
+        Connection::new(stream, !host.starts_with("server-")).map(TokioIo::new)
     }))
 }
 

@@ -2,7 +2,7 @@
 //! whatever way the control plane allows, and sometimes thinks better of one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use annulus_ring::{Epoch, HashName, RingName};
 
 use crate::{
     admin::{Admin, Wish},
+    canary::Round,
     judge::{Outcome, Recorder},
     layouts::Layouts,
     record::Record,
@@ -57,7 +58,7 @@ pub struct Notes {
     pub overlaps: usize,
     /// IDs of the layout conversions that completed.
     pub conversions: BTreeSet<u64>,
-    /// The epochs in which a new hash took effect.
+    /// The sessions of the repartitions that completed.
     pub cutovers: BTreeSet<u64>,
     /// What is waited for, in the control plane's words.
     pub waiting_for: Vec<String>,
@@ -67,6 +68,70 @@ pub struct Notes {
     pub writes: u64,
     /// The newest epoch that each client routes by.
     pub held: BTreeMap<String, Epoch>,
+    /// The operations that were accepted and the incidents that occurred.
+    pub drawn: BTreeSet<&'static str>,
+    /// A request that the operator makes next, and clears when it is answered.
+    pub order: Option<Wish>,
+    /// Whether an incident runs: the canary writes, and no node is renewed.
+    pub incident: bool,
+    /// Whether the canary deletes keys, so that a backup holds uncollected tombstones.
+    pub wants_tombstones: bool,
+    /// The first violation of TRUTHFUL. The run continues, because worse may follow.
+    pub untruth: Option<String>,
+    /// Whether the clients pause longer, which makes long waits cheap.
+    pub light_load: bool,
+    /// The canary's unchecked rounds.
+    pub rounds: VecDeque<Round>,
+    /// The keys of the canary's acknowledged writes.
+    pub canaries: Vec<String>,
+    /// The length of the history when the nodes' holdings stopped being evidence for LAST-COPY.
+    pub replica_counts_end: Option<usize>,
+}
+
+impl Notes {
+    /// From now on, replicas vanish without being deleted: slots are renumbered, or a backup is restored.
+    pub fn end_replica_counts(&mut self, seen: &Recorder) {
+        self.replica_counts_end
+            .get_or_insert_with(|| seen.so_far().observations.len());
+    }
+}
+
+/// The names under which accepted requests are counted.
+pub const OPERATIONS: [&str; 13] = [
+    "join",
+    "drain",
+    "replace",
+    "weight",
+    "layout",
+    "repartition",
+    "abort repartition",
+    "double",
+    "replication",
+    "forced removal",
+    "liveness",
+    "abort",
+    "settle",
+];
+
+/// The name under which a completed doubling is counted.
+pub const DOUBLED: &str = "doubled ring";
+
+fn operation(wish: &Wish) -> &'static str {
+    match wish {
+        Wish::Join(_) => "join",
+        Wish::Drain(_) => "drain",
+        Wish::Replace(..) => "replace",
+        Wish::Weigh(..) => "weight",
+        Wish::Layout(_) => "layout",
+        Wish::Repartition(..) => "repartition",
+        Wish::AbortRepartition => "abort repartition",
+        Wish::Double => "double",
+        Wish::Replication(_) => "replication",
+        Wish::Remove(_) => "forced removal",
+        Wish::DownAfter(_) => "liveness",
+        Wish::Abort(_) => "abort",
+        Wish::Settle => "settle",
+    }
 }
 
 impl Desk {
@@ -91,6 +156,7 @@ enum Next {
 const BETWEEN: Duration = Duration::from_millis(150);
 /// Changes that are asked for and not over, at most.
 const OPEN: usize = 3;
+const SLOT_BITS: u32 = 4;
 
 struct Operator {
     plan: OperatorPlan,
@@ -127,10 +193,19 @@ impl Operator {
         self.found().await;
         self.plan.desk.with(|notes| notes.founded = true);
         loop {
-            tokio::time::sleep(BETWEEN).await;
+            let is_idle = self
+                .plan
+                .desk
+                .with(|notes| notes.light_load && notes.enough);
+            tokio::time::sleep(BETWEEN * if is_idle { 4 } else { 1 }).await;
             let Some(status) = self.look().await else {
                 continue;
             };
+            if let Some(order) = self.plan.desk.with(|notes| notes.order.clone()) {
+                self.ask(&order).await;
+                self.plan.desk.with(|notes| notes.order = None);
+                continue;
+            }
             match self.wish(&status) {
                 Some(Next::Renew(node)) => self.renew(node).await,
                 Some(Next::Ask(wish)) => {
@@ -173,7 +248,7 @@ impl Operator {
         let create = v1::CreateRingRequest {
             request_id: self.admin.client.request_id(),
             ring: ring.clone(),
-            slot_bits: 4,
+            slot_bits: SLOT_BITS,
             kind: kind.to_owned(),
             layout: layouts.initial.name().to_owned(),
             rf,
@@ -212,17 +287,19 @@ impl Operator {
         };
         let running = status.transition.as_ref();
         let repartition = status.repartition.as_ref();
-        let at_rest =
-            running.is_none() && repartition.is_none() && status.changes.iter().all(is_over);
+        let at_rest = running.is_none()
+            && repartition.is_none()
+            && status.converting_since_epoch == 0
+            && status.changes.iter().all(is_over);
         self.plan.desk.with(|notes| {
             let converted = status.changes.iter().filter(|change| {
                 change.kind == "layout" && change.state() == v1::ChangeState::Done
             });
             notes.conversions.extend(converted.map(|change| change.id));
             notes.at_rest = at_rest;
-            notes
-                .cutovers
-                .extend(Some(status.converted_epoch).filter(|epoch| *epoch > 0));
+            if status.slot_bits > SLOT_BITS {
+                notes.drawn.insert(DOUBLED);
+            }
             let waiting_for = running.map(|one| &one.waiting_for);
             let waiting_for = waiting_for.or(repartition.map(|one| &one.waiting_for));
             notes.waiting_for = waiting_for.cloned().unwrap_or_default();
@@ -265,6 +342,7 @@ impl Operator {
         // Who has left for good comes back as somebody new, with an empty disk.
         let left = |node: &&v1::NodeStatus| !node.member && node.linked == Some(false);
         if let Some(node) = status.nodes.iter().find(left)
+            && !self.plan.desk.with(|notes| notes.incident)
             && random.u8(..4) == 0
         {
             return Some(Next::Renew(node.node_id.clone()));
@@ -275,6 +353,16 @@ impl Operator {
     /// A change of membership, weight or layout.
     fn another(&mut self, status: &v1::RingStatus) -> Option<Wish> {
         let random = &mut self.random;
+        if self.plan.layouts.doubles && status.slot_bits == SLOT_BITS && random.u8(..3) == 0 {
+            self.plan
+                .desk
+                .with(|notes| notes.end_replica_counts(&self.plan.seen));
+            return Some(Wish::Double);
+        }
+        if self.plan.layouts.replicates && random.u8(..4) == 0 {
+            let others = [2, 4][random.usize(..2)];
+            return Some(Wish::Replication(if status.rf == 3 { others } else { 3 }));
+        }
         if let Some(to) = self.plan.layouts.conversion(random) {
             return Some(Wish::Layout(to));
         }
@@ -314,6 +402,11 @@ impl Operator {
             if known && self.random.u8(..4) != 0 {
                 break;
             }
+        }
+        if taken {
+            self.plan
+                .desk
+                .with(|notes| notes.drawn.insert(operation(wish)));
         }
         taken
     }

@@ -1,7 +1,7 @@
 //! One seed from its beginning to its verdict.
 //!
 //! ```text
-//!   found --> trouble: changes, load, faults --> heal --> liveness, with deadlines --> last look
+//!   found --> changes, load, short faults --> incident --> liveness, with deadlines --> last look
 //! ```
 
 use std::{
@@ -17,7 +17,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{
     faults::{Fault, Schedule},
+    incident::Incident,
     layouts::Layouts,
+    operator::{DOUBLED, OPERATIONS},
     record::Record,
     world::{TICK, World},
 };
@@ -37,11 +39,14 @@ struct Enough {
 const TROUBLE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(40));
 /// The length of each phase around a blackout.
 const BLACKOUT_PHASE: Duration = Duration::from_secs(5);
+/// The ticks between two opportunities for a backup.
+const BACKUP_TICKS: u32 = 37;
 const FOUNDED_WITHIN: Duration = Duration::from_secs(20);
 /// Once nothing is wrong any more: a leader, every watcher current, every change done.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
 const VOTE_WITHIN: Duration = Duration::from_secs(15);
-const REST_WITHIN: Duration = Duration::from_secs(60);
+/// A change may wait for a node's hold-down, which is 120 s after its third failure.
+const REST_WITHIN: Duration = Duration::from_secs(150);
 const CURRENT_WITHIN: Duration = Duration::from_secs(2);
 const AUDIT_WITHIN: Duration = Duration::from_secs(20);
 
@@ -64,6 +69,10 @@ pub struct Run {
     pub cutovers: usize,
     /// Replicas whose tombstones were collected.
     pub collections: usize,
+    /// Which of [`everything`] occurred.
+    pub drawn: BTreeSet<&'static str>,
+    /// Its long failure.
+    pub incident: Option<Incident>,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, usize>,
     /// Of these, while data moved.
@@ -93,6 +102,10 @@ impl Run {
             && self.faults_inside >= ENOUGH.faults
     }
 
+    fn converted(&self, layout: &str) -> bool {
+        self.layouts.initial.name() == layout && self.conversions > 0
+    }
+
     /// The faults, for people.
     pub fn schedule(&self) -> impl Iterator<Item = String> {
         let faults = self.schedule.iter();
@@ -105,9 +118,10 @@ impl fmt::Display for Run {
         let faults: usize = self.faults.values().sum();
         write!(
             f,
-            "seed {} ({}, {} conversions, {} cutovers, {} collections): {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
+            "seed {} ({}, {}, {} conversions, {} cutovers, {} collections): {} changes, {} transitions, {faults} faults ({} while data moved), {} observations, {:.1} s simulated",
             self.seed,
             self.layouts.initial.name(),
+            self.incident.map_or("blackout", Incident::kind),
             self.conversions,
             self.cutovers,
             self.collections,
@@ -118,6 +132,31 @@ impl fmt::Display for Run {
             self.lasted.as_secs_f64(),
         )
     }
+}
+
+type Occurred = fn(&Run) -> bool;
+
+/// What a sweep must bring about, beyond accepted requests.
+const OUTCOMES: [(&str, Occurred); 8] = [
+    ("cutover", |run| run.cutovers > 0),
+    ("tombstone collection", |run| run.collections > 0),
+    ("single-replica move", |run| {
+        run.layouts.single && run.transitions > run.cutovers
+    }),
+    ("overlapping changes", |run| run.overlaps > 0),
+    ("converted slots ring", |run| run.converted("slots")),
+    ("converted token ring", |run| run.converted("tokens")),
+    ("converted rendezvous ring", |run| {
+        run.converted("rendezvous")
+    }),
+    ("converted jump ring", |run| run.converted("jump")),
+];
+
+/// The name of every operation, outcome, fault and incident that a seed can draw.
+pub fn everything() -> impl Iterator<Item = &'static str> {
+    let outcomes = OUTCOMES.into_iter().map(|(name, _)| name);
+    let operations = OPERATIONS.into_iter().chain([DOUBLED]).chain(outcomes);
+    operations.chain(Fault::KINDS).chain(Incident::kinds())
 }
 
 /// Runs one seed on this thread.
@@ -145,8 +184,9 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     let layouts = if blackout.is_some() {
         Layouts::default()
     } else {
-        Layouts::of(seed)
+        Layouts::of_sweep(seed)
     };
+    let incident = blackout.is_none().then(|| Incident::of(seed, layouts));
     let (nodes, founders) = if layouts.chains {
         (7, 6)
     } else {
@@ -167,6 +207,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     }
     world.add_watcher();
     world.add_prober();
+    world.add_canary();
     world.say(&format!(
         "seed {seed}: {servers} servers, {nodes} data nodes, {founders} of them founders"
     ));
@@ -175,11 +216,22 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     // A panic of the product's own is a finding like others, and its record the more wanted.
     let lived = catch_unwind(AssertUnwindSafe(|| {
         let most = blackout.map_or(TROUBLE.1, |_| BLACKOUT_PHASE);
-        trouble(&mut world, &mut schedule, &mut finished, most)?;
-        if blackout.is_some() {
+        let mut backups = (incident == Some(Incident::OldDirectory)).then(|| random.fork());
+        world
+            .desk
+            .with(|notes| notes.wants_tombstones = backups.is_some());
+        trouble(
+            &mut world,
+            &mut schedule,
+            &mut finished,
+            most,
+            backups.as_mut(),
+        )?;
+        let Some(incident) = incident else {
             schedule.heal(&mut world);
             return cut_all_nodes(&mut world, &mut random).map_err(|error| error.to_string());
-        }
+        };
+        incident.play(&mut world, &mut schedule, &mut random)?;
         recover(&mut world, &mut schedule)
     }));
     let broken = match lived {
@@ -197,6 +249,11 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         *faults.entry(fault.kind()).or_default() += 1;
     }
     let mut history = world.seen.so_far();
+    if let Some(end) = world.desk.with(|notes| notes.replica_counts_end) {
+        let mut later = history.observations.split_off(end);
+        later.retain(|seen| !matches!(seen, Observation::Copied(_)));
+        history.observations.extend(later);
+    }
     if layouts.is_cache() {
         // A cache may lose entries and copies. All other invariants apply to it.
         history
@@ -205,8 +262,10 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     }
     let verdict = judge(&history);
     let judged = verdict.violations.first().map(ToString::to_string);
-    Run {
+    let mut run = Run {
         seed,
+        incident,
+        drawn: world.desk.with(|notes| notes.drawn.clone()),
         changes,
         transitions: finished.len(),
         overlaps: world.desk.with(|notes| notes.overlaps),
@@ -227,11 +286,20 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
             .collect(),
         lasted: world.sim.elapsed(),
         cpu: cpu() - began,
-        broken: broken.or(judged),
+        broken: judged
+            .or(broken)
+            .or(world.desk.with(|notes| notes.untruth.clone())),
         verdict,
         record: world.record.all(),
         history,
+    };
+    run.drawn.extend(run.faults.keys());
+    for (name, occurred) in OUTCOMES {
+        if occurred(&run) {
+            run.drawn.insert(name);
+        }
     }
+    run
 }
 
 fn cut_all_nodes(world: &mut World<'_>, random: &mut fastrand::Rng) -> turmoil::Result {
@@ -255,20 +323,29 @@ fn cpu() -> Duration {
     Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), nanos)
 }
 
-/// The ring is founded, and everything goes wrong for a while.
+/// The ring is founded, and everything goes wrong for a while. With `backups`, the nodes are
+/// backed up at a time that is drawn evenly from all of it.
 fn trouble(
     world: &mut World<'_>,
     schedule: &mut Schedule,
     finished: &mut BTreeSet<u64>,
     most: Duration,
+    mut backups: Option<&mut fastrand::Rng>,
 ) -> Result<(), String> {
     until(world, FOUNDED_WITHIN, "the ring to be founded", |world| {
         world.desk.with(|notes| notes.founded)
     })?;
     let began = world.sim.elapsed();
     let mut last = None;
-    loop {
+    for tick in 0_u32.. {
         step(world)?;
+        // Reservoir sampling: the n-th opportunity replaces the backup with probability 1 / n.
+        if let Some(random) = &mut backups
+            && tick.is_multiple_of(BACKUP_TICKS)
+            && random.u32(..=tick / BACKUP_TICKS) == 0
+        {
+            world.back_up();
+        }
         schedule.step(world, TICK);
         let place = world.place();
         if let Some((id, Step::Switched)) = last
@@ -277,6 +354,9 @@ fn trouble(
             finished.insert(id);
         }
         finished.extend(place.cutover);
+        world
+            .desk
+            .with(|notes| notes.cutovers.extend(place.cutover));
         // A server that knows less than another did is no news.
         last = place
             .transition
@@ -287,9 +367,10 @@ fn trouble(
             && schedule.inside() >= ENOUGH.faults
             && !schedule.waits();
         if lasted >= most || (enough && lasted >= TROUBLE.0) {
-            return Ok(());
+            break;
         }
     }
+    Ok(())
 }
 
 /// Nothing is wrong any more: everything comes to its end in time.
@@ -329,7 +410,7 @@ pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), Str
     Ok(())
 }
 
-fn step(world: &mut World<'_>) -> Result<bool, String> {
+pub(crate) fn step(world: &mut World<'_>) -> Result<bool, String> {
     world
         .sim
         .step()

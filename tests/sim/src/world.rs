@@ -16,6 +16,8 @@ use tempfile::TempDir;
 
 use crate::{
     audit::Audit,
+    backup::Backup,
+    canary,
     clock::{Clock, Wrong},
     copies::Copies,
     disk::Disk,
@@ -46,6 +48,8 @@ pub struct World<'a> {
     pub nodes: Vec<NodePlan>,
     /// Hosts that read raw watch streams.
     pub readers: Vec<String>,
+    /// Copies of the nodes' directories, by host.
+    pub backups: BTreeMap<String, Backup>,
     /// What the operator is told, and tells.
     pub desk: Desk,
     /// Who shall be in the control plane.
@@ -98,6 +102,7 @@ impl World<'_> {
             servers: Vec::new(),
             nodes: Vec::new(),
             readers: Vec::new(),
+            backups: BTreeMap::new(),
             voters: Voters::default(),
             installed: BTreeMap::new(),
             ring: RingName::new("ring").expect("a plain word"),
@@ -212,6 +217,34 @@ impl World<'_> {
                 Ok(prober.run().await?)
             }
         });
+    }
+
+    /// Starts the client that writes to every slot during an incident.
+    pub fn add_canary(&mut self) {
+        let (plan, admin) = (self.next_client(), self.admin_config());
+        self.sim.host(plan.host(), move || {
+            canary::run(plan.clone(), admin.clone())
+        });
+    }
+
+    /// Copies every node's directory.
+    ///
+    /// # Panics
+    /// If a directory cannot be read.
+    pub fn back_up(&mut self) {
+        self.say("BACKUP");
+        for node in &self.nodes {
+            let backup = Backup::of(node).expect("a readable directory");
+            self.backups.insert(node.name.to_string(), backup);
+        }
+    }
+
+    fn restore(&mut self, host: &str, random: &mut fastrand::Rng) {
+        self.stop(host, random);
+        if let (Some(node), Some(backup)) = (self.node(host), self.backups.get(host)) {
+            backup.restore(node).expect("a writable directory");
+            self.desk.with(|notes| notes.end_replica_counts(&self.seen));
+        }
     }
 
     fn next_client(&mut self) -> ClientPlan {
@@ -372,6 +405,13 @@ impl World<'_> {
             }
             Fault::Clock(host, wrong) => self.set_clock(host, *wrong),
             Fault::VotedOut(host) => self.vote(Some(host)),
+            Fault::NoOutbound(host) => net::block_outbound(self.sim.lookup(host.as_str()), true),
+            Fault::StalledDisk(host, time) => {
+                if let Some(node) = self.node(host) {
+                    node.disk.stall_until(self.sim.elapsed() + *time);
+                }
+            }
+            Fault::OldDirectory(host) => self.restore(host, random),
             Fault::SlowDisk(host, takes) => self.set_sync(host, *takes),
             Fault::TornCommit(host, after) => {
                 if let Some(node) = self.node(host) {
@@ -398,7 +438,16 @@ impl World<'_> {
                 }
             }
             Fault::Lossy(a, b) => self.sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.0),
-            Fault::Killed(host) => self.start(host, random),
+            Fault::Killed(host) | Fault::OldDirectory(host) => self.start(host, random),
+            Fault::NoOutbound(host) => net::block_outbound(self.sim.lookup(host.as_str()), false),
+            Fault::StalledDisk(host, _) => {
+                let until = self
+                    .node(host)
+                    .map(|node| node.disk.stall_until(Duration::ZERO));
+                if until > Some(self.sim.elapsed()) {
+                    self.start(host, random);
+                }
+            }
             Fault::PowerCut(host) | Fault::Away(host) | Fault::Vanished(host) => {
                 self.rejoin(host);
                 self.start(host, random);
@@ -505,6 +554,7 @@ impl World<'_> {
     /// Starts a data node with nothing on its disk.
     pub fn renew(&mut self, host: &str, random: &mut fastrand::Rng) {
         self.stop(host, random);
+        self.backups.remove(host);
         if let Some(node) = self.node(host) {
             node.copies.lost();
             node.disk.wipe();

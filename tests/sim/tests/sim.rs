@@ -16,19 +16,16 @@ use std::{
 };
 
 use annulus_sim::{
-    layouts::{REPARTITION_SEEDS, SINGLE_REPLICA_SEEDS},
     record::Record,
-    run::{Disks, Run, run, run_with},
+    run::{Disks, Run, everything, run, run_with},
 };
 
 /// Simulations at once: each has one thread.
 const AT_ONCE: usize = 2;
 /// Seeds that must count, unless `ANNULUS_SIM_SEEDS` says otherwise.
-const SEEDS: u64 = 6;
-/// From this many seeds on, every kind of fault must have occurred.
+const SEEDS: u64 = 10;
+/// From this many seeds on, every operation and fault must have occurred.
 const FULL_COVERAGE: u64 = 60;
-/// Of faults, as [`annulus_sim::faults::Fault::kind`] names them.
-const KINDS: usize = 15;
 /// Of so many lines the last ones are printed when a promise is broken.
 const LAST: usize = 200;
 
@@ -82,49 +79,16 @@ fn every_promise_holds() {
     }
     let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
     let first = told("ANNULUS_FIRST_SEED").unwrap_or(1);
-    let (sum, kinds) = sweep(first, wanted);
+    let sum = sweep(first, wanted);
     if sum.counted >= FULL_COVERAGE {
-        for layout in ["slots", "tokens", "rendezvous", "jump"] {
-            let converted = |run: &Run| run.layouts.initial.name() == layout && run.conversions > 0;
-            assert!(
-                sum.runs.iter().any(converted),
-                "no {layout} ring was converted"
-            );
-        }
-        let overlaps: usize = sum.runs.iter().map(|run| run.overlaps).sum();
-        assert!(
-            kinds == KINDS && overlaps > 0,
-            "{kinds} kinds of faults, {overlaps} changes beside others: something never came"
-        );
+        let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
+        let missing: Vec<_> = everything().filter(|name| !was_drawn(name)).collect();
+        assert!(missing.is_empty(), "never drawn: {missing:?}");
     }
 }
 
-#[test]
-fn repartitions_and_collections_lose_and_revive_nothing() {
-    let sum = sweep_from(REPARTITION_SEEDS);
-    assert!(sum.runs.iter().any(|run| run.cutovers > 0), "no cutover");
-    assert!(
-        sum.runs.iter().any(|run| run.collections > 0),
-        "no collection"
-    );
-}
-
-#[test]
-fn single_replicas_move_without_loss() {
-    let sum = sweep_from(SINGLE_REPLICA_SEEDS);
-    let moved = |run: &Run| run.transitions > run.cutovers;
-    assert!(sum.runs.iter().any(moved), "no transition completed");
-}
-
-/// A third as many seeds as the main sweep has.
-fn sweep_from(base: u64) -> Sum {
-    let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS).div_ceil(3);
-    let first = told("ANNULUS_FIRST_SEED").unwrap_or(1) % REPARTITION_SEEDS;
-    sweep(base + first, wanted).0
-}
-
-/// Runs seeds until `wanted` of them count. Also returns how many kinds of faults occurred.
-fn sweep(first: u64, wanted: u64) -> (Sum, usize) {
+/// Runs seeds until `wanted` of them count.
+fn sweep(first: u64, wanted: u64) -> Sum {
     let began = Instant::now();
     let next = AtomicU64::new(first);
     let sum = Mutex::new(Sum::default());
@@ -154,22 +118,26 @@ fn sweep(first: u64, wanted: u64) -> (Sum, usize) {
         }
     });
     let sum = sum.into_inner().unwrap();
-    let kinds = tell(&sum, began.elapsed());
+    tell(&sum, began.elapsed());
     assert!(sum.counted > 0, "nothing was tried");
     assert!(
         sum.broken.is_empty(),
         "seeds {:?} broke a promise",
         sum.broken
     );
-    (sum, kinds)
+    sum
 }
 
-/// Prints it; gives how many kinds of faults there were.
-fn tell(sum: &Sum, took: Duration) -> usize {
+/// Prints the totals.
+fn tell(sum: &Sum, took: Duration) {
     let total = |of: fn(&Run) -> f64| sum.runs.iter().map(of).sum::<f64>();
     let mut faults: BTreeMap<&str, usize> = BTreeMap::new();
     let mut judged: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut drawn: BTreeMap<&str, usize> = BTreeMap::new();
     for run in &sum.runs {
+        for name in &run.drawn {
+            *drawn.entry(name).or_default() += 1;
+        }
         for (kind, count) in &run.faults {
             *faults.entry(kind).or_default() += count;
         }
@@ -196,9 +164,9 @@ fn tell(sum: &Sum, took: Duration) -> usize {
         total(|run| run.lasted.as_secs_f64()),
     );
     println!("faults: {faults:?}");
+    println!("seeds that drew each: {drawn:?}");
     println!("judged: {judged:?}");
     println!("{cpu:.2} CPU seconds a seed, {took:.1?} in all");
-    faults.len()
 }
 
 #[test]
@@ -231,7 +199,7 @@ fn disks_that_lie_are_found_out() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in [2, 3] {
+    for seed in [1, 3] {
         let one = alone(seed, Record::default());
         // Nor may it matter what else the program does: tokio counts the tasks of all of it.
         let runtime = tokio::runtime::Builder::new_current_thread().build();

@@ -1,0 +1,157 @@
+//! AVAILABLE and TRUTHFUL, checked against the simulator's own knowledge of the faults.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use annulus_ring::{Handle, Slot, Snapshot, Step};
+
+use crate::{canary::Round, slots::same_slots};
+
+/// AVAILABLE allows twice the down time plus this. The tails here take no time to transfer.
+const ALLOWANCE: Duration = Duration::from_secs(20);
+/// After the down time and this, no step can rest on evidence from before a fault.
+pub const DETECTION: Duration = Duration::from_secs(2);
+/// How long the status may lag behind slots that serve again.
+const STATUS_LAG: Duration = Duration::from_secs(4);
+
+/// Follows the canary's rounds. The control plane must have a quorum meanwhile.
+#[derive(Debug)]
+pub struct Monitor {
+    /// The first violation of TRUTHFUL.
+    pub untruth: Option<String>,
+    down: Duration,
+    /// Nodes that count toward no quorum.
+    impaired: BTreeSet<String>,
+    /// When a fault last began or ended.
+    last_fault: Duration,
+    snapshot: Option<Arc<Snapshot>>,
+    slots: Vec<SlotState>,
+    /// Since when every slot serves although some are reported as unavailable.
+    false_alarm_since: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SlotState {
+    failing_since: Option<Duration>,
+    /// When it last lacked a quorum.
+    excused_at: Duration,
+    /// It had its quorums under the current faults, so no change of the ring may take them away.
+    had_quorums: bool,
+}
+
+impl Monitor {
+    /// For a ring with this down time, whose last fault ended `now`.
+    #[must_use]
+    pub fn new(down: Duration, now: Duration) -> Self {
+        Self {
+            untruth: None,
+            down,
+            impaired: BTreeSet::new(),
+            last_fault: now,
+            snapshot: None,
+            slots: Vec::new(),
+            false_alarm_since: None,
+        }
+    }
+
+    /// How long after the last fault a slot may reject writes.
+    #[must_use]
+    pub fn bound(&self) -> Duration {
+        2 * self.down + ALLOWANCE
+    }
+
+    /// A fault began or ended `now`, which leaves these nodes impaired.
+    pub fn fault(&mut self, now: Duration, impaired: BTreeSet<String>) {
+        (self.last_fault, self.impaired) = (now, impaired);
+        for slot in &mut self.slots {
+            slot.had_quorums = false;
+        }
+    }
+
+    /// Checks the next round. Returns whether every slot that must serve does, and the status agrees.
+    ///
+    /// # Errors
+    /// A violation of AVAILABLE.
+    pub fn check(&mut self, round: &Round) -> Result<bool, String> {
+        let (now, snapshot, bound) = (round.began, &round.snapshot, self.bound());
+        let before = self.snapshot.replace(Arc::clone(snapshot));
+        if !before.is_some_and(|before| same_slots(&before, snapshot)) {
+            self.slots = vec![SlotState::default(); round.written.len()];
+        }
+        let is_detected = now >= self.last_fault + self.down + DETECTION;
+        let mut serves = true;
+        for (slot, state) in snapshot.layout.slots.slots().zip(&mut self.slots) {
+            let must_serve = state.had_quorums || has_quorums(snapshot, slot, &self.impaired);
+            state.had_quorums = must_serve && is_detected;
+            if !must_serve {
+                state.excused_at = now;
+            }
+            if round.written[slot.index()] {
+                state.failing_since = None;
+                continue;
+            }
+            serves &= !must_serve;
+            let since = self.last_fault.max(*state.failing_since.get_or_insert(now));
+            let outage = || {
+                format!(
+                    "slot {slot} took no write from {since:?} to {now:?}; epoch {}, {}, impaired {:?}",
+                    snapshot.epoch,
+                    describe(snapshot, slot),
+                    self.impaired
+                )
+            };
+            if now > since.max(state.excused_at) + bound {
+                return Err(format!("AVAILABLE: enough replicas work, but {}", outage()));
+            }
+            if now > since + bound && round.reported == Some(0) {
+                self.untruth.get_or_insert_with(|| {
+                    format!(
+                        "TRUTHFUL: no slot is reported as unavailable, but {}",
+                        outage()
+                    )
+                });
+            }
+        }
+        let reported = round.reported.unwrap_or_default();
+        if reported == 0 || round.written.contains(&false) {
+            self.false_alarm_since = None;
+            return Ok(serves);
+        }
+        let since = *self.false_alarm_since.get_or_insert(now);
+        if now > since + STATUS_LAG {
+            self.untruth.get_or_insert_with(|| format!(
+                "TRUTHFUL: every slot took writes from {since:?} to {now:?}, but the status reports {reported} as unavailable; impaired {:?}",
+                self.impaired
+            ));
+        }
+        Ok(self.untruth.is_some())
+    }
+}
+
+/// The names of these members.
+#[must_use]
+pub fn names(snapshot: &Snapshot, handles: &[Handle]) -> Vec<String> {
+    let members = handles
+        .iter()
+        .filter_map(|handle| snapshot.member_by_handle(*handle));
+    members.map(|member| member.node_id.to_string()).collect()
+}
+
+fn describe(snapshot: &Snapshot, slot: Slot) -> String {
+    let sets = snapshot.sets(slot);
+    let (old, new) = (names(snapshot, sets.old), names(snapshot, sets.new));
+    format!("{old:?} to {new:?} at step {:?}", sets.step)
+}
+
+/// Whether enough replicas work to fence and to write. Past the switch, that takes both sets.
+fn has_quorums(snapshot: &Snapshot, slot: Slot, impaired: &BTreeSet<String>) -> bool {
+    let working = |set| {
+        let names = names(snapshot, set).into_iter();
+        names.filter(|name| !impaired.contains(name)).count()
+    };
+    let (sets, quorums) = (snapshot.sets(slot), snapshot.quorums());
+    let w = usize::from(quorums.old.w);
+    let fence = (sets.old.len() + 1).saturating_sub(w);
+    let is_switched = matches!(sets.step, Some(Step::Switched | Step::FlippingBack));
+    working(sets.old) >= w.max(fence)
+        && (!is_switched || working(sets.new) >= usize::from(quorums.new.w))
+}
