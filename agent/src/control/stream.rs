@@ -48,6 +48,8 @@ const REFUSED: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 const LIFE_IS_OVER: &str = "RemovedIncarnation";
 /// Pause after it: only a restored backup could change the answer.
 const OVER: Duration = Duration::from_secs(60);
+/// The response of a leader whose cluster is still being initialized.
+const NO_CLUSTER: &str = "NotInitialised";
 /// Hints to another server followed in a row without a pause.
 const HOPS: u32 = 3;
 /// Most probes that run at once. The leader asks again for any that are dropped.
@@ -88,6 +90,7 @@ pub(crate) struct Link {
     problem: Option<v1::Problem>,
     /// The failing peers in the last report.
     failing: BTreeSet<NodeId>,
+    stall_warned: Option<Instant>,
 }
 
 /// When the last renewals of a link were sent that are not confirmed yet.
@@ -201,6 +204,7 @@ impl Link {
             send_view: false,
             problem: None,
             failing: BTreeSet::new(),
+            stall_warned: None,
         }
     }
 
@@ -302,9 +306,13 @@ impl Link {
                         );
                         told = true;
                     }
-                    self.shared.status.send_modify(|status| {
-                        status.refused = Some(format!("{name}: {message}"));
-                    });
+                    // A server without a cluster is not this node's control plane. Its response
+                    // counts as an outage, through which the node stays ready.
+                    if name != NO_CLUSTER || self.shared.identity.get().cluster_id.is_none() {
+                        self.shared.status.send_modify(|status| {
+                            status.refused = Some(format!("{name}: {message}"));
+                        });
+                    }
                     pause
                 }
                 Err(error @ (LinkError::Cluster { .. } | LinkError::Outdated)) => {
@@ -657,7 +665,11 @@ impl Link {
         self.problem = problem::current(&self.shared);
         self.failing = self.shared.faults.failing();
         let stalled = self.shared.stalled_for();
-        if let Some(age) = stalled {
+        let is_due = self
+            .stall_warned
+            .is_none_or(|at| at.elapsed() >= WARN_EVERY);
+        if let Some(age) = stalled.filter(|_| is_due) {
+            self.stall_warned = Some(Instant::now());
             warn!(dir = %self.shared.config.dir.display(), ?age, "a disk write is stalled; check the disk");
         }
         let report = v1::Report {

@@ -60,6 +60,8 @@ pub struct Script {
     pub births: BTreeMap<Bytes, u64>,
     pub endpoints: BTreeMap<String, String>,
     pub elsewhere: Option<String>,
+    /// The name of the rejection that every handshake gets.
+    pub rejects: Option<&'static str>,
     pub permits: bool,
     /// What is answered of permits is still under way.
     pub permits_late: bool,
@@ -126,6 +128,7 @@ impl Leader {
             births: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             elsewhere: None,
+            rejects: None,
             permits: true,
             permits_late: false,
             frozen: BTreeSet::new(),
@@ -452,9 +455,21 @@ impl link_server::Link for Service {
             let discard = script.aborted_births.contains(&hello.birth);
             (script.elsewhere.clone(), discard, incarnation)
         };
-        if let Some(endpoint) = elsewhere {
-            let there = to_agent::Message::Leader(v1::LeaderAt { endpoint });
-            send.send(out(there)).await.unwrap();
+        let rejection = leader.script().rejects.map(|name| {
+            to_agent::Message::Refused(v1::LinkRefused {
+                name: name.to_owned(),
+                ..Default::default()
+            })
+        });
+        let redirect =
+            elsewhere.map(|endpoint| to_agent::Message::Leader(v1::LeaderAt { endpoint }));
+        if let Some(there) = rejection.or(redirect) {
+            // While a cluster is being initialized, its leader sends an origin without a cluster ID.
+            let origin = leader.script().rejects.map(|_| v1::Origin::default());
+            let message = Some(there);
+            send.send(Ok(v1::ToAgent { origin, message }))
+                .await
+                .unwrap();
             return Ok(Response::new(Box::pin(stream)));
         }
         let welcome = to_agent::Message::Welcome(v1::Welcome {

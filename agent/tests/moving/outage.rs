@@ -217,3 +217,16 @@ async fn c57_a_view_of_a_later_version_is_adopted_or_leaves_the_last_one_in_forc
         ring.leader.adopted(&["a", "b"], next).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_without_a_cluster_leaves_a_member_ready() {
+    let ring = Ring::founded(&["a", "b"]).await;
+    let handshakes = || ring.leader.reported("a").hellos.len();
+    for (rejection, ready) in [("NotInitialised", true), ("SecondProcess", false)] {
+        ring.leader.script().rejects = Some(rejection);
+        ring.leader.lead(false);
+        let before = handshakes();
+        eventually("two handshakes", || handshakes() >= before + 2).await;
+        assert_eq!(ring.node("a").agent.is_ready(), ready, "{rejection}");
+    }
+}
