@@ -374,7 +374,9 @@ impl Gain {
         let base_missing = mark.held.is_none_or(|held| held.reign < reign);
         let short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
         self.lag = 0;
-        if base_missing || short || (mark.pending && verify) {
+        // Missing the last writes leaves no gap, but the owner may no longer digest at this older cut.
+        let is_outrun = mark.pending || self.vain > 0;
+        if base_missing || short || (verify && is_outrun) {
             let cut = Box::pin(self.shared.repair(slot, copy, mark.held)).await?;
             // Positions are counted within a reign only.
             let held = mark.held.filter(|held| held.reign == cut.reign);

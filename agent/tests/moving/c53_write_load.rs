@@ -114,3 +114,15 @@ async fn c53_one_range_that_always_fails_starves_none_of_many_that_are_copied_on
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incoming_replica_that_missed_the_last_write_of_an_idle_slot_is_verified() {
+    let ring = Ring::of_three().await;
+    ring.walk(1, "g", Step::Copying).await;
+    let owner = &ring.node("a").store;
+    owner.assign(SLOT, Bytes::from_static(b"last"), Some(Bytes::new()));
+    owner.forgets_cuts.store(true, Ordering::SeqCst);
+    ring.enter(1, "g", Step::CatchingUp).await;
+    let digest = &ring.leader.reported("g").slots[&(1, 0)].digest;
+    assert_eq!(digest.as_ref().map(|digest| digest.records), Some(1));
+}

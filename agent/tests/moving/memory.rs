@@ -99,6 +99,8 @@ pub struct MemoryStore {
     slot_bits: Mutex<u8>,
     /// It cannot say what a copy holds: what differs is copied anew.
     lists_nothing: AtomicBool,
+    /// It digests only at its watermark, like a store that lost its undo log in a restart.
+    pub forgets_cuts: AtomicBool,
     /// What happens while the next digest is made.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -369,6 +371,11 @@ impl RangeStore for MemoryStore {
                     asked: cut,
                     held: area.watermark,
                 });
+            }
+            if let Some(oldest) = area.watermark.filter(|held| cut < *held)
+                && self.forgets_cuts.load(Ordering::SeqCst)
+            {
+                return Err(StoreError::CutTrimmed { slot, cut, oldest });
             }
             let mut sum = digest::Sum::new();
             for (key, (version, value)) in area.at(Some(cut)) {
