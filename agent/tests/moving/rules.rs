@@ -75,6 +75,18 @@ async fn from_the_joint_step_on_two_of_both_lists_are_needed() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_on_an_old_directory_reports_no_joint_position() {
+    let ring = moving(Step::Verified).await;
+    let owner = ring.node("a");
+    owner.agent.repairer().step_back();
+    eventually("the verdict", || !owner.guard.is_trusted(SLOT)).await;
+    ring.enter(1, "g", Step::Joint).await;
+    ring.some_renewals("a").await;
+    let reported = ring.leader.reported("a").slots;
+    assert_eq!(reported.get(&(1, 0)).and_then(|slot| slot.joint), None);
+}
+
 fn wave(sealed: Vec<v1::Position>) -> v1::Directive {
     v1::Directive {
         wave: Some(v1::Wave {

@@ -103,6 +103,8 @@ pub(crate) struct Adopter {
     drains: Waits,
     /// The store has yet to commit the current view, which an earlier process may have acknowledged.
     uncommitted: bool,
+    /// Resolves when the replicas whose J was withheld are trusted.
+    joint_trusted: Option<Wait<()>>,
     seals: seals::Seals,
     retry: Option<Wait<()>>,
     /// The copies were given new names since the last ack: the leader forgot what it knew of them.
@@ -135,6 +137,7 @@ impl Adopter {
             drain: None,
             drains: Waits::default(),
             uncommitted: false,
+            joint_trusted: None,
             seals: seals::Seals::default(),
             retry: None,
             renamed: false,
@@ -173,6 +176,11 @@ impl Adopter {
                 () = ready(&mut self.drain) => {
                     self.drain = None;
                     self.drained().await
+                }
+                () = ready(&mut self.joint_trusted) => {
+                    self.joint_trusted = None;
+                    self.uncommitted = true;
+                    self.retry().await
                 }
                 () = shared.condemned.notified() => self.rebuild_missing().await,
                 waves = self.seals.drained() => self.batches_drained(waves).await,
@@ -646,6 +654,7 @@ impl Adopter {
 
     /// J: once the joint epoch is drained, the last position assigned in each moving slot owned.
     async fn joint(&mut self, view: &View, own: Option<Handle>) -> Result<(), StepError> {
+        self.joint_trusted = None;
         let snapshot = view.lookup.snapshot();
         let (Some(own), Some(transition)) = (own, &snapshot.transition) else {
             return Ok(());
@@ -654,7 +663,9 @@ impl Adopter {
             return Ok(());
         }
         let quorums = snapshot.quorums();
-        let owned: Vec<Slot> = transition
+        let guard = &self.shared.guard;
+        // An old directory would report a J below writes that were acknowledged.
+        let (owned, untrusted): (Vec<Slot>, Vec<Slot>) = transition
             .target
             .iter()
             .map(|change| change.slot)
@@ -664,7 +675,10 @@ impl Adopter {
                 let asked = sets.gainers().next().is_some() || sets.stayers_must_prove(quorums);
                 sets.owner() == Some(own) && asked
             })
-            .collect();
+            .partition(|slot| guard.is_trusted(*slot));
+        if !untrusted.is_empty() {
+            self.joint_trusted = Some(Box::pin(guard.trusted(untrusted)));
+        }
         let positions = self.positions(owned.clone()).await?;
         let session = SessionId::from(transition.id);
         for (slot, position) in owned.into_iter().zip(positions) {
