@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 #[derive(Debug, Default)]
 pub struct Cables {
-    /// Who is cut off from everybody else: a server's number, or 0.
+    /// Who is cut off from all other servers: a server's number, or 0.
     cut: AtomicU64,
     /// Stale DNS: new connections to these servers go to these addresses.
     pub stale: Mutex<BTreeMap<u64, SocketAddr>>,

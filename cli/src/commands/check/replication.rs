@@ -82,9 +82,21 @@ fn restore_replicas(ring: &RingView) -> String {
         )
     } else if down().next().is_some() && down().all(|node| node.recovering_left_ms.is_some()) {
         "wait for the recovering nodes in `annulus node list RING`; do not restart them".to_owned()
+    } else if is_repair_blocked(ring) {
+        "put the current directories back on the nodes with old data, or accept the loss of writes \
+         as `annulus status RING` describes"
+            .to_owned()
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
     }
+}
+
+/// Whether there are old replicas, and slots without a working owner to repair them from.
+fn is_repair_blocked(ring: &RingView) -> bool {
+    conditions(ring).any(|(code, _)| code == Code::ReplicaUntrusted)
+        && conditions(ring).any(|(code, one)| {
+            matches!(code, Code::OwnerDown | Code::OwnerDataOld) && !one.recoverable
+        })
 }
 
 /// Whether the leader is ending every outage by itself.
@@ -167,6 +179,9 @@ fn slots(check: &mut Check, ring: &RingView) {
                 "replica_lost",
                 "if the data is gone, see `annulus node replace --help`",
             ),
+            Code::ReplicaUntrusted if is_repair_blocked(ring) => {
+                (Warning, "replica_repairing", restore.as_str())
+            }
             Code::ReplicaUntrusted => (
                 Warning,
                 "replica_repairing",

@@ -12,6 +12,8 @@ pub(super) enum Detail {
         recoverable: bool,
         /// The slots' replicas that a restart could bring back.
         stopped: Vec<NodeId>,
+        /// The slots' replicas that run, but are old or rebuilt and so cannot fence.
+        old: Vec<NodeId>,
     },
     DiskStalled {
         problem: Option<String>,

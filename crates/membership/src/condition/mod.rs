@@ -32,7 +32,7 @@ pub struct Condition {
 }
 
 /// When a condition began.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Since {
     /// The wall-clock time of a log entry, in ms since the Unix epoch.
     WallMs(u64),

@@ -11,7 +11,8 @@ impl Observed<'_> {
             return;
         };
         if report.unheld > 0 {
-            found.push(Condition::at(node, Detail::ReplicaLost).with_count(report.unheld as usize));
+            let lost = Condition::at(node, Detail::ReplicaLost).with_count(report.unheld as usize);
+            found.push(lost.with_since(self.untrusted_since(node)));
         }
         if !report.linked {
             return;
@@ -22,20 +23,26 @@ impl Observed<'_> {
         }
         if !report.untrusted.is_empty() {
             let slots = report.untrusted.iter().copied();
-            found.push(Condition::at(node, Detail::ReplicaUntrusted).with_slots(slots));
+            let untrusted = Condition::at(node, Detail::ReplicaUntrusted).with_slots(slots);
+            found.push(untrusted.with_since(self.untrusted_since(node)));
         }
         if let Some(probe) = self.reports.unreachable(node) {
             found.push(Condition::at(node, Detail::NodeUnreachable { probe }));
         }
         if let Some(left_ms) = self.reports.recovering_ms(node, self.now_ms) {
-            found.push(Condition::at(node, Detail::NodeRecovering { left_ms }));
+            let since = self
+                .reports
+                .back_since_ms(node)
+                .map(|at_ms| self.ago(at_ms));
+            found.push(Condition::at(node, Detail::NodeRecovering { left_ms }).with_since(since));
         }
         // The network is a likely cause only while both ends are up.
         let is_up =
             |node: &NodeId| self.is_connected(node) && self.liveness(node) == Some(Word::Up);
         let peers = Vec::from_iter(report.cut_off.iter().filter(|peer| is_up(peer)).cloned());
         if !peers.is_empty() {
-            found.push(Condition::at(node, Detail::ReplicationFailing { peers }));
+            let failing = Condition::at(node, Detail::ReplicationFailing { peers });
+            found.push(failing.with_since(self.cut_off_since(node)));
         }
         for (peer, error) in &report.unreached {
             if is_up(node) && is_up(peer) {
@@ -47,19 +54,34 @@ impl Observed<'_> {
 
     pub(super) fn outages(self, found: &mut Vec<Condition>) {
         for outage in outages(self.ring, self.reports, self.now_ms) {
-            let mut stopped = self.replicas(outage.slots.iter().copied());
+            let replicas = self.replicas(outage.slots.iter().copied());
+            let mut stopped = replicas.clone();
             stopped.retain(|node| self.is_stopped(node) && !self.ring.buried(node));
+            let mut old = replicas.clone();
+            old.retain(|node| {
+                current(self.ring, self.reports, node).is_some_and(|report| {
+                    report.linked
+                        && outage
+                            .slots
+                            .iter()
+                            .any(|slot| report.untrusted.contains(slot))
+                })
+            });
             let since = match outage.cause {
                 OutageCause::OwnerDown => self.unresponsive_since(&outage.node),
                 OutageCause::OwnerDiskStalled => self.stalled_since(&outage.node),
-                OutageCause::OwnerDataOld
-                | OutageCause::OwnerCutOff
-                | OutageCause::NoWriteQuorum => None,
+                OutageCause::OwnerDataOld => self.untrusted_since(&outage.node),
+                OutageCause::OwnerCutOff => self.cut_off_since(&outage.node),
+                // The latest failure is the one that took the quorum away.
+                OutageCause::NoWriteQuorum => (replicas.iter())
+                    .filter_map(|node| self.unresponsive_since(node).or(self.stalled_since(node)))
+                    .min(),
             };
             let detail = Detail::Outage {
                 cause: outage.cause,
                 recoverable: outage.recoverable,
                 stopped,
+                old,
             };
             let condition = Condition::at(&outage.node, detail);
             found.push(condition.with_slots(outage.slots).with_since(since));
@@ -78,6 +100,18 @@ impl Observed<'_> {
                 );
             }
         }
+    }
+
+    fn ago(self, at_ms: u64) -> Since {
+        Since::AgoMs(self.now_ms.saturating_sub(at_ms))
+    }
+
+    fn untrusted_since(self, node: &NodeId) -> Option<Since> {
+        Some(self.ago(self.reports.node(node)?.untrusted_since_ms?))
+    }
+
+    fn cut_off_since(self, node: &NodeId) -> Option<Since> {
+        Some(self.ago(*self.reports.node(node)?.failing.values().min()?))
     }
 
     fn stalled_since(self, node: &NodeId) -> Option<Since> {

@@ -13,9 +13,9 @@ impl Display for Condition {
         let slots = self.slot_count;
         let remove = format!("`annulus node remove RING {node} --dead`");
         match &self.detail {
-            Detail::Outage { cause, recoverable, stopped } => {
+            Detail::Outage { cause, recoverable, stopped, old } => {
                 write!(f, "{slots} slot(s) reject writes: their owner {node} ")?;
-                outage(f, *cause, *recoverable, stopped)
+                outage(f, *cause, *recoverable, stopped, old)
             }
             Detail::DiskStalled { problem } => {
                 write!(f, "{node} has a stalled disk")?;
@@ -223,6 +223,7 @@ fn outage(
     cause: OutageCause,
     recoverable: bool,
     stopped: &[NodeId],
+    old: &[NodeId],
 ) -> fmt::Result {
     f.write_str(match cause {
         OutageCause::OwnerDown => "is down",
@@ -237,10 +238,18 @@ fn outage(
     if cause != OutageCause::NoWriteQuorum {
         f.write_str(", and too few replicas are up for failover")?;
     }
-    match stopped {
-        [] => Ok(()),
-        _ => write!(f, "; restart {}", join(stopped, " or ")),
+    if !stopped.is_empty() {
+        write!(f, "; restart {}", join(stopped, " or "))?;
     }
+    if !old.is_empty() && cause != OutageCause::NoWriteQuorum {
+        write!(
+            f,
+            "; the old replicas on {} cannot be repaired without an owner. As a last resort, create \
+             the file `accept-old-data` in each one's agent directory, which may lose writes",
+            join(old, ", ")
+        )?;
+    }
+    Ok(())
 }
 
 fn abandoned(

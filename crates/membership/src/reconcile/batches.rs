@@ -21,8 +21,9 @@ pub(crate) struct Batches {
     ready_ms: BTreeMap<WaveId, u64>,
     /// By owner, then successor: no new batch for the pair before this time.
     deferred: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
-    /// By owner: how often its failover timed out while fetching tails, and when it last had a batch.
-    slow_tails: BTreeMap<NodeId, (u32, u64)>,
+    /// The owners with a failover that timed out: how often that happened while fetching tails, and
+    /// when the owner last had a batch.
+    timed_out: BTreeMap<NodeId, (u32, u64)>,
 }
 
 /// Owner and successor, and in a failover every replica, since each must fence the owner.
@@ -66,7 +67,7 @@ impl Batches {
                 self.started_ms.entry(*id).or_insert(now_ms);
             }
         }
-        self.slow_tails.retain(|owner, (_, last_ms)| {
+        self.timed_out.retain(|owner, (_, last_ms)| {
             if ring.waves.values().any(|wave| wave.owner == *owner) {
                 *last_ms = now_ms;
             }
@@ -104,15 +105,19 @@ impl Batches {
         successors.insert(wave.successor.clone(), now_ms + WAVE_PAUSE_MS);
     }
 
-    /// Doubles the time for the owner's next failovers. With a fixed budget, tails that are large or
-    /// on a slow disk would never be stored.
-    pub(crate) fn extend_budget(&mut self, owner: &NodeId, now_ms: u64) {
-        let entry = self.slow_tails.entry(owner.clone()).or_default();
-        *entry = ((entry.0 + 1).min(MAX_DOUBLINGS), now_ms);
+    /// Records that a failover of `owner` timed out. If it was `fetching` tails, its next ones get
+    /// twice the time: with a fixed budget, tails that are large or on a slow disk would never be stored.
+    pub(crate) fn note_timeout(&mut self, owner: &NodeId, fetching: bool, now_ms: u64) {
+        let entry = self.timed_out.entry(owner.clone()).or_default();
+        *entry = ((entry.0 + u32::from(fetching)).min(MAX_DOUBLINGS), now_ms);
+    }
+
+    pub(crate) fn has_timed_out(&self, owner: &NodeId) -> bool {
+        self.timed_out.contains_key(owner)
     }
 
     pub(crate) fn doublings(&self, wave: &Wave) -> u32 {
-        self.slow_tails.get(&wave.owner).map_or(0, |slow| slow.0)
+        self.timed_out.get(&wave.owner).map_or(0, |slow| slow.0)
     }
 
     pub(crate) fn is_deferred(&self, owner: &NodeId, successor: &NodeId) -> bool {

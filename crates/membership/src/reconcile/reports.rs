@@ -12,24 +12,16 @@ use annulus_ring::{
     Availability, Epoch, Incarnation, Member, MemberState, NodeId, Position, SessionId, Slot,
 };
 
+mod detector;
+
+use self::detector::Watched;
+pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, SUSPECT_MS, Word};
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
 pub use super::problems::{Problem, Severity};
 use crate::{
     ChangeId, Liveness, RingState, State, WaveId, batches::Batches, chores::Chores, due::current,
-    repartition::Progress, restart, serving::Fleet,
+    repartition::Progress, restart,
 };
-
-/// A little more than the heartbeat interval, in ms.
-const HEARTBEAT_SPREAD_MS: u64 = 1_200;
-/// The default suspect time, in ms.
-pub const SUSPECT_MS: u64 = 5_000;
-/// The default down time, in ms.
-pub const DOWN_MS: u64 = 10_000;
-/// How long a node that was down must be heard before it is up again, in ms. Doubles each time it
-/// goes down again within [`HOLD_DOWN_MAX_MS`] of its return.
-pub const HOLD_DOWN_MS: u64 = 30_000;
-/// The longest hold-down, in ms.
-pub const HOLD_DOWN_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// One ring's nodes as the leader hears them. Bounded by the roster and by slots x rf.
 #[derive(Clone, Debug, Default)]
@@ -67,47 +59,6 @@ pub struct Reports {
     /// When each member last reported a stalled disk.
     last_stall_ms: BTreeMap<NodeId, u64>,
     pub(crate) preferred_owners: crate::strategy::PreferredOwners,
-}
-
-/// The leader's opinion of a member, from its own monotonic clock. Nothing depends on it but who is
-/// tried last ([`Availability`]) and what people are told; it moves no ownership.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Word {
-    /// Heard lately.
-    Up,
-    /// Silent for the ring's suspect time.
-    Suspect,
-    /// Silent, unreachable by all peers, or without its store, for the ring's down time.
-    Down,
-    /// Heard again, and its hold-down runs.
-    Recovering,
-}
-
-impl Word {
-    /// The word used everywhere.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Suspect => "suspect",
-            Self::Down => "down",
-            Self::Recovering => "recovering",
-        }
-    }
-}
-
-/// What is remembered of a member that was down.
-#[derive(Clone, Debug)]
-struct Watched {
-    down: bool,
-    /// Since when, as this leader sees it.
-    down_since_ms: u64,
-    /// Heard again without a pause since then.
-    back_since_ms: Option<u64>,
-    /// How long it must be heard this time.
-    hold_down_ms: u64,
-    /// When it was taken for up again the last time.
-    returned_ms: u64,
 }
 
 /// What one linked node has said on its present link.
@@ -160,6 +111,8 @@ pub struct NodeReport {
     pub can_repartition: bool,
     /// Slots whose replica is old or missing, and has not matched an owner's digest since.
     pub untrusted: BTreeSet<Slot>,
+    /// Since when it has reported untrusted or missing replicas.
+    pub untrusted_since_ms: Option<u64>,
     /// Peers whose last call failed, and since when they have been failing while connected.
     pub failing: BTreeMap<NodeId, u64>,
     /// Those of `failing` that have been failing for the down time.
@@ -436,6 +389,8 @@ impl Reports {
         known.unreached = report.unreached;
         known.hits = report.hits;
         known.untrusted = report.untrusted;
+        known.untrusted_since_ms = (known.unheld > 0 || !known.untrusted.is_empty())
+            .then(|| known.untrusted_since_ms.unwrap_or(now_ms));
         known
             .failing
             .retain(|peer, _| report.failing.contains(peer));
@@ -510,55 +465,8 @@ impl Reports {
             everyone_adopted = everyone_adopted.min(adopted);
         }
         self.everyone_adopted = everyone_adopted;
-        for node in Fleet::of(ring, self, now_ms).needed_early() {
-            let left_ms = self.recovering_ms(&node, now_ms).unwrap_or(0);
-            if let Some(watched) = self.watched.get_mut(&node) {
-                (watched.down, watched.back_since_ms) = (false, None);
-                watched.returned_ms = now_ms;
-            }
-            self.damped.insert(node, now_ms + left_ms);
-        }
+        self.end_needed_hold_downs(ring, now_ms);
         self.see_chores(state, ring);
-    }
-
-    /// Ages the reported stalls and failing calls.
-    fn see_faults(&mut self, ring: &RingState, now_ms: u64) {
-        let down_ms = self.liveness.down_ms;
-        self.last_stall_ms
-            .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < 2 * down_ms);
-        self.damped.retain(|_, until_ms| now_ms < *until_ms);
-        // A fault that only writes reveal would recur as soon as the owner had its slots back.
-        for wave in ring.waves.values().filter(|wave| wave.intent.is_some()) {
-            let owner = ring.members.get(&wave.owner);
-            let cut_off = (self.nodes.get(&wave.owner)).is_some_and(|one| !one.cut_off.is_empty());
-            if cut_off && owner.is_some_and(|one| one.availability == Availability::Up) {
-                (self.damped).insert(wave.owner.clone(), now_ms + HOLD_DOWN_MS);
-            }
-        }
-        let nodes = self.nodes.iter().filter(|(_, report)| !report.linked);
-        let away: BTreeSet<NodeId> = nodes.map(|(node, _)| node.clone()).collect();
-        for report in self.nodes.values_mut() {
-            report.cut_off.clear();
-            for (peer, since_ms) in &mut report.failing {
-                // Calls to a stopped peer say nothing about the caller.
-                if away.contains(peer) {
-                    *since_ms = now_ms;
-                } else if now_ms.saturating_sub(*since_ms) >= down_ms {
-                    report.cut_off.insert(peer.clone());
-                }
-            }
-        }
-    }
-
-    pub(crate) fn is_damped(&self, node: &NodeId) -> bool {
-        self.damped.contains_key(node)
-    }
-
-    /// How long a connected node's oldest unfinished disk write has lasted, if it reports a stall.
-    #[must_use]
-    pub fn stalled_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
-        let report = self.node(node).filter(|report| report.linked)?;
-        Some(now_ms.saturating_sub(report.stalled_since_ms?))
     }
 
     fn schedule_probes(&mut self, ring: &RingState, now_ms: u64) {
@@ -594,21 +502,6 @@ impl Reports {
         self.probes.unverified(node)
     }
 
-    /// The hold-down left for a recovering member, in ms. Zero means that it is still catching up.
-    #[must_use]
-    pub fn recovering_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
-        let watched = self.watched.get(node)?;
-        Some((watched.back_since_ms? + watched.hold_down_ms).saturating_sub(now_ms))
-    }
-
-    /// The leader did not run for `stall_ms`, so that time does not count as missed heartbeats.
-    pub fn discount_stall(&mut self, stall_ms: u64, now_ms: u64) {
-        let heard = self.nodes.values_mut().map(|report| &mut report.heard_ms);
-        for at_ms in heard.chain(&mut self.office_since_ms) {
-            *at_ms = (*at_ms + stall_ms).min(now_ms);
-        }
-    }
-
     pub(crate) fn see_chores(&mut self, state: &State, ring: &RingState) {
         self.chores.see(state, ring);
     }
@@ -621,148 +514,10 @@ impl Reports {
         self.everyone_adopted
     }
 
-    fn watch(&mut self, member: &Member, ring: &RingState, now_ms: u64) {
-        let epoch = ring.epoch;
-        let heard = self.nodes.contains_key(&member.node_id);
-        // However short the down time, agents need time to find a new leader.
-        let down_ms = self.liveness.down_ms.max(if heard { 0 } else { DOWN_MS });
-        let mut unheard = self.unheard_ms(member, now_ms);
-        if self.probes.is_down(&member.node_id) {
-            unheard = unheard.max(down_ms);
-        }
-        if let Some(store_down_ms) = self.store_down_ms(&member.node_id, now_ms) {
-            // No hold-down runs while the store is down, however recently that was reported.
-            unheard = unheard.max(match member.availability {
-                Availability::Up => store_down_ms,
-                Availability::Down => down_ms,
-            });
-        }
-        if let Some(stalled_ms) = self.stalled_ms(&member.node_id, now_ms) {
-            // When half of the disks are slow, failovers would only add to their load.
-            let is_outlier = 2 * self.last_stall_ms.len() < ring.members.len();
-            if is_outlier && stalled_ms >= down_ms {
-                unheard = unheard.max(down_ms);
-            }
-        }
-        // Maintenance excuses who is silent; it does not bring back who was down before.
-        let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
-        let silent = unheard.min(now_ms.saturating_sub(excused_ms));
-        let committed_down = member.availability == Availability::Down;
-        let Some(watched) = self.watched.get_mut(&member.node_id) else {
-            // A new leader takes over what is committed; its own opinion needs a full window.
-            if committed_down || silent >= down_ms {
-                let watched = Watched {
-                    down: true,
-                    down_since_ms: now_ms,
-                    back_since_ms: (heard && unheard < self.liveness.suspect_ms).then_some(now_ms),
-                    hold_down_ms: HOLD_DOWN_MS,
-                    returned_ms: 0,
-                };
-                self.watched.insert(member.node_id.clone(), watched);
-            }
-            return;
-        };
-        if !watched.down {
-            if silent >= down_ms {
-                watched.hold_down_ms = (watched.hold_down_ms * 2).min(HOLD_DOWN_MAX_MS);
-                watched.down = true;
-                watched.down_since_ms = now_ms;
-                watched.back_since_ms = None;
-            } else if now_ms.saturating_sub(watched.returned_ms) >= HOLD_DOWN_MAX_MS {
-                self.watched.remove(&member.node_id);
-            }
-        } else if !heard || unheard >= self.liveness.suspect_ms {
-            watched.back_since_ms = None;
-        } else {
-            let since = *watched.back_since_ms.get_or_insert(now_ms);
-            let current = self
-                .nodes
-                .get(&member.node_id)
-                .is_some_and(|report| report.adopted >= epoch && report.behind == 0);
-            if current && now_ms.saturating_sub(since) >= watched.hold_down_ms {
-                watched.down = false;
-                watched.back_since_ms = None;
-                watched.returned_ms = now_ms;
-            }
-        }
-    }
-
-    /// How long a member has said nothing, in the member's life.
-    fn unheard_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
-        let office_since_ms = *self.office_since_ms.get_or_insert(now_ms);
-        let heard_ms = self
-            .nodes
-            .get(&member.node_id)
-            .filter(|report| report.incarnation == member.incarnation)
-            .map_or(office_since_ms, |report| report.heard_ms);
-        now_ms.saturating_sub(heard_ms)
-    }
-
-    /// The leader's word for a member, as of the last look.
-    #[must_use]
-    pub fn word(&self, member: &Member, now_ms: u64) -> Word {
-        match self.watched.get(&member.node_id) {
-            Some(watched) if watched.down && watched.back_since_ms.is_some() => Word::Recovering,
-            Some(watched) if watched.down => Word::Down,
-            _ => {
-                let heard_ms = self
-                    .nodes
-                    .get(&member.node_id)
-                    .map(|report| report.heard_ms)
-                    .or(self.office_since_ms)
-                    .max(self.excused.get(&member.node_id).copied());
-                let silent = heard_ms.map_or(0, |heard| now_ms.saturating_sub(heard));
-                let store_down_ms = self.store_down_ms(&member.node_id, now_ms).unwrap_or(0);
-                if silent.max(store_down_ms) >= self.liveness.suspect_ms {
-                    Word::Suspect
-                } else {
-                    Word::Up
-                }
-            }
-        }
-    }
-
-    /// How long a member has been down without being heard again, in ms.
-    pub(crate) fn down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
-        let watched = self.watched.get(node)?;
-        let down = watched.down && watched.back_since_ms.is_none();
-        down.then(|| now_ms.saturating_sub(watched.down_since_ms))
-    }
-
-    /// What the snapshot should say of a member.
-    pub(crate) fn availability(&self, node: &NodeId) -> Availability {
-        if self.watched.get(node).is_some_and(|watched| watched.down) {
-            Availability::Down
-        } else {
-            Availability::Up
-        }
-    }
-
     /// How long this leader has seen that a change takes a member for dead.
     pub(crate) fn buried_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
         let since = self.buried_since.get(&change).copied().unwrap_or(now_ms);
         now_ms.saturating_sub(since)
-    }
-
-    /// Whether to delay marking `node` down because others are about to follow. Nodes that fail
-    /// together sent their last heartbeats at different times, and should share their epochs.
-    pub(crate) fn awaits_more_failures(
-        &self,
-        ring: &RingState,
-        node: &NodeId,
-        now_ms: u64,
-    ) -> bool {
-        let down_ms = self.liveness.down_ms;
-        let nearly_down = down_ms
-            .saturating_sub(HEARTBEAT_SPREAD_MS)
-            .max(HEARTBEAT_SPREAD_MS)..down_ms;
-        let mut members = ring
-            .members
-            .keys()
-            .filter_map(|other| self.nodes.get(other));
-        self.down_ms(node, now_ms)
-            .is_some_and(|down| down < HEARTBEAT_SPREAD_MS)
-            && members.any(|report| nearly_down.contains(&now_ms.saturating_sub(report.heard_ms)))
     }
 
     /// Whether nothing changed since there was nothing to be tidied.

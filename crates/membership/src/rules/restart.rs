@@ -59,14 +59,17 @@ fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
     needs
 }
 
-/// Who is there now, by what the leader hears: linked, not silent, and not in maintenance.
+/// Whether a member can stand in for a peer now: it is connected, responsive and not in maintenance,
+/// and none of its replicas is old or missing.
 pub fn up<'a>(
     ring: &'a RingState,
     reports: &'a Reports,
     now_ms: u64,
 ) -> impl Fn(&NodeId) -> bool + use<'a> {
     move |node| {
-        let linked = current(ring, reports, node).is_some_and(|report| report.linked);
+        let linked = current(ring, reports, node).is_some_and(|report| {
+            report.linked && report.untrusted.is_empty() && report.unheld == 0
+        });
         let member = ring.members.get(node);
         let up = member.is_some_and(|member| reports.word(member, now_ms) == Word::Up);
         linked && up && !ring.maintenance.contains_key(node)

@@ -1,10 +1,13 @@
 //! AVAILABLE: the leader restores writes to every slot whose replicas can fence and write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_membership::{
-    Change, ChangePhase, Outage, OutageCause, Report, RingCommand, burial::Doubt, joint_blocker,
-    outages,
+    Change, ChangePhase, Outage, OutageCause, Report, RingCommand,
+    burial::Doubt,
+    condition::{Code, Since, conditions},
+    due::FAILOVER_BUDGET_MS,
+    joint_blocker, outages, restart,
 };
 use annulus_ring::{Availability, FeatureLevel, NodeId, Replication, Step};
 
@@ -199,4 +202,96 @@ fn an_outgoing_replica_takes_over_after_a_rollback() {
             (changes.iter()).all(|id| world.ring_state().changes[id].phase == ChangePhase::Done)
         });
     }
+}
+
+#[test]
+fn a_failover_completes_although_its_tails_take_longer_than_its_first_timeout() {
+    const TAILS_MS: u64 = 3 * FAILOVER_BUDGET_MS;
+    let mut world = three();
+    world.falls_silent(&id("a"));
+    let mut started_ms = BTreeMap::new();
+    for _ in 0..(BOUND_MS + 2 * TAILS_MS) / 250 {
+        for batch in world.ring_state().waves.keys() {
+            started_ms.entry(*batch).or_insert(world.now_ms);
+        }
+        let now_ms = world.now_ms;
+        run(&mut world, 250, |_, report| {
+            (report.succeeded).retain(|batch, _| now_ms >= started_ms[batch] + TAILS_MS);
+        });
+    }
+    assert!(!world.owns(&id("a")));
+}
+
+#[test]
+fn an_old_replica_does_not_stand_in_for_a_peer_that_restarts() {
+    let mut world = three();
+    let slots = all_slots(&world);
+    let may_restart = |world: &World, node: &str| {
+        let up = restart::up(world.ring_state(), &world.reports, world.now_ms);
+        restart::without(world.ring_state(), up, &id(node)).is_none()
+    };
+    assert!(may_restart(&world, "b"));
+    run(&mut world, 5_000, |node, report| {
+        if node == "a" {
+            report.untrusted.clone_from(&slots);
+        }
+    });
+    assert!(!may_restart(&world, "b") && may_restart(&world, "a"));
+}
+
+#[test]
+fn every_outage_says_since_when() {
+    let slots = all_slots(&three());
+    type Fault<'a> = &'a dyn Fn(&mut Report);
+    let faults: [(Code, &[&str], Fault<'_>); 4] = [
+        (Code::OwnerDown, &["a", "b"], &|_| ()),
+        (Code::NoWriteQuorum, &["a", "b"], &|_| ()),
+        (Code::OwnerDataOld, &[], &|report| {
+            report.untrusted.clone_from(&slots)
+        }),
+        (Code::OwnerCutOff, &[], &|report| {
+            report.failing = ["a", "b", "c"].map(id).into()
+        }),
+    ];
+    for (code, dead, fault) in faults {
+        let mut world = three();
+        dead.iter().for_each(|node| world.falls_silent(&id(node)));
+        run(&mut world, BOUND_MS, |_, report| fault(report));
+        let found = conditions(
+            &world.state,
+            world.ring_state(),
+            &world.reports,
+            world.now_ms,
+        );
+        let outage = found.iter().find(|one| one.code() == code);
+        let Some(Since::AgoMs(ago_ms)) = outage.and_then(|one| one.since) else {
+            panic!("{code:?}: {found:?}");
+        };
+        assert!(ago_ms.abs_diff(BOUND_MS) < 2_000, "{code:?}: {ago_ms}");
+    }
+}
+
+#[test]
+fn a_replica_that_never_fences_delays_only_its_own_slots() {
+    let mut world = World::at_level(FeatureLevel::NEWEST, World::config(6, 3));
+    let nodes = ["a", "b", "c", "d", "e"];
+    for node in nodes {
+        world.agent(node, node, 100);
+    }
+    world.found(&nodes, false).unwrap();
+    world.run_to_rest();
+    world.falls_silent(&id("a"));
+    run(&mut world, BOUND_MS, |node, report| {
+        if node == "b" {
+            report.fenced.clear();
+        }
+    });
+    let ring = world.ring_state();
+    let [a, b] = ["a", "b"].map(|node| ring.members[&id(node)].handle);
+    let replica_sets = ring.slots.slots().map(|slot| ring.slots.list(slot));
+    let stopped = Vec::from_iter(replica_sets.filter(|set| set[0] == a));
+    assert!(
+        !stopped.is_empty() && stopped.iter().all(|set| set.contains(&b)),
+        "{stopped:?}"
+    );
 }

@@ -59,15 +59,16 @@ pub(super) fn due(
             });
         }
         // A node fences a batch as a whole or not at all, so slots in which it is not trusted get
-        // batches of their own.
+        // batches of their own. After a timeout any replica may be at fault, so each replica set does.
+        let isolates = reports.by_slot && reports.batches.has_timed_out(&owner.node_id);
         let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
         for slot in slots {
-            let is_untrusted = |handle: &Handle| {
+            let is_suspect = |handle: &Handle| {
                 let report = fleet.get(*handle).and_then(|one| one.report);
-                report.is_some_and(|report| report.untrusted.contains(&slot))
+                isolates || report.is_some_and(|report| report.untrusted.contains(&slot))
             };
-            let untrusted = ring.slots.list(slot).iter().copied().filter(is_untrusted);
-            groups.entry(untrusted.collect()).or_default().push(slot);
+            let suspects = ring.slots.list(slot).iter().copied().filter(is_suspect);
+            groups.entry(suspects.collect()).or_default().push(slot);
         }
         let most = if is_cache { MAX_WAVE } else { MAX_FAILOVER };
         for slots in groups.values().flat_map(|slots| slots.chunks(most)) {

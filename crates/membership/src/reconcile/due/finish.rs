@@ -52,7 +52,7 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
             .get(node)
             .is_none_or(|one| one.availability == Availability::Down)
     };
-    let mut timed_out = std::collections::BTreeSet::new();
+    let mut timed_out = std::collections::BTreeMap::new();
     for batch in unfinished {
         let budget_ms = batch.intent.map_or(SEAL_BUDGET_MS, |_| {
             FAILOVER_BUDGET_MS << reports.batches.doublings(batch)
@@ -62,14 +62,15 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
             steps.push(HandOver::Abort { wave: batch.id });
         } else if reports.batches.age_ms(batch.id, now_ms) > budget_ms {
             reports.batches.defer(batch, now_ms);
-            if failover::tails(ring, reports, batch).is_some() {
-                timed_out.insert(&batch.owner);
+            if batch.intent.is_some() {
+                let fetching = failover::tails(ring, reports, batch).is_some();
+                *timed_out.entry(&batch.owner).or_default() |= fetching;
             }
             steps.push(HandOver::Abort { wave: batch.id });
         }
     }
-    for owner in timed_out {
-        reports.batches.extend_budget(owner, now_ms);
+    for (owner, fetching) in timed_out {
+        reports.batches.note_timeout(owner, fetching, now_ms);
     }
     steps
 }
