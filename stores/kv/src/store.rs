@@ -182,7 +182,7 @@ struct Shared {
     swept_tombstones: Counter,
     compactions: Counter,
     /// When the running commit of client writes began.
-    committing_since: Mutex<Option<std::time::Instant>>,
+    committing_since: Mutex<Option<tokio::time::Instant>>,
     /// As committed, never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
@@ -204,7 +204,7 @@ pub struct StoreStats {
 }
 
 impl Shared {
-    fn committing_since(&self) -> std::sync::MutexGuard<'_, Option<std::time::Instant>> {
+    fn committing_since(&self) -> std::sync::MutexGuard<'_, Option<tokio::time::Instant>> {
         (self.committing_since.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -48,6 +48,7 @@ const ROTATION: [Incident; 9] = [
 ];
 const RESTARTED_TWICE: &str = "second restart on an old directory";
 const LATE_WITNESS: &str = "late witness of an old directory";
+const STILL_CATCHING_UP: &str = "survivors that are still catching up";
 const PAST_THE_BOUND: &str = "fault that outlasts the bound";
 /// A copy from a process's last 3 s may go undetected.
 const MIN_BACKUP_AGE: Duration = Duration::from_secs(4);
@@ -83,7 +84,12 @@ impl Incident {
 
     /// The names of all incidents and their variations.
     pub fn kinds() -> impl Iterator<Item = &'static str> {
-        let variations = [RESTARTED_TWICE, LATE_WITNESS, PAST_THE_BOUND];
+        let variations = [
+            RESTARTED_TWICE,
+            LATE_WITNESS,
+            STILL_CATCHING_UP,
+            PAST_THE_BOUND,
+        ];
         ROTATION.into_iter().map(Self::kind).chain(variations)
     }
 
@@ -172,13 +178,7 @@ impl Stage<'_, '_> {
             Incident::QuorumLoss => replicas.iter().take(2).for_each(|node| self.kill(node)),
             Incident::Restarts => {
                 self.random.shuffle(&mut replicas);
-                for node in replicas.iter().skip(1).take(2) {
-                    self.kill(node);
-                    self.hold(self.down + DETECTION)?;
-                    self.heal();
-                    self.pause(2_000)?;
-                }
-                self.kill(&replicas[0]);
+                self.restart_in_turn(&replicas)?;
             }
             Incident::OldDirectory => self.restore(&replicas)?,
             Incident::NoOutbound => self.begin(Fault::NoOutbound(owner)),
@@ -202,6 +202,27 @@ impl Stage<'_, '_> {
         };
         let replicas = sets.filter(|set| !set.is_empty()).min_by_key(lacks_backup);
         replicas.ok_or_else(|| "no slot has an owner".to_owned())
+    }
+
+    fn restart_in_turn(&mut self, replicas: &[String]) -> Result<(), String> {
+        // A simulated replica catches up within milliseconds, unless it cannot call the owners.
+        let lags = self.random.bool();
+        let survivors = &replicas[1..replicas.len().min(3)];
+        for (at, node) in survivors.iter().enumerate() {
+            self.kill(node);
+            self.hold(self.down + DETECTION)?;
+            self.heal();
+            if lags {
+                self.note(STILL_CATCHING_UP);
+                for node in &survivors[..=at] {
+                    self.begin(Fault::NoOutbound(node.clone()));
+                }
+            }
+            self.pause(2_000)?;
+        }
+        self.heal();
+        self.kill(&replicas[0]);
+        Ok(())
     }
 
     fn restore(&mut self, replicas: &[String]) -> Result<(), String> {

@@ -158,19 +158,15 @@ fn sim(seed: u64) -> Result<()> {
 
 /// Of the whole workspace, whose tests are built already.
 fn simulation() -> Cargo {
-    let test = [
-        "test",
-        "--workspace",
-        "--test",
-        "sim",
-        "every_promise_holds",
-    ];
-    Cargo::new(test).args(["--", "--nocapture"])
+    let test = ["test", "--workspace", "--tests", "every_promise_holds"];
+    Cargo::new(test).args(["--", "--exact", "--nocapture"])
 }
 
 fn seeds(count: u64) -> Result<()> {
     step(&format!("{count} simulated clusters"), || {
-        let output = simulation()
+        let test = ["test", "--profile", "sweep", "--package", "annulus-sim"];
+        let output = Cargo::new(test)
+            .args(["--test", "sim", "every_promise_holds", "--", "--nocapture"])
             .env("ANNULUS_SIM_SEEDS", &count.to_string())
             .output()?;
         println!("{}", output.stdout);

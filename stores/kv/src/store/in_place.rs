@@ -8,14 +8,18 @@ use std::{
 };
 
 use super::{
-    StoreFault,
+    Shared, StoreFault,
     writer::{Desk, Job},
 };
 
 /// How long the next sync takes.
 pub(super) type Pace = Box<dyn Fn() -> Duration + Send + Sync>;
 
+/// A sync that takes longer is a stall.
+const STALL: Duration = Duration::from_secs(1);
+
 pub(super) struct InPlace {
+    shared: Arc<Shared>,
     state: Mutex<State>,
     desk: Mutex<Desk>,
     pace: Pace,
@@ -32,6 +36,7 @@ struct State {
 impl InPlace {
     pub fn new(desk: Desk, pace: Pace) -> Arc<Self> {
         Arc::new(Self {
+            shared: Arc::clone(&desk.shared),
             state: Mutex::default(),
             desk: Mutex::new(desk),
             pace,
@@ -40,6 +45,11 @@ impl InPlace {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a blocking call must fail: it cannot wait on the simulation's only thread.
+    pub fn is_stalled(&self) -> bool {
+        (self.pace)() > STALL
     }
 
     pub fn submit(self: &Arc<Self>, job: Job) {
@@ -53,10 +63,12 @@ impl InPlace {
         }
         // Like a killed process, a store that is dropped carries nothing out any more.
         let (writer, takes) = (Arc::downgrade(self), (self.pace)());
+        *self.shared.committing_since() = Some(tokio::time::Instant::now());
         tokio::spawn(async move {
             tokio::time::sleep(takes).await;
             if let Some(writer) = writer.upgrade() {
                 writer.state().under_way = false;
+                *writer.shared.committing_since() = None;
                 writer.carry_out(None);
             }
         });

@@ -140,6 +140,7 @@ impl Writer {
                     return Err(StoreFault::closed().into());
                 }
             }
+            Self::InPlace(writer) if writer.is_stalled() => return Err(full()),
             Self::InPlace(writer) => writer.carry_out(Some(job)),
         }
         answered
@@ -214,7 +215,7 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
         }
         // Other work, such as a split, takes long on a healthy disk too.
         let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
-        *shared.committing_since() = timed.then(std::time::Instant::now);
+        *shared.committing_since() = timed.then(tokio::time::Instant::now);
         let done = desk.carry_out(jobs);
         *shared.committing_since() = None;
         if let Err(fault) = done {
@@ -229,7 +230,7 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
 /// What writing needs; one writer has it.
 pub(super) struct Desk {
     catalog: Catalog,
-    shared: Arc<Shared>,
+    pub shared: Arc<Shared>,
     /// There may be more to delete.
     pub sweeping: bool,
 }
