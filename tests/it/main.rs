@@ -2,6 +2,7 @@
 //!
 //! Test names are sentences; a case of the design's list has its number in front.
 
+mod availability;
 mod bad_input;
 mod begin_empty;
 mod c11_drain;

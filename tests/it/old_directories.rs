@@ -1,9 +1,9 @@
 //! A node that starts on an earlier copy of its directory serves nothing old, and is repaired. A node
 //! that merely restarts is never taken for one.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use annulus_kv::{KvClient, pb::ReadMode};
+use annulus_kv::{KvClient, KvClientConfig, pb::ReadMode};
 use annulus_ring::NodeId;
 use annulus_tests::{
     cluster::{CHANGE, Cluster, Node, RingPlan},
@@ -13,7 +13,7 @@ use annulus_tests::{
 };
 use bytes::Bytes;
 
-use crate::reclaim::write;
+use crate::reclaim::{keys, write};
 
 const RING: &str = "users";
 const ALARM: &str = "is older than";
@@ -66,6 +66,23 @@ impl Ring {
         let process = &self.cluster.nodes[name].process;
         until_true(CHANGE, format!("{name} to log {words:?}"), || {
             process.log().contains(words)
+        })
+        .await;
+    }
+
+    async fn run(&self, line: &str) {
+        let args = Vec::from_iter(line.split(' '));
+        let _ = self.cluster.annulus(&args).await.done();
+    }
+
+    async fn owns_slots(&self, name: &str, owns: bool) {
+        let node = NodeId::new(name).expect("a name");
+        until_true(CHANGE, format!("{name} to own slots: {owns}"), || {
+            let ring = self.kv.ring().current().expect("a ring");
+            let snapshot = ring.snapshot();
+            let handle = snapshot.member(&node).map(|member| member.handle);
+            let mut slots = snapshot.layout.slots.slots();
+            slots.any(|slot| snapshot.sets(slot).owner() == handle) == owns
         })
         .await;
     }
@@ -195,8 +212,8 @@ async fn two_old_replicas_of_three_stop_their_slots_until_an_operator_accepts_th
     }
     until(CHANGE, "check to report the stopped slots", || async {
         let report = ring.cluster.annulus(&["check"]).await.stdout;
-        report
-            .contains("slots_unavailable")
+        let advises = report.contains("accept-old-data") && !report.contains("wait for the repair");
+        (report.contains("slots_unavailable") && advises)
             .then_some(())
             .ok_or(report)
     })
@@ -207,4 +224,57 @@ async fn two_old_replicas_of_three_stop_their_slots_until_an_operator_accepts_th
     }
     ring.reads("new").await;
     ring.cluster.nobody_panicked();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_old_owner_with_uncollected_tombstones_spoils_no_replica() {
+    let mut ring = Ring::start().await;
+    ring.run("ring hold users --reason backup").await;
+    write(&ring.kv, &keys("gone", 100), None).await;
+    ring.run("node maintain users n1 --for 10m").await;
+    ring.owns_slots("n1", false).await;
+    let backup = ring.back_up("n1").await;
+    ring.put("new").await;
+    ring.run("ring unhold users").await;
+    ring.run("node maintain users n1 --end").await;
+    ring.owns_slots("n1", true).await;
+    ring.holds_everything("n2").await;
+    ring.holds_everything("n3").await;
+
+    // Without a witness, n1 stays an unproven owner for longer than the grace period.
+    for name in ["n2", "n3"] {
+        ring.node(name).process.pause();
+    }
+    ring.restore("n1", &backup).await;
+    let impatient = KvClientConfig {
+        deadline: Duration::from_secs(2),
+        ..KvClientConfig::default()
+    };
+    let impatient = KvClient::with_config(ring.kv.ring().clone(), impatient);
+    assert!(impatient.get(&ring.keys[0]).await.is_err());
+    for name in ["n2", "n3"] {
+        ring.node(name).process.resume();
+    }
+    ring.logs("n1", REPAIRED).await;
+    ring.reads("new").await;
+    for name in ["n2", "n3"] {
+        let log = ring.node(name).process.log();
+        assert!(!log.contains("repaired divergent records"), "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_crash_just_after_a_handover_raises_no_alarm() {
+    let mut ring = Ring::start().await;
+    ring.run("node maintain users n1 --for 10m").await;
+    ring.owns_slots("n1", false).await;
+    ring.run("node maintain users n1 --end").await;
+    ring.owns_slots("n1", true).await;
+    ring.node("n1").process.kill().await;
+    ring.node("n1").process.start();
+    ring.put("new").await;
+    ring.reads("new").await;
+    assert!(!ring.node("n1").process.log().contains(ALARM));
 }
