@@ -443,7 +443,7 @@ impl Gain {
         let here = match here {
             Ok(here) => here,
             // A write is on its way; the next look repairs what is not.
-            Err(StoreError::Pending { .. }) => return Ok(self.outrun()),
+            Err(error @ StoreError::Pending { .. }) => return Ok(self.outrun(&error)),
             Err(error) => return Err(error.into()),
         };
         let there = self
@@ -452,7 +452,7 @@ impl Gain {
             .await;
         let there = match there {
             Ok(there) => there,
-            Err(error) if error.asks_for_another_cut() => return Ok(self.outrun()),
+            Err(error) if error.asks_for_another_cut() => return Ok(self.outrun(&error)),
             Err(error) => return Err(error),
         };
         if here != there {
@@ -482,7 +482,8 @@ impl Gain {
     }
 
     /// New writes came in between: looks again later, and says so when that goes on.
-    fn outrun(&mut self) -> Next {
+    fn outrun(&mut self, error: &dyn std::error::Error) -> Next {
+        debug!(slot = %self.slot, %error, "cannot compare digests yet");
         self.vain = self.vain.saturating_add(1);
         if self.vain >= OUTRUN_TOLD {
             let (session, lag) = (self.session, self.lag);

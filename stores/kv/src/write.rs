@@ -302,8 +302,16 @@ impl Node {
         match write.restamp() {
             Restamped::Untouched => {}
             Restamped::Renewed => {
+                let state = write.state();
+                // Until the local commit, a crash would let this node assign the position again.
+                // `committed` then sends the write.
+                let is_uncommitted =
+                    |admission: &Arc<Admission>| !state.holders.contains(&admission.own);
+                if state.admission.as_ref().is_some_and(is_uncommitted) {
+                    return;
+                }
                 // Its holders may satisfy the new groups already.
-                self.acknowledge(write, write.state());
+                self.acknowledge(write, state);
                 self.send(std::slice::from_ref(write));
             }
             Restamped::Refused(refused) => {

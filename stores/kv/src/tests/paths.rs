@@ -806,3 +806,39 @@ async fn a_load_with_a_member_that_comes_and_goes_loses_nothing() {
         "{report:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_epoch_change_replicates_no_write_before_its_local_commit() {
+    let mut cluster = Cluster::start(3, 3).await;
+    let client = cluster.client_with(Duration::from_secs(20)).await;
+    let key = cluster.key_of(&[0, 1, 2], 0);
+    let slot = cluster.slot(&key);
+    client.put(&key, "first").await.unwrap();
+    let owner = cluster.node(0).node.clone();
+    // A callback runs on the writer's thread, so this one stalls the owner's disk.
+    let (resume, stall) = std::sync::mpsc::channel::<()>();
+    let (stalled, is_stalled) = tokio::sync::oneshot::channel();
+    let block = Box::new(move |_| {
+        stalled.send(()).unwrap();
+        stall.recv().unwrap_err();
+    });
+    (owner.store.submit(slot, Copy::Live, Vec::new(), None, block)).unwrap();
+    is_stalled.await.unwrap();
+    let writing = tokio::spawn({
+        let (client, key) = (client.clone(), key.clone());
+        async move { client.put(&key, "second").await }
+    });
+    let pending = || owner.lanes.of(slot).pending();
+    until("the write to be pending", || !pending().is_empty()).await;
+    cluster.next_epoch(&[slot], false);
+    cluster.publish();
+    until("the restamp", || pending()[0].outdated().is_none()).await;
+    // These commit on the other replicas after anything that the restamp sent.
+    for number in 0..5 {
+        let other = cluster.key_of(&[1, 2, 0], number);
+        client.put(&other, "other").await.unwrap();
+    }
+    assert!(!cluster.has(1, &key, b"second") && !cluster.has(2, &key, b"second"));
+    drop(resume);
+    writing.await.unwrap().unwrap();
+}
