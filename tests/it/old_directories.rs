@@ -27,9 +27,13 @@ struct Ring {
 
 impl Ring {
     async fn start() -> Self {
+        Self::start_with(RingPlan::small(RING)).await
+    }
+
+    async fn start_with(plan: RingPlan<'_>) -> Self {
         let mut cluster = Cluster::start(crate::BINARY).await;
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-        cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+        cluster.founded_ring(plan, &nodes).await;
         let kv = KvClient::new(cluster.client(RING).await);
         let keys = (0..100).map(|at| Bytes::from(format!("k{at}"))).collect();
         let ring = Self { cluster, kv, keys };
@@ -277,4 +281,33 @@ async fn a_crash_just_after_a_handover_raises_no_alarm() {
     ring.put("new").await;
     ring.reads("new").await;
     assert!(!ring.node("n1").process.log().contains(ALARM));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_incoming_replica_that_is_restored_during_the_soak_is_repaired() {
+    let plan = RingPlan {
+        soak: "1h",
+        ..RingPlan::small(RING)
+    };
+    let mut ring = Ring::start_with(plan).await;
+    ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
+    let backup = ring.back_up("n4").await;
+    ring.cluster.change("join", RING, "n4").await;
+    ring.logs("n4", "promoted staging replicas").await;
+    // Peers witness a directory once a second.
+    let marks = ring.node("n4").data_dir.join("agent/marks");
+    for _ in 0..4 {
+        let before = std::fs::read(&marks).ok();
+        until_true(CHANGE, "a new mark", || {
+            std::fs::read(&marks).ok() != before
+        })
+        .await;
+    }
+    ring.restore("n4", &backup).await;
+    ring.logs("n4", REPAIRED).await;
+    // The new replica sets now need n4.
+    ring.node("n2").process.kill().await;
+    ring.put("new").await;
+    ring.reads("new").await;
 }

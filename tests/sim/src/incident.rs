@@ -47,6 +47,7 @@ const ROTATION: [Incident; 9] = [
     Incident::ReplicationWhileDead,
 ];
 const RESTARTED_TWICE: &str = "second restart on an old directory";
+const OLD_REPLICA: &str = "old directory of another replica than the owner";
 const LATE_WITNESS: &str = "late witness of an old directory";
 const STILL_CATCHING_UP: &str = "survivors that are still catching up";
 const PAST_THE_BOUND: &str = "fault that outlasts the bound";
@@ -86,6 +87,7 @@ impl Incident {
     pub fn kinds() -> impl Iterator<Item = &'static str> {
         let variations = [
             RESTARTED_TWICE,
+            OLD_REPLICA,
             LATE_WITNESS,
             STILL_CATCHING_UP,
             PAST_THE_BOUND,
@@ -180,7 +182,13 @@ impl Stage<'_, '_> {
                 self.random.shuffle(&mut replicas);
                 self.restart_in_turn(&replicas)?;
             }
-            Incident::OldDirectory => self.restore(&replicas)?,
+            Incident::OldDirectory => {
+                if self.random.u8(..4) == 0 {
+                    self.note(OLD_REPLICA);
+                    replicas.reverse();
+                }
+                self.restore(&replicas)?;
+            }
             Incident::NoOutbound => self.begin(Fault::NoOutbound(owner)),
             Incident::StalledDisk => {
                 self.begin(Fault::StalledDisk(owner, self.monitor.bound() + TWO_ROUNDS));

@@ -456,12 +456,19 @@ impl Adopter {
         let rebuilds = |slot: &Slot| {
             trust.is_old(&next, *slot)
                 && !next.owns(*slot)
-                && next.sets(*slot).old.contains(&own)
+                && next.sets(*slot).read_set().contains(&own)
                 && !held.live.contains_key(slot)
         };
-        plan.found
-            .extend(plan.unheld.iter().copied().filter(rebuilds));
-        plan.unheld.retain(|slot| !rebuilds(slot));
+        let rebuilt = BTreeSet::from_iter(plan.unheld.iter().copied().filter(rebuilds));
+        // After the switch, an unfinished copy would be taken for the newer of two replicas.
+        let running = (view.lookup.snapshot().transition.as_ref())
+            .filter(|transition| transition.step == Step::Switched)
+            .map(|transition| SessionId::from(transition.id));
+        let unfinished = running.filter(|session| {
+            (rebuilt.iter()).any(|slot| held.staging.contains_key(&(*session, *slot)))
+        });
+        plan.found.extend(&rebuilt);
+        plan.unheld.retain(|slot| !rebuilt.contains(slot));
         self.retain(plan.retain, view.epoch()).await?;
         for (session, slots) in plan.promote {
             let count = slots.len();
@@ -470,6 +477,10 @@ impl Adopter {
                 .call(move |store| store.promote(session, &slots))
                 .await?;
             info!(%session, epoch = %view.epoch(), count, "promoted staging replicas");
+        }
+        if let Some(session) = unfinished {
+            let store = &self.shared.store;
+            store.call(move |store| store.drop_staging(session)).await?;
         }
         if let Some((session, slots)) = plan.demote {
             let count = slots.len();

@@ -145,7 +145,9 @@ impl<'a> Round<'a> {
             self.calling.remove(&peer);
             match answer {
                 Ok(evidence) => {
-                    shared.faults.get().unanswered.remove(&peer);
+                    if shared.faults.get().unanswered.remove(&peer) {
+                        shared.detours.all().remove(&peer);
+                    }
                     // Until the verdict is durable, the peer must keep its evidence.
                     let settled = match evidence {
                         Some(evidence) => verdict::condemn(shared, evidence).await,

@@ -83,8 +83,8 @@ fn restore_replicas(ring: &RingView) -> String {
     } else if down().next().is_some() && down().all(|node| node.recovering_left_ms.is_some()) {
         "wait for the recovering nodes in `annulus node list RING`; do not restart them".to_owned()
     } else if is_repair_blocked(ring) {
-        "put the current directories back on the nodes with old data, or accept the loss of writes \
-         as `annulus status RING` describes"
+        "start the nodes with old data on their newest directories, then accept that data as \
+         `annulus status RING` describes"
             .to_owned()
     } else {
         "the nodes are running; resolve the findings about their disks, data and network".to_owned()
@@ -182,11 +182,7 @@ fn slots(check: &mut Check, ring: &RingView) {
             Code::ReplicaUntrusted if is_repair_blocked(ring) => {
                 (Warning, "replica_repairing", restore.as_str())
             }
-            Code::ReplicaUntrusted => (
-                Warning,
-                "replica_repairing",
-                "wait for the repair; do not restart the node",
-            ),
+            Code::ReplicaUntrusted => (Warning, "replica_repairing", "wait for the repair"),
             Code::NoWriteQuorum if !condition.recoverable => {
                 (Critical, "no_write_quorum", restore.as_str())
             }

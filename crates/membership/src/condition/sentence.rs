@@ -244,8 +244,9 @@ fn outage(
     if !old.is_empty() && cause != OutageCause::NoWriteQuorum {
         write!(
             f,
-            "; the old replicas on {} cannot be repaired without an owner. As a last resort, create \
-             the file `accept-old-data` in each one's agent directory, which may lose writes",
+            "; the old replicas on {} cannot be repaired without an owner. Start each node on the \
+             newest directory that you have, then create the file `accept-old-data` in its agent \
+             directory; writes that no replica holds are lost",
             join(old, ", ")
         )?;
     }

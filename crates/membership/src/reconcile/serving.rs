@@ -53,6 +53,12 @@ impl Replica<'_> {
         self.liveness != Word::Down && !self.stalled
     }
 
+    /// Whether it rejects writes to `slot` for lack of a replica. Reports list missing and old
+    /// replicas together, so an old one counts as missing while any is.
+    fn lacks(&self, slot: Slot) -> bool {
+        (self.report).is_some_and(|report| report.unheld > 0 && report.untrusted.contains(&slot))
+    }
+
     /// It is connected, and its replica of `slot` has every write that it acknowledged.
     pub(crate) fn can_fence(&self, slot: Slot) -> bool {
         let running =
@@ -96,10 +102,15 @@ impl<'a> Fleet<'a> {
         (self.replicas.values()).all(|one| one.works() && one.report.is_none_or(sound))
     }
 
-    fn has_quorum(&self, sets: RangeSets<'_>, counts: impl Fn(&Replica<'_>) -> bool) -> bool {
+    fn has_quorum(
+        &self,
+        slot: Slot,
+        sets: RangeSets<'_>,
+        counts: impl Fn(&Replica<'_>) -> bool,
+    ) -> bool {
         let counts = |handle: &&Handle| {
             self.get(**handle)
-                .is_some_and(|one| one.works() && counts(one))
+                .is_some_and(|one| one.works() && !one.lacks(slot) && counts(one))
         };
         self.ring.config.is_cache()
             || (sets.groups(self.quorums).iter())
@@ -107,14 +118,14 @@ impl<'a> Fleet<'a> {
     }
 
     /// Whether enough replicas work to acknowledge a write.
-    pub(crate) fn is_writable(&self, sets: RangeSets<'_>) -> bool {
-        self.has_quorum(sets, |_| true)
+    pub(crate) fn is_writable(&self, slot: Slot) -> bool {
+        self.has_quorum(slot, self.ring.sets(slot), |_| true)
     }
 
     /// Whether `owner` would reach a write quorum. One failed call is enough to exclude a peer.
-    pub(crate) fn reaches_quorum(&self, sets: RangeSets<'_>, owner: Handle) -> bool {
+    pub(crate) fn reaches_quorum(&self, slot: Slot, sets: RangeSets<'_>, owner: Handle) -> bool {
         let report = self.get(owner).and_then(|one| one.report);
-        self.has_quorum(sets, |peer| {
+        self.has_quorum(slot, sets, |peer| {
             report.is_none_or(|report| !report.failing.contains_key(&peer.member.node_id))
         })
     }
@@ -132,9 +143,9 @@ impl<'a> Fleet<'a> {
             OutageCause::OwnerDataOld
         } else if owner.liveness == Word::Down {
             OutageCause::OwnerDown
-        } else if self.has_quorum(sets, is_reached) {
+        } else if self.has_quorum(slot, sets, is_reached) {
             return None;
-        } else if self.is_writable(sets) {
+        } else if self.is_writable(slot) {
             OutageCause::OwnerCutOff
         } else {
             OutageCause::NoWriteQuorum
@@ -227,8 +238,8 @@ pub fn joint_blocker(
             step: Some(Step::Joint),
             ..sets
         };
-        fleet.has_quorum(RangeSets::steady(sets.old), is_present)
-            && !fleet.has_quorum(joint, is_present)
+        fleet.has_quorum(*slot, RangeSets::steady(sets.old), is_present)
+            && !fleet.has_quorum(*slot, joint, is_present)
     };
     let slots: Vec<Slot> = transition.target.keys().copied().filter(stops).collect();
     let new = slots.iter().flat_map(|slot| ring.sets(*slot).new);

@@ -295,3 +295,18 @@ fn a_replica_that_never_fences_delays_only_its_own_slots() {
         "{stopped:?}"
     );
 }
+
+#[test]
+fn a_missing_replica_counts_toward_no_write_quorum() {
+    let mut world = three();
+    let slots = all_slots(&world);
+    world.falls_silent(&id("b"));
+    run(&mut world, BOUND_MS, |node, report| {
+        if node == "a" {
+            report.untrusted.clone_from(&slots);
+            report.unheld = slots.len() as u32;
+        }
+    });
+    let stopped = stopped(&world).into_iter().flat_map(|outage| outage.slots);
+    assert_eq!(BTreeSet::from_iter(stopped), slots);
+}

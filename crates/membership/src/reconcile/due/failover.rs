@@ -152,7 +152,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             .min_by_key(|one| {
                 let to = one.member.handle;
                 (
-                    !fleet.reaches_quorum(sets, to),
+                    !fleet.reaches_quorum(slot, sets, to),
                     is_deferred(one),
                     one.report.is_some_and(|report| report.behind > 0),
                     ring.maintenance.contains_key(&one.member.node_id),
@@ -162,7 +162,8 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             // An owner that runs is replaced only by one that would do better.
             .filter(|one| {
                 !cut_off
-                    || (one.liveness == Word::Up && fleet.reaches_quorum(sets, one.member.handle))
+                    || (one.liveness == Word::Up
+                        && fleet.reaches_quorum(slot, sets, one.member.handle))
             });
         if let Some(successor) = choice {
             let pair = (from, successor.member.handle);
@@ -175,7 +176,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
             to != from
                 && able(&one)
                 && !is_deferred(one)
-                && fleet.reaches_quorum(RangeSets::steady(list), to)
+                && fleet.reaches_quorum(slot, RangeSets::steady(list), to)
         });
         if helps && reports.by_slot {
             found.after_rollback.push(slot);

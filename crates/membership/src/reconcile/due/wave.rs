@@ -69,8 +69,7 @@ pub(super) fn round(
             && !reports.batches.contains(slot)
             && is_trusted(*owner, slot)
             && is_trusted(successor, slot)
-            && (fleet.reaches_quorum(ring.sets(slot), successor)
-                || !fleet.is_writable(ring.sets(slot)))
+            && (fleet.reaches_quorum(slot, ring.sets(slot), successor) || !fleet.is_writable(slot))
         {
             by_pair.entry((*owner, successor)).or_default().push(slot);
         }
