@@ -1,6 +1,7 @@
-//! Between messages and domain types: `TryFrom` or a checked function inwards, `From` outwards.
+//! Converts between messages and domain types. Incoming messages are validated by `TryFrom` or a
+//! function; outgoing ones use `From`.
 //!
-//! Enum zero is refused. Everything that may be absent says so by its type.
+//! An enum's zero (unspecified) value is rejected. Optional fields become `Option`s.
 
 use std::time::Duration;
 
@@ -12,54 +13,54 @@ use bytes::Bytes;
 
 use crate::v1;
 
-/// Longest free text that a watcher gives of itself, in bytes.
+/// The maximum length of a watcher's self-reported name, in bytes.
 pub const MAX_WATCHER_BYTES: usize = 128;
-/// Epochs by which a relay may say that its readers act.
+/// The maximum number of distinct epochs for which a relay reports watcher counts.
 pub const MAX_READER_EPOCHS: usize = 64;
 
-/// Why a message is not a value.
+/// Why a message cannot be converted to a domain type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
-    /// A field that must be there is not.
+    /// A required field is absent.
     #[error("field {field} is missing")]
     Missing {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
     },
-    /// Bytes of a fixed length have another.
+    /// A fixed-length field has the wrong length.
     #[error("field {field} has {found} bytes, expected {expected}")]
     Length {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// Bytes found.
+        /// The actual length in bytes.
         found: usize,
-        /// Bytes expected.
+        /// The required length in bytes.
         expected: usize,
     },
-    /// A name breaks its rules.
+    /// A name is invalid.
     #[error("field {field}: {source}")]
     Name {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// Which rule.
+        /// The rule that the name violates.
         source: NameError,
     },
-    /// A number that means nothing here: an unspecified or unknown enum value, or too large.
+    /// A number is out of range, or an enum value is unspecified or unknown.
     #[error("field {field} is {found}, expected {expected}")]
     Value {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// As found.
+        /// The rejected value.
         found: u64,
-        /// What would do.
+        /// A description of the valid values.
         expected: &'static str,
     },
-    /// Numbers that must rise do not.
+    /// A list of numbers is not strictly increasing.
     #[error("field {field}: {found} is out of order or duplicated")]
     Order {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// The first that does not rise.
+        /// The first number that is out of order or duplicated.
         found: u32,
     },
 }
@@ -68,7 +69,7 @@ fn name<T>(field: &'static str, value: Result<T, NameError>) -> Result<T, Conver
     value.map_err(|source| ConvertError::Name { field, source })
 }
 
-/// A ring's name.
+/// Validates a ring name.
 ///
 /// # Errors
 /// [`ConvertError::Name`].
@@ -76,7 +77,7 @@ pub fn ring_name(field: &'static str, value: &str) -> Result<RingName, ConvertEr
     name(field, RingName::new(value))
 }
 
-/// A node's id.
+/// Validates a node ID.
 ///
 /// # Errors
 /// [`ConvertError::Name`].
@@ -84,7 +85,7 @@ pub fn node_id(field: &'static str, value: &str) -> Result<NodeId, ConvertError>
     name(field, NodeId::new(value))
 }
 
-/// A zone.
+/// Validates a zone name.
 ///
 /// # Errors
 /// [`ConvertError::Name`].
@@ -92,7 +93,7 @@ pub fn zone(field: &'static str, value: &str) -> Result<Zone, ConvertError> {
     name(field, Zone::new(value))
 }
 
-/// An endpoint.
+/// Validates an endpoint.
 ///
 /// # Errors
 /// [`ConvertError::Name`].
@@ -100,7 +101,7 @@ pub fn endpoint(field: &'static str, value: &str) -> Result<Endpoint, ConvertErr
     name(field, Endpoint::new(value))
 }
 
-/// A weight.
+/// Validates a weight.
 ///
 /// # Errors
 /// [`ConvertError::Value`] above [`annulus_ring::node::MAX_WEIGHT`].
@@ -113,7 +114,7 @@ pub fn weight(field: &'static str, value: u32) -> Result<Weight, ConvertError> {
     })
 }
 
-/// A message that must be there.
+/// Unwraps a required field.
 ///
 /// # Errors
 /// [`ConvertError::Missing`].
@@ -121,7 +122,7 @@ pub fn required<T>(field: &'static str, value: Option<T>) -> Result<T, ConvertEr
     value.ok_or(ConvertError::Missing { field })
 }
 
-/// The deadline that came with a call, as gRPC writes it in `grpc-timeout`: up to eight digits and a unit.
+/// Parses a `grpc-timeout` header: up to eight digits and a unit.
 #[must_use]
 pub fn grpc_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -146,7 +147,7 @@ fn array<const N: usize>(field: &'static str, bytes: &[u8]) -> Result<[u8; N], C
     bytes.try_into().map_err(|_| wrong)
 }
 
-/// A number of 128 bits (cluster id, birth, boot, request id) from its 16 bytes, big-endian.
+/// Decodes a 128-bit ID (cluster, data directory, boot or request) from 16 big-endian bytes.
 ///
 /// # Errors
 /// [`ConvertError::Length`].
@@ -154,13 +155,13 @@ pub fn id128(field: &'static str, bytes: &[u8]) -> Result<u128, ConvertError> {
     array(field, bytes).map(u128::from_be_bytes)
 }
 
-/// The 16 bytes of a number of 128 bits, big-endian.
+/// Encodes a 128-bit ID as 16 big-endian bytes.
 #[must_use]
 pub fn id128_bytes(id: u128) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-/// A cluster id from its 16 bytes.
+/// Decodes a cluster ID from 16 bytes.
 ///
 /// # Errors
 /// [`ConvertError::Length`].
@@ -168,7 +169,7 @@ pub fn cluster_id(field: &'static str, bytes: &[u8]) -> Result<ClusterId, Conver
     id128(field, bytes).map(ClusterId)
 }
 
-/// A checksum from its 32 bytes.
+/// Decodes a checksum from 32 bytes.
 ///
 /// # Errors
 /// [`ConvertError::Length`].
@@ -176,7 +177,7 @@ pub fn checksum(field: &'static str, bytes: &[u8]) -> Result<Checksum, ConvertEr
     digest(field, bytes).map(Checksum)
 }
 
-/// A digest from its 32 bytes.
+/// Decodes a digest from 32 bytes.
 ///
 /// # Errors
 /// [`ConvertError::Length`].
@@ -184,16 +185,16 @@ pub fn digest(field: &'static str, bytes: &[u8]) -> Result<[u8; 32], ConvertErro
     array(field, bytes)
 }
 
-/// The bytes of a checksum.
+/// Encodes a checksum as bytes.
 #[must_use]
 pub fn checksum_bytes(checksum: Checksum) -> Bytes {
     Bytes::copy_from_slice(&checksum.0)
 }
 
-/// Slots that must be sorted, each once. Whether they are of a table is the table's business.
+/// Validates that slots are strictly increasing. Does not check that they exist in a slot table.
 ///
 /// # Errors
-/// [`ConvertError::Order`] at the first that does not rise.
+/// [`ConvertError::Order`] at the first slot that is out of order or duplicated.
 pub fn sorted_slots(field: &'static str, slots: &[u32]) -> Result<Vec<Slot>, ConvertError> {
     if let Some(pair) = slots.windows(2).find(|pair| pair[0] >= pair[1]) {
         return Err(ConvertError::Order {
@@ -204,7 +205,7 @@ pub fn sorted_slots(field: &'static str, slots: &[u32]) -> Result<Vec<Slot>, Con
     Ok(slots.iter().copied().map(Slot).collect())
 }
 
-/// Copies of one session.
+/// Decodes a session ID and its sorted slots.
 ///
 /// # Errors
 /// [`ConvertError::Order`].
@@ -212,7 +213,7 @@ pub fn slot_set(set: &v1::SlotSet) -> Result<(SessionId, Vec<Slot>), ConvertErro
     Ok((SessionId(set.session), sorted_slots("slots", &set.slots)?))
 }
 
-/// Copies of one session, as a message.
+/// Encodes a session ID and its slots.
 #[must_use]
 pub fn slot_set_message(session: SessionId, slots: &[Slot]) -> v1::SlotSet {
     v1::SlotSet {
@@ -255,14 +256,14 @@ impl TryFrom<v1::SlotPosition> for (Slot, Position) {
     }
 }
 
-/// A reader's place in a ring's history.
+/// Identifies one snapshot in a ring's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochRef {
-    /// Rises when a backup is restored.
+    /// Rises when the ring is recovered, or deleted and created again.
     pub generation: Generation,
-    /// Which snapshot.
+    /// The snapshot's epoch.
     pub epoch: Epoch,
-    /// Its checksum.
+    /// The snapshot's checksum.
     pub checksum: Checksum,
 }
 
@@ -300,7 +301,7 @@ impl From<MemberState> for v1::MemberState {
     }
 }
 
-/// A member's state; `None` for one that this build does not know.
+/// Converts a member's state. Returns `None` if this build does not know it.
 ///
 /// # Errors
 /// [`ConvertError::Value`] when it is unspecified.
@@ -332,8 +333,8 @@ impl From<Availability> for v1::Availability {
     }
 }
 
-/// A member's availability. One that this build does not know counts as down: such a member is
-/// tried last, which is never wrong.
+/// Converts a member's availability. An unknown value counts as down, which is safe: clients then only
+/// try the member last.
 ///
 /// # Errors
 /// [`ConvertError::Value`] when it is unspecified.
@@ -367,30 +368,30 @@ impl From<&Member> for v1::MemberSection {
     }
 }
 
-/// What an agent says first on its link, checked.
+/// A validated handshake: an agent's first message on its control stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Which ring it wants to serve.
+    /// The ring that the node serves.
     pub ring: RingName,
-    /// Its name.
+    /// The node's ID.
     pub node_id: NodeId,
-    /// Drawn and synced with its directory.
+    /// The data-directory ID, chosen at random when the directory is created.
     pub birth: u128,
-    /// 0 = none given yet.
+    /// The node's incarnation; 0 = not assigned yet.
     pub incarnation: Incarnation,
-    /// Drawn at each start of the process.
+    /// A random ID, new at each start of the process.
     pub boot: u128,
-    /// Where it listens.
+    /// The node's advertised address.
     pub endpoint: Endpoint,
-    /// Its zone.
+    /// The node's zone.
     pub zone: Zone,
-    /// Its share.
+    /// The node's weight.
     pub weight: Weight,
     /// The directory holds no record of this ring.
     pub empty: bool,
-    /// What it has adopted durably; 0 = nothing.
+    /// The epoch that the node has durably adopted; 0 = none.
     pub adopted_epoch: Epoch,
-    /// It understands views that say what changed since the one before.
+    /// The agent accepts views as deltas.
     pub takes_deltas: bool,
 }
 
@@ -433,20 +434,20 @@ impl TryFrom<v1::Hello> for Hello {
     }
 }
 
-/// Under which epoch one data node speaks to another, checked.
+/// The validated identity and epoch of a node that calls a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStamp {
-    /// Which ring.
+    /// The caller's ring.
     pub ring: RingName,
-    /// Rises when a backup is restored.
+    /// The caller's generation.
     pub generation: Generation,
     /// The caller's epoch.
     pub epoch: Epoch,
-    /// The reign that the caller believes the asked owner to be in.
+    /// The ownership term that the caller expects the owner to be in.
     pub reign: Epoch,
-    /// The caller.
+    /// The caller's node ID.
     pub node_id: NodeId,
-    /// In which life.
+    /// The caller's incarnation.
     pub incarnation: Incarnation,
 }
 

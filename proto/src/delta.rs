@@ -1,17 +1,16 @@
-//! What lies between two snapshots of one ring, small enough to send for every epoch.
+//! Deltas: the changes between two snapshots of one ring, small enough to send for every epoch.
 //!
 //! ```text
 //!   base   header | a | b | c | slots 0.. | slots 1024.. | target
-//!   delta  header'      b'       (17, [b x a]) (1030, [c x b])        <- changed pairs alone
+//!   delta  header'      b'       (17, [b x a]) (1030, [c x b])        <- only changed slots
 //!   new    header'| a | b'| c | slots 0..'| slots 1024..'|
 //! ```
 //!
-//! A delta is not trusted: the sections that it leads to are hashed like those of any
-//! snapshot, and unless they are byte for byte the sections that the sender has, it is refused
-//! and the reader asks for the full snapshot. So a delta can never be applied in part, to
-//! another base, or by a reader that would encode a field differently.
+//! A delta is not trusted. The receiver hashes the resulting sections like any snapshot. Unless they
+//! match the sender's byte for byte, it rejects the delta and requests the full snapshot. A delta
+//! therefore cannot be applied partially, to the wrong base, or by a receiver that encodes differently.
 //!
-//! A join of one node to 120 with 2^14 slots takes some 1.8 KB, the full snapshot 50 KB.
+//! When one node joins 120 others on 2^14 slots, the delta is about 1.8 KB and the full snapshot 50 KB.
 
 use annulus_ring::{Checksum, Epoch, Generation, Snapshot};
 
@@ -26,52 +25,52 @@ mod pairs;
 
 pub use encode::between;
 
-/// A snapshot as bytes together with its value.
+/// A snapshot in both encoded and decoded form.
 #[derive(Clone, Copy, Debug)]
 pub struct Held<'a> {
-    /// As received or encoded; verified by whoever holds it.
+    /// The encoded form. The caller must have encoded or verified it.
     pub bytes: &'a v1::SnapshotBytes,
-    /// What was decoded from them.
+    /// The decoded form of `bytes`.
     pub snapshot: &'a Snapshot,
 }
 
-/// Why a delta was refused. The reader keeps what it has and asks for the full snapshot.
+/// Why a delta was rejected. The receiver keeps its current snapshot and requests a full one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeltaError {
-    /// It starts from a snapshot that is not the one held.
+    /// The delta's base is not the receiver's current snapshot.
     #[error(
         "delta is based on epoch {found_generation}/{found} ({found_checksum}), but the current \
          snapshot is {held_generation}/{held} ({held_checksum})"
     )]
     Base {
-        /// Generation that it names.
+        /// The generation of the delta's base.
         found_generation: Generation,
-        /// Epoch that it names.
+        /// The epoch of the delta's base.
         found: Epoch,
-        /// Checksum that it names; zeroes when it had not 32 bytes.
+        /// The checksum of the delta's base, or zeroes if it is not 32 bytes long.
         found_checksum: Checksum,
-        /// Generation held.
+        /// The receiver's current generation.
         held_generation: Generation,
-        /// Epoch held.
+        /// The receiver's current epoch.
         held: Epoch,
-        /// Checksum held; zeroes when the bytes held have none.
+        /// The current snapshot's checksum, or zeroes if it has none.
         held_checksum: Checksum,
     },
-    /// It cannot be put together with its base.
+    /// The delta is malformed or inconsistent with its base.
     #[error("delta: {what}")]
     Shape {
-        /// What does not fit.
+        /// A description of the inconsistency.
         what: &'static str,
     },
-    /// It leads to bytes that the sender does not have, or to a snapshot that is refused.
+    /// The resulting snapshot fails verification.
     #[error("delta: {0}")]
     Leads(#[from] DecodeError),
 }
 
 impl DeltaError {
-    /// One word per variant, for counters, logs and the vectors; that of [`DecodeError::kind`]
-    /// for where it leads.
+    /// A short name of the error, for metrics, logs and test vectors. For [`Self::Leads`], it is
+    /// [`DecodeError::kind`].
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -82,14 +81,13 @@ impl DeltaError {
     }
 }
 
-/// The snapshot that a delta leads to, verified and decoded like any other.
+/// Applies a delta to `held`, then verifies and decodes the result like any snapshot.
 ///
-/// Cost: O(members + slots x rf); sections that the delta does not touch are shared, those it
-/// does are packed again, and all are hashed.
+/// Costs O(members + slots x rf). Unchanged sections are shared, changed ones are encoded again, and all
+/// are hashed. `expect` is as for [`crate::snapshot::verify_and_decode`].
 ///
 /// # Errors
-/// [`DeltaError`]; nothing of the delta is used then. `expect` is what
-/// [`crate::snapshot::verify_and_decode`] is asked with.
+/// [`DeltaError`], in which case no part of the delta is used.
 pub fn apply(
     held: Held<'_>,
     delta: &v1::Delta,

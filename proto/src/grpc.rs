@@ -67,7 +67,8 @@ pub fn slots_metadata(message: &str, list: String) -> String {
     }
 }
 
-/// The forms cannot be confused: field 1 is a string here and an integer in `google.rpc.Status`.
+/// Decodes a bare [`v1::Refused`]. The two forms of details cannot be confused: field 1 is a string here
+/// and an integer in `google.rpc.Status`.
 fn legacy_cause(status: &Status) -> Option<v1::Refused> {
     let cause = v1::Refused::decode(status.details()).ok()?;
     (!cause.name.is_empty()).then_some(cause)

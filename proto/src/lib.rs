@@ -1,11 +1,10 @@
-//! The wire: protobuf messages, the bytes of a snapshot and their checksum.
+//! The wire format: protobuf messages, and the encoding and checksum of snapshots.
 //!
-//! The one place where bytes become values. It decides nothing, keeps nothing but the shelf's
-//! bytes, and does no I/O. What comes in is checked here, once: a value of a domain type is a
-//! value that made sense.
+//! This crate validates incoming messages once, as it converts them to domain types, so other crates can
+//! rely on those values. It does no I/O, and its only state is the snapshot store.
 //!
 //! ```text
-//!   ring::Snapshot --snapshot::encode--> sections + checksum --shelf--> every watcher
+//!   ring::Snapshot --snapshot::encode--> sections + checksum --snapshot store--> watchers
 //!   watcher: length, checksum, format, cluster, ring, newer  THEN decode  THEN check
 //! ```
 //!
@@ -13,8 +12,8 @@
 //! and one chunk of slots with four handles of two bits in one byte. Two epochs that differ in
 //! one member's endpoint share all sections but the header and that member's.
 //!
-//! Read on in [`snapshot`] (encode, verify, decode), [`delta`] (what lies between two),
-//! [`shelf`] (the kept epochs) and [`convert`] (everything smaller).
+//! See [`snapshot`] (encode, verify, decode), [`delta`] (changes between two snapshots), [`shelf`] (the
+//! snapshot store) and [`convert`] (smaller messages).
 
 pub mod convert;
 pub mod delta;
@@ -32,9 +31,9 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/annulus.v1.rs"));
 }
 
-/// Largest message that either end sends or decodes, in bytes; both ends set it, as tonic's own
-/// limit is 4 MiB on the receiver alone.
+/// The largest message that either end sends or decodes, in bytes. Both ends set it, because tonic's
+/// default is 4 MiB and applies only to the receiver.
 ///
-/// The largest legal snapshot (2^20 slots, rf 7, every slot changing, 10,000 members) has
-/// about 38 MB, and the view that a data node gets of it adds two numbers per slot.
+/// The largest valid snapshot (2^20 slots, rf 7, every slot changing, 10,000 members) is about 38 MB, and
+/// a node's view adds two numbers per slot.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;

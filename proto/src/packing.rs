@@ -1,18 +1,18 @@
-//! Lists of handles as bits: fixed width, most significant bit first, missing = all ones.
+//! Bit-packs replica sets: fixed-width handles, most significant bit first. All ones means "missing".
 
 use annulus_ring::{Handle, List};
 use bytes::Bytes;
 
-/// Why packed handles were refused.
+/// Why packed handles were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// Not 1 to 16.
+    /// The handle width is not 1 to 16 bits.
     Width,
-    /// Not the bytes that so many handles take.
+    /// The byte length does not match the number of handles.
     Length,
-    /// Bits behind the last handle are not zero.
+    /// The bits after the last handle are not zero.
     Padding,
-    /// A missing handle before a present one.
+    /// A replica set has a missing handle before a present one.
     Hole,
 }
 
@@ -27,15 +27,15 @@ impl Damage {
     }
 }
 
-/// The smallest width that holds every handle of `lists` and leaves all ones free.
+/// The smallest width that holds every handle in `lists` and leaves the all-ones value free.
 fn width<'a>(lists: impl Iterator<Item = &'a [Handle]>) -> u32 {
     let highest = lists.flatten().map(|handle| handle.0).max();
     // `Handle::NONE` is never in a list, so `highest` + 1 fits and the width is at most 16.
     highest.map_or(1, |highest| u16::BITS - (highest + 1).leading_zeros())
 }
 
-/// Packs lists, each padded to `rf` handles. The width follows from these lists alone, so that
-/// equal lists have equal bytes whoever else is a member.
+/// Packs replica sets, each padded to `rf` handles. The width depends only on these sets, so their bytes
+/// do not change when other members join or leave.
 pub(crate) fn pack<'a>(
     lists: impl Iterator<Item = &'a [Handle]> + Clone,
     rf: usize,
@@ -59,13 +59,13 @@ pub(crate) fn pack<'a>(
             }
         }
     }
-    // The rest from the left, zero-padded to whole bytes.
+    // Write the remaining bits left-aligned, zero-padded to whole bytes.
     let rest = ((pending << (u32::BITS - count)) as u32).to_be_bytes();
     bytes.extend(&rest[..count.div_ceil(8) as usize]);
     (width, bytes.into())
 }
 
-/// Unpacks `lists` lists of at most `rf` handles and gives each to `take`, in order.
+/// Unpacks `lists` replica sets of at most `rf` handles, and passes each to `take` in order.
 pub(crate) fn unpack(
     bytes: &[u8],
     width: u32,
@@ -76,7 +76,7 @@ pub(crate) fn unpack(
     if !(1..=16).contains(&width) {
         return Err(Damage::Width);
     }
-    // Both factors are bounded by the caller: at most 1,024 lists of at most 7 handles.
+    // No overflow: callers pass at most 2^20 replica sets of at most 7 handles.
     if bytes.len() != (lists * rf * width as usize).div_ceil(8) {
         return Err(Damage::Length);
     }

@@ -1,7 +1,7 @@
-//! The shelf: every ring's kept epochs, their sections stored once and counted.
+//! The snapshot store: the recent epochs of every ring, with shared sections stored once.
 //!
-//! Replicated beside the state and part of the log snapshot, so it is ordered, deterministic
-//! and trimmed by rules that every server applies alike, whoever is down.
+//! The store is replicated with the state and is part of the Raft snapshot. Its order and trimming are
+//! therefore deterministic, and do not depend on which servers or nodes are up.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,16 +16,16 @@ mod stored;
 
 pub use history::KeptList;
 
-/// Most kept epochs of one ring.
+/// The maximum number of stored epochs per ring.
 pub const MAX_EPOCHS: usize = 1_000;
-/// Most bytes of sections over all rings, each section counted once.
+/// The maximum bytes of sections over all rings. A shared section counts once.
 pub const MAX_BYTES: usize = 256 << 20;
 
-/// Kept epochs of all rings.
+/// The snapshot store: the recent epochs of all rings.
 ///
-/// Trimmed from the oldest on to [`MAX_EPOCHS`] a ring, and to [`MAX_BYTES`] in all by taking
-/// from the ring that uses most. Never trimmed: a ring's newest epoch, and the base of its
-/// running transition (the last epoch before it).
+/// The oldest epochs are dropped to stay within [`MAX_EPOCHS`] per ring and [`MAX_BYTES`] in total,
+/// starting with the largest ring. A ring always keeps its newest epoch, and the base of its running
+/// transition (the last epoch before it).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "stored::StoredShelf", into = "stored::StoredShelf")]
 pub struct Shelf {
@@ -34,17 +34,17 @@ pub struct Shelf {
 
 type SectionHash = [u8; 32];
 
-/// One ring's kept epochs.
+/// One ring's stored epochs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct History {
     /// Oldest first; ordered by (generation, epoch).
     epochs: VecDeque<Kept>,
     sections: BTreeMap<SectionHash, Counted>,
-    /// Over `sections`.
+    /// The total size of `sections`.
     bytes: usize,
 }
 
-/// One kept epoch: a list of hashes.
+/// One stored epoch, which refers to its sections by hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Kept {
     generation: Generation,
@@ -55,7 +55,7 @@ struct Kept {
     sections: Vec<SectionHash>,
 }
 
-/// A section, and how many times kept epochs name it.
+/// A section with its reference count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Counted {
     bytes: Bytes,
@@ -63,8 +63,8 @@ struct Counted {
 }
 
 impl Shelf {
-    /// Puts a ring's newest epoch on the shelf and trims. Repeating the last push, or pushing
-    /// what is not newer, changes nothing. O(sections x log(kept sections)).
+    /// Stores a ring's newest epoch and trims the store. Ignores an epoch that is not newer than the last
+    /// one. O(sections x log(stored sections)).
     pub fn push(
         &mut self,
         ring: &RingName,
@@ -107,8 +107,8 @@ impl Shelf {
         self.trim_to(max_bytes);
     }
 
-    /// Takes from the ring that uses most bytes (of equals the first by name) that has
-    /// something to give.
+    /// Drops epochs until the store fits in `max_bytes`, each from the largest ring that can be trimmed.
+    /// Ties go to the first ring by name.
     fn trim_to(&mut self, max_bytes: usize) {
         let mut total = self.bytes();
         while total > max_bytes {
@@ -137,7 +137,7 @@ impl Shelf {
         history.message(history.epochs.back()?)
     }
 
-    /// The newest generation's snapshot of this epoch, if it is kept. Shares the bytes.
+    /// The stored snapshot of this epoch, from the newest generation that has it. Shares the bytes.
     #[must_use]
     pub fn get(&self, ring: &RingName, epoch: Epoch) -> Option<v1::SnapshotBytes> {
         let history = self.rings.get(ring)?;
@@ -150,7 +150,8 @@ impl Shelf {
         )
     }
 
-    /// The very snapshot that a reader names, if it is kept. Shares the bytes; O(log epochs).
+    /// The stored snapshot with exactly this generation, epoch and checksum. Shares the bytes; O(log
+    /// epochs).
     #[must_use]
     pub fn kept(
         &self,
@@ -168,7 +169,7 @@ impl Shelf {
         (kept.checksum == checksum).then(|| history.message(kept))?
     }
 
-    /// A ring's kept epochs with their checksums, oldest first.
+    /// A ring's stored epochs with their checksums, oldest first.
     #[must_use]
     pub fn epochs(&self, ring: &RingName) -> Vec<(Generation, Epoch, Checksum)> {
         let kept = self
@@ -180,7 +181,7 @@ impl Shelf {
             .collect()
     }
 
-    /// Rings that have kept epochs, by name.
+    /// The rings that have stored epochs, sorted by name.
     pub fn rings(&self) -> impl Iterator<Item = &RingName> {
         self.rings.keys()
     }
@@ -209,8 +210,7 @@ impl History {
         self.epochs.push_back(kept);
     }
 
-    /// Place of the oldest epoch that is neither the newest nor the base of the running
-    /// transition.
+    /// The index of the oldest epoch that is neither the newest nor the base of the running transition.
     fn oldest_trimmable(&self) -> Option<usize> {
         let newest = self.epochs.len().checked_sub(1)?;
         let running = self.epochs[newest].transition;
@@ -223,7 +223,8 @@ impl History {
         (0..newest).find(|at| Some(*at) != base)
     }
 
-    /// Drops that epoch and the sections only it used; says whether there was one.
+    /// Drops the oldest trimmable epoch and the sections that only it used. Returns false if there is
+    /// none.
     fn trim_oldest(&mut self) -> bool {
         let Some(kept) = self
             .oldest_trimmable()

@@ -1,6 +1,6 @@
-//! A snapshot as bytes: encode, verify, decode. The only place that hashes one.
+//! Encodes, verifies and decodes snapshots. No other module computes their checksum.
 //!
-//! Bytes are hashed as sent and checked as received; nobody encodes again to verify. Why:
+//! The checksum covers the bytes as sent, so a receiver never re-encodes a snapshot to verify it. See
 //! `docs/decisions/0002-snapshot-bytes.md`.
 
 use annulus_ring::{
@@ -26,13 +26,13 @@ pub const SLOTS_PER_SECTION: usize = 1_024;
 /// Follows the hash name in a ring with hash tags. Clients that predate them refuse the unknown name.
 const HASH_TAGS: &str = "+tags";
 
-/// Sets this hash apart from every other use of SHA-256.
+/// A domain-separation prefix, which distinguishes this checksum from other uses of SHA-256.
 const DOMAIN: &[u8] = b"annulus snapshot\0";
 
-/// A snapshot's sections and what they hash to.
+/// An encoded snapshot: its sections and their hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
-    /// SHA-256 over the sections; names this snapshot for ever.
+    /// SHA-256 over the sections. It identifies the snapshot permanently.
     pub checksum: Checksum,
     /// Header, members, slots, target, in this order.
     pub sections: Vec<Bytes>,
@@ -40,12 +40,12 @@ pub struct Encoded {
     pub hashes: Vec<[u8; 32]>,
     /// The `format` of the sections.
     pub format: u32,
-    /// The transition that runs at this epoch: the shelf keeps the epoch it began from.
+    /// The transition running at this epoch. The snapshot store keeps the epoch from which it started.
     pub transition: Option<TransitionId>,
 }
 
 impl Encoded {
-    /// Hashes sections.
+    /// Hashes the sections and computes the checksum.
     fn new(format: u32, sections: Vec<Bytes>, transition: Option<TransitionId>) -> Self {
         let hashes: Vec<_> = sections
             .iter()
@@ -62,7 +62,7 @@ impl Encoded {
         }
     }
 
-    /// The message that carries it; shares the bytes.
+    /// The snapshot as a wire message. Shares the bytes.
     #[must_use]
     pub fn message(&self) -> v1::SnapshotBytes {
         v1::SnapshotBytes {
@@ -110,181 +110,181 @@ pub(crate) fn checksum<'a>(
 /// What a receiver expects of the next snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Expect<'a> {
-    /// The cluster, once known; a first snapshot tells it.
+    /// The expected cluster. `None` until the receiver learns it from its first snapshot.
     pub cluster_id: Option<ClusterId>,
-    /// The ring that was asked for.
+    /// The requested ring.
     pub ring: &'a RingName,
-    /// What the receiver has: nothing at or below it is taken.
+    /// The receiver's current snapshot. Only newer ones are accepted.
     pub held: Option<(Generation, Epoch, Checksum)>,
 }
 
-/// Why a snapshot was refused. The receiver keeps what it has, counts this by
-/// [`DecodeError::kind`], says why, and asks again with backoff.
+/// Why a snapshot was rejected. The receiver keeps its current snapshot, counts the error by
+/// [`DecodeError::kind`], logs it and retries with backoff.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// More bytes than any snapshot has, or none.
+    /// The snapshot is empty or exceeds the size limit.
     #[error("snapshot has {found} bytes in {sections} sections, expected 1 to {limit} bytes")]
     Length {
         /// Bytes found over all sections.
         found: usize,
         /// Sections found.
         sections: usize,
-        /// Most bytes allowed.
+        /// The size limit in bytes.
         limit: usize,
     },
-    /// The bytes are not those that were sent.
+    /// The bytes do not match their checksum.
     #[error("snapshot checksum mismatch: sections hash to {found}, expected {expected}")]
     Checksum {
-        /// What the bytes hash to.
+        /// The checksum of the received bytes.
         found: Checksum,
-        /// What came with them; zeroes when it had not 32 bytes.
+        /// The checksum that the message carries, or zeroes if it is not 32 bytes long.
         expected: Checksum,
     },
-    /// A format from the future: upgrade this program.
+    /// The format is newer than this build supports.
     #[error(
         "snapshot format {found} needs a newer version of Annulus, this one reads format {expected}; upgrade this program"
     )]
     Format {
-        /// As found.
+        /// The snapshot's format.
         found: u32,
-        /// What this build reads.
+        /// The format that this build reads.
         expected: u32,
     },
-    /// Another control plane answered.
+    /// The snapshot belongs to another cluster.
     #[error("snapshot belongs to cluster {found}, expected {expected}; check the endpoints")]
     Cluster {
-        /// As found.
+        /// The snapshot's cluster.
         found: ClusterId,
-        /// As known.
+        /// The receiver's cluster.
         expected: ClusterId,
     },
-    /// Another ring was sent.
+    /// The snapshot belongs to another ring.
     #[error("snapshot belongs to ring {found}, expected {expected}")]
     Ring {
-        /// As found.
+        /// The snapshot's ring.
         found: String,
-        /// As asked for.
+        /// The requested ring.
         expected: RingName,
     },
-    /// The receiver has this or a newer one.
+    /// The receiver already has this snapshot or a newer one.
     #[error("snapshot epoch {found_generation}/{found} is not newer than {held_generation}/{held}")]
     NotNewer {
-        /// Generation found.
+        /// The received generation.
         found_generation: Generation,
-        /// Epoch found.
+        /// The received epoch.
         found: Epoch,
-        /// Generation held.
+        /// The receiver's current generation.
         held_generation: Generation,
-        /// Epoch held.
+        /// The receiver's current epoch.
         held: Epoch,
     },
-    /// The alarm: one epoch with two checksums (EPOCH-UNIQUE is broken).
+    /// One epoch has two checksums, which violates the invariant EPOCH-UNIQUE.
     #[error(
         "FORK: snapshot epoch {generation}/{epoch} has checksum {found}, but the local copy of that \
      epoch has {held}"
     )]
     Fork {
-        /// Their generation.
+        /// The generation of both snapshots.
         generation: Generation,
-        /// Their epoch.
+        /// The epoch of both snapshots.
         epoch: Epoch,
-        /// The new one's checksum.
+        /// The received snapshot's checksum.
         found: Checksum,
-        /// The held one's.
+        /// The current snapshot's checksum.
         held: Checksum,
     },
-    /// The next epoch does not follow from the one held (EPOCH-CHAIN is broken).
+    /// The next epoch names a predecessor other than the current snapshot, which violates EPOCH-CHAIN.
     #[error(
         "snapshot epoch {generation}/{epoch} names predecessor {found}, but the current \
          snapshot has checksum {held}"
     )]
     Predecessor {
-        /// Its generation.
+        /// The received generation.
         generation: Generation,
-        /// Its epoch.
+        /// The received epoch.
         epoch: Epoch,
-        /// What it names.
+        /// The received snapshot's `previous_checksum`.
         found: Checksum,
-        /// What is held.
+        /// The current snapshot's checksum.
         held: Checksum,
     },
-    /// Keys cannot be hashed here: upgrade this program.
+    /// This build does not know the ring's hash algorithm.
     #[error("snapshot epoch {epoch}: {source}; upgrade this program")]
     UnknownHash {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
-        /// Which.
+        /// The error, which names the algorithm.
         source: annulus_ring::hash::UnknownHash,
     },
-    /// The circle cannot be cut here: upgrade this program.
+    /// This build does not know the snapshot's layout kind.
     #[error("snapshot epoch {epoch}: unknown layout {found}; upgrade this program")]
     UnknownLayout {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
-        /// Number of the layout's kind.
+        /// The wire value of the layout kind.
         found: i32,
     },
-    /// Returned only by [`placement`]: the snapshot still routes.
+    /// This build does not know the layout strategy. Only [`placement`] returns this; routing still
+    /// works.
     #[error("snapshot epoch {epoch}: unknown layout strategy {found:?}; upgrade this program")]
     UnknownStrategy {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
         /// The strategy's name.
         found: String,
     },
-    /// A member in a state that is not known here counts as not serving, yet it is listed
-    /// for reads: upgrade this program.
+    /// A read set includes a member whose state this build does not know, and so counts as not serving.
     #[error(
         "snapshot epoch {epoch}: slot {slot} is read from {node}, which has unknown state \
          {found}; upgrade this program"
     )]
     UnknownState {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
         /// A slot whose read set names the member.
         slot: Slot,
         /// The member.
         node: annulus_ring::NodeId,
-        /// Number of the state.
+        /// The wire value of the state.
         found: i32,
     },
-    /// Not a message of its kind.
+    /// A section is not a valid protobuf message of the expected type.
     #[error("snapshot section {section}: {source}")]
     Section {
-        /// Place of the section, from 0.
+        /// The section's index, from 0.
         section: usize,
-        /// What prost found.
+        /// The protobuf decoding error.
         source: prost::DecodeError,
     },
-    /// A field that is no value.
+    /// A field has an invalid value.
     #[error("snapshot section {section}: {source}")]
     Field {
-        /// Place of the section, from 0.
+        /// The section's index, from 0.
         section: usize,
-        /// Which field, and why.
+        /// The field and what is wrong with it.
         source: ConvertError,
     },
-    /// Sections that do not fit together.
+    /// The sections are inconsistent with each other.
     #[error("snapshot section {section}: {what}")]
     Shape {
-        /// Place of the section, from 0.
+        /// The section's index, from 0.
         section: usize,
-        /// What does not fit.
+        /// A description of the inconsistency.
         what: &'static str,
     },
-    /// It decodes, and makes no sense.
+    /// The decoded snapshot fails [`annulus_ring::Snapshot::check`].
     #[error("snapshot epoch {epoch}: {source}")]
     Sense {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
-        /// Why not.
+        /// The check that failed.
         source: SnapshotError,
     },
 }
 
 impl DecodeError {
-    /// One word per variant, for counters and logs.
+    /// A short name of the error, for metrics and logs.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -306,12 +306,11 @@ impl DecodeError {
     }
 }
 
-/// Checks received bytes in the order that a receiver must, then decodes them, then asks whether
-/// the value makes sense. Costs one SHA-256 over the bytes and O(slots x rf).
+/// Verifies and decodes a received snapshot. Costs one SHA-256 over the bytes and O(slots x rf).
 ///
-/// The order: length, checksum of the bytes, format, cluster, ring, newer than held,
-/// predecessor; then the rest is decoded; then [`annulus_ring::Snapshot::check`]. Before the
-/// checksum holds, no byte of a section is interpreted.
+/// Checks, in order: length, checksum, format, cluster, ring, that the epoch is newer, and its
+/// predecessor. Then decodes the rest and runs [`annulus_ring::Snapshot::check`]. No section is parsed
+/// until the checksum matches.
 ///
 /// # Errors
 /// The first check that fails, as [`DecodeError`].
@@ -322,7 +321,7 @@ pub fn verify_and_decode(
     verify_and_decode_with(message, expect, None)
 }
 
-/// As [`verify_and_decode`], where the lists are known from which the sections were packed.
+/// Like [`verify_and_decode`], but skips unpacking the replica sets if `known` provides them.
 pub(crate) fn verify_and_decode_with(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
@@ -337,7 +336,7 @@ pub(crate) fn verify_and_decode_with(
     Ok(snapshot)
 }
 
-/// The checks that need the header alone.
+/// Runs the checks that need no decoded section other than the header.
 fn verify(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
@@ -394,7 +393,8 @@ fn verify(
     Ok((header, epoch))
 }
 
-/// Newer than what is held, and, when it is the very next, its successor.
+/// Checks that the snapshot is newer than the current one, and names it as predecessor if the epochs are
+/// consecutive.
 fn newer(
     header: &v1::SnapshotHeader,
     checksum: Checksum,

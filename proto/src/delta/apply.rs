@@ -1,4 +1,4 @@
-//! The reader's side: the sections that a delta leads to, not yet verified.
+//! The receiver's side: rebuilds a snapshot's sections from a delta, without verifying them.
 
 use annulus_ring::{
     Checksum, Epoch, Generation, SlotChange, SlotTable, placement,
@@ -21,9 +21,8 @@ fn shape<T>(what: &'static str) -> Result<T, DeltaError> {
     Err(DeltaError::Shape { what })
 }
 
-/// Puts the full snapshot together, with the lists that its sections were packed from. The
-/// caller verifies the bytes: nothing here is believed. Unchanged sections were the base's, so
-/// they were packed from its lists.
+/// Rebuilds the full snapshot, and also returns the replica sets that its sections encode. Unchanged
+/// sections come from the base, so they match the base's replica sets. The caller must verify the result.
 pub(super) fn sections(
     held: Held<'_>,
     delta: &v1::Delta,
@@ -85,7 +84,7 @@ pub(super) fn sections(
     Ok((bytes, known))
 }
 
-/// Whether the delta starts from what is held.
+/// Checks that the delta's base is the current snapshot.
 fn starts_from(held: Held<'_>, delta: &v1::Delta) -> Result<(), DeltaError> {
     let checksum = |bytes: &[u8]| bytes.try_into().map(Checksum).unwrap_or_default();
     let base = delta.base.clone().unwrap_or_default();
@@ -108,8 +107,7 @@ fn starts_from(held: Held<'_>, delta: &v1::Delta) -> Result<(), DeltaError> {
     })
 }
 
-/// The base's members without those that are gone, with those that are new or differ, merged
-/// by node id.
+/// Merges the delta's new, changed and removed members into the base's member sections, by node ID.
 fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> {
     let old = &held.snapshot.members;
     let Some(before) = held.bytes.sections.get(1..=old.len()) else {
@@ -153,7 +151,7 @@ fn members(held: Held<'_>, delta: &v1::Delta) -> Result<Vec<Bytes>, DeltaError> 
     Ok(merged)
 }
 
-/// The base's slot sections, those with changed lists packed again.
+/// The base's slot sections, with those that contain changed replica sets encoded again.
 fn slot_sections(held: Held<'_>, delta: &v1::Delta) -> Result<(Vec<Bytes>, SlotTable), DeltaError> {
     let slots = &held.snapshot.layout.slots;
     let (rf, count) = (usize::from(slots.rf()), slots.slot_count());

@@ -1,4 +1,4 @@
-//! The sender's side: what to send to a reader that has the base.
+//! The sender's side: computes the delta for a watcher that has the base snapshot.
 
 use annulus_ring::{SlotChange, Snapshot, placement};
 use bytes::Bytes;
@@ -7,11 +7,12 @@ use prost::Message as _;
 use super::{Held, pairs};
 use crate::v1;
 
-/// The delta that leads from `base` to `new`, or none where the full snapshot serves better:
-/// another cluster, ring, generation, format, k or rf, or a delta of more than half its size.
+/// The delta from `base` to `new`. Returns `None` if the full snapshot must be sent instead: the cluster,
+/// ring, generation, format, hash, seed, slot count or rf differs, or the delta exceeds half the
+/// snapshot's size.
 ///
-/// Both must be as encoded here (or verified and decoded): sections are told apart by their
-/// place. O(members + slots x rf).
+/// Both snapshots must have been encoded or verified by this crate, because sections are identified by
+/// index. O(members + slots x rf).
 #[must_use]
 pub fn between(base: Held<'_>, new: Held<'_>) -> Option<v1::Delta> {
     let (from, to) = (base.snapshot, new.snapshot);
@@ -31,7 +32,7 @@ pub fn between(base: Held<'_>, new: Held<'_>) -> Option<v1::Delta> {
         .as_ref()
         .map(|transition| &transition.target)
         .filter(|target| {
-            // Lists of another width are packed anew, even if they are the same.
+            // If rf differs, resend even an equal target, because its packing changes.
             let before = from.transition.as_ref();
             before.is_none_or(|before| {
                 before.target != **target || from.quorums().new.rf != to.quorums().new.rf
@@ -56,12 +57,12 @@ pub fn between(base: Held<'_>, new: Held<'_>) -> Option<v1::Delta> {
     (delta.encoded_len() <= full / 2).then_some(delta)
 }
 
-/// Changed slots against the base's table, or against the table that its target makes of it,
-/// whichever is less.
+/// The changed slots, relative to either the base's table or that table with its transition's target
+/// applied, whichever gives fewer. The flag is true for the latter.
 fn changed(from: &Snapshot, to: &Snapshot) -> (bool, Vec<SlotChange>) {
     let changed = placement::diff(&from.layout.slots, &to.layout.slots);
     match &from.transition {
-        // Lists of another width do not fit the base's table.
+        // A target with a different rf cannot be applied to the base's table.
         Some(transition)
             if !changed.is_empty() && from.quorums().new.rf == to.layout.slots.rf() =>
         {
@@ -78,7 +79,7 @@ fn changed(from: &Snapshot, to: &Snapshot) -> (bool, Vec<SlotChange>) {
     }
 }
 
-/// Sections of members that are new or differ; none if sections are missing.
+/// The sections of new or changed members. `None` if either snapshot lacks its member sections.
 fn members(base: Held<'_>, new: Held<'_>) -> Option<Vec<Bytes>> {
     let before = base.bytes.sections.get(1..=base.snapshot.members.len())?;
     let after = new.bytes.sections.get(1..=new.snapshot.members.len())?;

@@ -1,4 +1,4 @@
-//! (slot, list) pairs as bytes: gaps between slots, then packed lists.
+//! Encodes (slot, replica set) pairs as the gaps between slots and the packed replica sets.
 
 use annulus_ring::{List, Slot, SlotChange};
 
@@ -22,7 +22,7 @@ pub(super) fn pack(changes: &[SlotChange], rf: usize) -> v1::SlotPairs {
     }
 }
 
-/// The changes in `pairs`, of a table of `slots` slots.
+/// Unpacks the changes in `pairs`, for a table with `slots` slots.
 pub(super) fn unpack(
     pairs: &v1::SlotPairs,
     rf: usize,

@@ -1,5 +1,4 @@
-//! One range's list by epoch, and a transition's first and last epoch, out of the kept sections:
-//! only those that speak of them are read.
+//! Reads the history of a slot or transition from the stored epochs, decoding only the sections needed.
 
 use std::collections::BTreeMap;
 
@@ -9,28 +8,27 @@ use prost::Message;
 use super::{History, Kept, SectionHash, Shelf};
 use crate::{packing, snapshot::SLOTS_PER_SECTION, v1};
 
-/// A range's list from an epoch on.
+/// A slot's replica set, starting at a given epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeptList {
-    /// Rises when a backup is restored.
+    /// The generation of `epoch`.
     pub generation: Generation,
-    /// The first kept epoch with this list.
+    /// The first stored epoch with this replica set.
     pub epoch: Epoch,
-    /// Wall clock of the entry that made it, in ms since 1970; for people.
+    /// When that epoch was created, as Unix time in ms. For display only.
     pub created_at_ms: u64,
-    /// The owner first.
+    /// The replicas, owner first.
     pub nodes: Vec<NodeId>,
     /// The transition that ran at this epoch.
     pub transition: Option<TransitionId>,
-    /// The transition that ran at the kept epoch before it.
+    /// The transition that ran at the previous stored epoch.
     pub transition_before: Option<TransitionId>,
 }
 
 impl Shelf {
-    /// Every other list that a range had, oldest first; the first is that of the oldest kept epoch.
-    /// Lists of steps are not among them: it is the layout's that counts, which changes at a
-    /// transition's end. Empty for an unknown ring. O(kept epochs), and a chunk of slots for each
-    /// epoch that changed it.
+    /// A slot's successive replica sets, starting at the oldest stored epoch. They come from the slot
+    /// table, so a transition's target appears only when it ends. Empty for an unknown ring. Costs
+    /// O(stored epochs), plus unpacking one slot section for each epoch that changed it.
     #[must_use]
     pub fn lists(&self, ring: &RingName, slot: Slot) -> Vec<KeptList> {
         let Some(history) = self.rings.get(ring) else {
@@ -45,7 +43,7 @@ impl Shelf {
         let mut last: Option<(Vec<Handle>, Generation)> = None;
         let mut transition_before = None;
         for kept in &history.epochs {
-            // What cannot be read was never published: nothing is told of it.
+            // Skip an epoch that cannot be decoded, because no watcher could have accepted it.
             let Some((header, handles)) = reader.list(kept) else {
                 continue;
             };
@@ -68,7 +66,7 @@ impl Shelf {
         lists
     }
 
-    /// The first kept epoch of a transition, and the one that ended it; none: not kept, not ended.
+    /// A transition's first stored epoch and the epoch that ended it. `None` if not stored or not ended.
     #[must_use]
     pub fn transition(&self, ring: &RingName, id: TransitionId) -> (Option<Epoch>, Option<Epoch>) {
         let Some(history) = self.rings.get(ring) else {
@@ -82,7 +80,7 @@ impl Shelf {
     }
 }
 
-/// Reads one slot out of many epochs; a chunk that did not change is read once.
+/// Reads one slot from many epochs, and unpacks each distinct section only once.
 struct Reader<'a> {
     history: &'a History,
     slot: Slot,
@@ -97,7 +95,7 @@ impl Reader<'_> {
     fn list(&mut self, kept: &Kept) -> Option<(v1::SnapshotHeader, Vec<Handle>)> {
         let header: v1::SnapshotHeader = self.section(kept.sections.first()?)?;
         let chunk = self.slot.index() / SLOTS_PER_SECTION;
-        // The header, the members, then the chunks.
+        // The slot sections follow the header and the members.
         let hash = kept
             .sections
             .get(1 + header.member_count as usize + chunk)?;

@@ -1,7 +1,7 @@
-//! The shelf in a log snapshot: each section once, epochs as indexes into them.
+//! The snapshot store's form in a Raft snapshot: each section appears once, and epochs refer to sections
+//! by index.
 //!
-//! Hashes and counts are not stored: they follow from the bytes, and are computed again when
-//! the log snapshot is read, which also finds damage.
+//! Hashes and reference counts are recomputed on load, which also detects corruption.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::{History, Kept, Shelf};
 use crate::snapshot::{checksum, hash_section};
 
-/// Why a stored shelf was refused.
+/// Why a serialized snapshot store was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Damage {
     #[error(
@@ -58,7 +58,7 @@ struct StoredEpoch {
     sections: Vec<u32>,
 }
 
-/// Bytes: hex where people may read, bytes elsewhere.
+/// Bytes that serialize as hex in human-readable formats, and raw otherwise.
 struct Section(Bytes);
 
 impl Serialize for Section {

@@ -10,7 +10,7 @@ fn ring(name: &str) -> RingName {
     RingName::new(name).unwrap()
 }
 
-/// An empty ring of 2^11 slots, two sections of them, at an epoch.
+/// A snapshot without members. Its 2^11 slots fill two sections.
 fn snapshot(epoch: u64, transition: Option<u64>) -> Snapshot {
     Snapshot {
         format: 1,
@@ -90,7 +90,7 @@ fn what_was_pushed_comes_back_and_sections_are_stored_once() {
     assert_eq!(shelf.get(&ring("r"), Epoch(6)), None);
     assert_eq!(shelf.newest(&ring("other")), None);
     assert!(shelf.epochs(&ring("other")).is_empty());
-    // Five headers and the two sections of slots.
+    // Five distinct headers share the two slot sections.
     let header = encoded.sections[0].len();
     let slots: usize = encoded.sections[1..].iter().map(Bytes::len).sum();
     assert_eq!(shelf.bytes(), 5 * header + slots);
@@ -213,7 +213,7 @@ fn damage_in_a_log_snapshot_is_named() {
     assert!(serde_json::from_str::<Shelf>(&bent).is_err());
 }
 
-/// A ring of two members at an epoch, slot 1,500 as given.
+/// A snapshot with three members, in which slot 1,500 has the replica set `list`.
 fn with_list(epoch: u64, list: &[u16], transition: Option<u64>) -> Snapshot {
     let mut snapshot = snapshot(epoch, transition);
     let member = |handle: u16| annulus_ring::Member {
@@ -267,7 +267,7 @@ fn a_ranges_lists_are_told_with_the_transition_that_ended_with_each() {
             (5, 50, "n1 n2".to_owned(), (Some(4), None)),
         ]
     );
-    // Another slot of the same chunk, and one of another, never had a list.
+    // These slots, one in another section and one in the same, never had replicas.
     for slot in [0, 1_501] {
         let lists = shelf.lists(&ring("r"), Slot(slot));
         assert!(lists.len() == 1 && lists[0].nodes.is_empty(), "{lists:?}");

@@ -1,4 +1,4 @@
-//! A snapshot's sections to its value, after their bytes were verified.
+//! Decodes a snapshot from sections whose checksum is already verified.
 
 use annulus_ring::{
     Checksum, ClusterId, Epoch, Generation, Handle, HashName, Incarnation, Layout, List, Member,
@@ -17,7 +17,7 @@ use crate::{
     v1,
 };
 
-/// Whether this build reads the format.
+/// Checks that this build can read the format.
 pub(super) fn format(found: u32) -> Result<(), DecodeError> {
     if found == FORMAT {
         Ok(())
@@ -29,12 +29,12 @@ pub(super) fn format(found: u32) -> Result<(), DecodeError> {
     }
 }
 
-/// Names the section of a bad field.
+/// Adds the section index to a field's error.
 pub(super) fn field<T>(section: usize, value: Result<T, ConvertError>) -> Result<T, DecodeError> {
     value.map_err(|source| DecodeError::Field { section, source })
 }
 
-/// The message in one section.
+/// Decodes the section at index `at`.
 pub(super) fn section<M: Message + Default>(
     message: &v1::SnapshotBytes,
     at: usize,
@@ -51,7 +51,7 @@ pub(super) fn section<M: Message + Default>(
     })
 }
 
-/// The predecessor that a header names.
+/// The checksum of the previous epoch, according to the header.
 pub(super) fn previous_checksum(header: &v1::SnapshotHeader) -> Result<Checksum, DecodeError> {
     field(
         0,
@@ -59,14 +59,14 @@ pub(super) fn previous_checksum(header: &v1::SnapshotHeader) -> Result<Checksum,
     )
 }
 
-/// Lists that need not be unpacked: the sections were packed from them.
+/// Replica sets that the caller already has from applying a delta, so decoding need not unpack them.
 pub(crate) struct Known {
     pub slots: SlotTable,
-    /// Of the transition that the header tells of, if any.
+    /// The target of the running transition. Empty if there is none.
     pub target: Vec<SlotChange>,
 }
 
-/// Decodes the sections behind an already verified header.
+/// Decodes the sections that follow an already verified header.
 pub(super) fn decode(
     message: &v1::SnapshotBytes,
     header: v1::SnapshotHeader,
@@ -118,7 +118,7 @@ pub(super) fn decode(
     Ok(snapshot)
 }
 
-/// The layout that a header tells of, its lists still empty.
+/// Builds the layout that the header describes, with empty replica sets.
 fn empty_layout(header: &v1::SnapshotHeader, epoch: Epoch) -> Result<Layout, DecodeError> {
     match v1::LayoutKind::try_from(header.layout) {
         Ok(v1::LayoutKind::Slots) => {}
@@ -154,8 +154,8 @@ struct Stranger {
 }
 
 impl Stranger {
-    /// Such a member counts as not serving, so no read set may name it: then the snapshot is
-    /// refused, for a client must not route around a member by its own opinion.
+    /// Rejects the snapshot if a read set includes this member. It counts as not serving, and a client
+    /// must never decide by itself to route around a replica.
     fn must_not_serve(self, snapshot: &Snapshot) -> Result<(), DecodeError> {
         let reads = |slot: &Slot| snapshot.sets(*slot).read_set().contains(&self.handle);
         match snapshot.layout.slots.slots().find(reads) {
@@ -173,7 +173,7 @@ impl Stranger {
     }
 }
 
-/// Walks the sections in order.
+/// Reads the sections in order.
 struct Reader<'a> {
     message: &'a v1::SnapshotBytes,
     next: usize,
@@ -299,7 +299,7 @@ impl Reader<'_> {
     }
 }
 
-/// Unpacks lists, given bits of a handle and rf.
+/// Unpacks `count` replica sets, and adds the section index to any error.
 fn lists(
     section: usize,
     handles: &[u8],
@@ -313,7 +313,7 @@ fn lists(
     })
 }
 
-/// Bounded before anything is allocated by them.
+/// Checks the bounds of rf, w and r before any allocation depends on them.
 fn replication(rf: u32, w: u32, r: u32) -> Result<Replication, DecodeError> {
     Ok(Replication {
         rf: small("rf", rf, "1 to 7", MAX_RF)?,
@@ -360,7 +360,7 @@ struct MemberSection {
     availability: i32,
 }
 
-/// A member, and whether its state is known here.
+/// Converts a member, and returns whether this build knows its state.
 fn member(at: usize, found: &MemberSection) -> Result<(Member, bool), DecodeError> {
     let state = field(at, convert::member_state("state", found.state))?;
     let handle = u16::try_from(found.handle)
@@ -377,7 +377,7 @@ fn member(at: usize, found: &MemberSection) -> Result<(Member, bool), DecodeErro
         zone: field(at, convert::zone("zone", &found.zone))?,
         weight: field(at, convert::weight("weight", found.weight))?,
         endpoint: field(at, convert::endpoint("endpoint", &found.endpoint))?,
-        // `Joining` is the state in which a member serves nothing and nothing is sent to it.
+        // An unknown state becomes `Joining`, in which a member serves and receives nothing.
         state: state.unwrap_or(MemberState::Joining),
         availability: field(
             at,

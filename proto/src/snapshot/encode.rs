@@ -1,4 +1,4 @@
-//! A snapshot's value to its sections. Equal values give equal bytes on every server.
+//! Encodes a snapshot into sections. Equal snapshots give equal bytes on every server.
 
 use annulus_ring::{List, Member, Placement, Slot, SlotChange, SlotTable, Snapshot, Strategy};
 use bytes::Bytes;
@@ -102,7 +102,7 @@ fn slot_sections(table: &SlotTable) -> impl Iterator<Item = Bytes> {
     firsts.map(move |first| slot_section(table, first))
 }
 
-/// The section of the slots from `first` on, a multiple of [`SLOTS_PER_SECTION`].
+/// Encodes the slot section that starts at `first`, a multiple of [`SLOTS_PER_SECTION`].
 pub(crate) fn slot_section(table: &SlotTable, first: usize) -> Bytes {
     let count = SLOTS_PER_SECTION.min(table.slot_count() - first);
     let (first, count) = (first as u32, count as u32);
@@ -116,7 +116,7 @@ pub(crate) fn slot_section(table: &SlotTable, first: usize) -> Bytes {
     })
 }
 
-/// The sections of a target.
+/// Encodes the sections of a transition's target replica sets.
 pub(crate) fn target_sections(target: &[SlotChange], rf: usize) -> impl Iterator<Item = Bytes> {
     let chunks = target.chunks(SLOTS_PER_SECTION);
     chunks.map(move |chunk| section(&target_section(chunk, rf)))
