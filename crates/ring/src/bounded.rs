@@ -1,13 +1,12 @@
-//! Bounded load: a choice among the members of any list, so that nobody gets far more than the
-//! mean.
+//! Bounded load: picks a node from a replica set so that no node gets far more than the mean load.
 //!
-//! No node takes more than `ceil(c x total / nodes)`; a request goes to the first of its list
-//! that is below. (Mirrokni, Thorup, Zadimoghaddam: Consistent Hashing with Bounded Loads, 2018,
-//! where the list is the whole ring.) Loads are the caller's: requests in flight, say.
+//! A node's capacity is `ceil(c x total / nodes)`, and a request goes to the first replica that is below
+//! its capacity. The caller defines the load, for example as requests in flight. (Mirrokni, Thorup,
+//! Zadimoghaddam: Consistent Hashing with Bounded Loads, 2018, which picks from the whole ring.)
 
 use crate::Handle;
 
-/// c, as a fraction of at least 1: 5/4 lets a node have a quarter more than the mean.
+/// The load factor c, a fraction of at least 1. With 5/4, a node may have 25% more than the mean load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bound {
     numerator: u32,
@@ -15,8 +14,8 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// The fraction, or nothing where it is below 1 (not everything would find a place) or no
-    /// fraction.
+    /// Returns `None` if the denominator is 0, or if the fraction is below 1, because the total load
+    /// would then exceed the total capacity.
     #[must_use]
     pub fn new(numerator: u32, denominator: u32) -> Option<Self> {
         (denominator > 0 && numerator >= denominator).then_some(Self {
@@ -25,17 +24,17 @@ impl Bound {
         })
     }
 
-    /// Most that a node may have: `ceil(c x total / nodes)`, `total` being the loads of all
-    /// `nodes` and the request to be placed. 0 among no nodes; `u64::MAX` where it does not fit.
+    /// A node's maximum load: `ceil(c x total / nodes)`. `total` is the load of all nodes, including the
+    /// request being placed. Returns 0 if `nodes` is 0, and saturates at `u64::MAX`.
     #[must_use]
     pub fn capacity(self, total: u64, nodes: u64) -> u64 {
         self.share(total, 1, nodes)
     }
 
-    /// The same by weight: `ceil(c x total x weight / weights)`.
+    /// Like [`Bound::capacity`], but weighted: `ceil(c x total x weight / weights)`.
     #[must_use]
     pub fn share(self, total: u64, weight: u32, weights: u64) -> u64 {
-        // 2^64 x 2^32 x 2^32 is the one product that does not fit; it saturates.
+        // Saturate in case the product of 64, 32 and 32 bits overflows.
         let parts =
             (u128::from(total) * u128::from(self.numerator)).saturating_mul(u128::from(weight));
         let whole = u128::from(self.denominator) * u128::from(weights);
@@ -46,19 +45,19 @@ impl Bound {
     }
 }
 
-/// Where a request goes.
+/// The node chosen for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// To whom.
+    /// The chosen node.
     pub handle: Handle,
-    /// Nobody of the list was below its capacity, and this is the least loaded against it.
+    /// Every replica was at capacity, and this one has the lowest load relative to its capacity.
     pub over: bool,
 }
 
-/// The first of `list` whose load is below its capacity; where there is none, the one whose load
-/// is the smallest part of its capacity, the first of equals. `None` for an empty list.
+/// Picks the first node of `list` whose load is below its capacity. If all are full, picks the first one
+/// with the lowest ratio of load to capacity. Returns `None` for an empty list.
 ///
-/// `load` and `capacity` are asked once per member, in order, until one has room.
+/// Calls `load` and `capacity` once per node, in order, until a node has room.
 #[must_use]
 pub fn choose(
     list: &[Handle],
@@ -73,7 +72,7 @@ pub fn choose(
             return Some(Placed { handle, over });
         }
         let less = least.is_none_or(|(_, other, of)| {
-            // load / capacity, crosswise; nothing is fuller than a capacity of 0.
+            // Compare load / capacity by cross-multiplying. A capacity of 0 counts as the fullest.
             let crosswise =
                 u128::from(load) * u128::from(of) < u128::from(other) * u128::from(capacity);
             capacity > 0 && (of == 0 || crosswise)

@@ -1,7 +1,7 @@
-//! What an epoch asks of a member's copies: pure, from what it was told and what it holds.
+//! Computes what a node must do with its replicas to adopt an epoch, from its view and what it holds.
 //!
-//! The agent on a data node obeys it before it serves under the epoch; the model of the state machine
-//! has its nodes do the same.
+//! The agent carries out the result before it serves under that epoch. The nodes in the model tests use
+//! the same functions.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,14 +10,14 @@ use std::{
 
 use crate::{Epoch, Handle, Position, RangeSets, SessionId, Slot, Snapshot, Step};
 
-/// Which copy of a slot.
+/// The kind of a slot's replica on a node: live, staging or retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Copy {
-    /// The copy that serves and is written. At most one a slot.
+    /// The replica that serves reads and writes. A node has at most one per slot.
     Live,
-    /// Hidden from reads, scans and counts; filled by this session, served after `promote`.
+    /// A replica that this session fills. It is hidden from reads, scans and counts until it is promoted.
     Staging(SessionId),
-    /// What a loser keeps of the session that ended: never served, never counted, never written.
+    /// An outgoing replica kept after this session ended. It is never served, counted or written.
     Retained(SessionId),
 }
 
@@ -31,37 +31,39 @@ impl fmt::Display for Copy {
     }
 }
 
-/// One copy that the store holds durably.
+/// One replica that the store holds durably.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// Of which slot.
+    /// The replica's slot.
     pub slot: Slot,
-    /// Which copy.
+    /// Whether the replica is live, staging or retained.
     pub copy: Copy,
-    /// Staging: the attempt it was opened for, from 1. Otherwise the attempt that it came from, or 0.
+    /// For staging, the copy attempt that opened it, from 1. Otherwise the attempt that it came from, or
+    /// 0.
     pub attempt: u32,
-    /// Everything up to here is held without holes; absent = the base is not held yet.
+    /// The replica has every write up to this position. `None` until it holds the base: the data that the
+    /// owner had when its term began.
     pub watermark: Option<Position>,
-    /// Staging: the complete-copy marker is set. Live: always true.
+    /// For staging, whether the copy is marked complete. Always true for a live replica.
     pub complete: bool,
 }
 
-/// Copies that nobody reads, by the session that took their ranges away.
+/// The slots of retained replicas, by the session that moved them away.
 pub type Retained = BTreeMap<SessionId, BTreeSet<Slot>>;
 
-/// Everything held, by slot.
+/// All replicas that a node holds.
 #[derive(Clone, Debug, Default)]
 pub struct Held {
-    /// Copies that serve.
+    /// The live replicas.
     pub live: BTreeMap<Slot, Holding>,
-    /// Copies that a session fills, or has filled.
+    /// The staging replicas, complete or not.
     pub staging: BTreeMap<(SessionId, Slot), Holding>,
-    /// What nobody reads.
+    /// The retained replicas.
     pub retained: Retained,
 }
 
 impl Held {
-    /// The newest session of which a copy of the slot is retained.
+    /// The newest session from which a replica of the slot is retained.
     #[must_use]
     pub fn kept(&self, slot: Slot) -> Option<SessionId> {
         let mut sessions = self.retained.iter().rev();
@@ -69,13 +71,13 @@ impl Held {
         kept.map(|(session, _)| *session)
     }
 
-    /// No copy of any kind: the directory is empty of data.
+    /// Whether the node holds no replica of any kind.
     #[must_use]
     pub fn nothing(&self) -> bool {
         self.live.is_empty() && self.staging.is_empty() && self.retained.is_empty()
     }
 
-    /// Sessions with staging copies.
+    /// The sessions that have staging replicas.
     #[must_use]
     pub fn sessions(&self) -> BTreeSet<SessionId> {
         self.staging.keys().map(|(session, _)| *session).collect()
@@ -107,25 +109,26 @@ impl From<Vec<Holding>> for Held {
     }
 }
 
-/// What must be durable before a node serves under the epoch.
+/// The replica changes that must be durable before a node serves under an epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Before {
-    /// Live copies of a time before this node lost their slots, which it gains again: set aside first.
+    /// Outdated live replicas to retain first, by session. The node lost these slots earlier and is now
+    /// gaining them again.
     pub retain: BTreeMap<SessionId, Vec<Slot>>,
-    /// Staging copies that become live, by session.
+    /// Staging replicas to make live, by session.
     pub promote: BTreeMap<SessionId, Vec<Slot>>,
-    /// Flipping back: live copies that become staging copies of the session again.
+    /// During a rollback: live replicas to turn back into staging replicas of the session.
     pub demote: Option<(SessionId, Vec<Slot>)>,
-    /// Founding: empty live copies to open.
+    /// Empty live replicas to open: at bootstrap, for a slot restarted empty, or for a cold cache.
     pub found: Vec<Slot>,
-    /// Reigns whose base the copies then hold.
+    /// Ownership terms to begin on these slots, whose replicas hold all data from before the term.
     pub begin: Vec<(Slot, Epoch)>,
-    /// Listed here, and no copy is held: refused, loudly.
+    /// Slots that are assigned to the node but have no usable replica. It must reject their requests.
     pub unheld: BTreeSet<Slot>,
 }
 
-/// Whether a live copy of the slot belongs here: as a member of the old list, or of the new one
-/// from the switch on.
+/// Whether the node should have a live replica: it is in the old replica set, or in the new one after the
+/// switch.
 fn listed(sets: &RangeSets<'_>, own: Handle) -> bool {
     sets.old.contains(&own) || (sets.step == Some(Step::Switched) && sets.new.contains(&own))
 }
@@ -156,23 +159,24 @@ pub fn live_slots(snapshot: &Snapshot, own: Handle) -> Vec<Slot> {
     slots
 }
 
-/// An epoch as a member is told of it.
+/// The parts of a node's view that determine which replicas it should hold.
 #[derive(Clone, Copy, Debug)]
 pub struct Told<'a> {
-    /// What everybody is told.
+    /// The published snapshot.
     pub snapshot: &'a Snapshot,
-    /// By slot: the epoch that began the owner's reign.
+    /// Each slot's ownership term.
     pub reigns: &'a [Epoch],
-    /// Ranges that lost every member and began anew, with the epoch in which they did.
+    /// Slots that lost all replicas and were restarted empty, with the epoch of the restart.
     pub begun_empty: &'a BTreeMap<Slot, Epoch>,
-    /// Of a cache ring: what is missing is a miss, and no loss.
+    /// Whether this is a cache ring, where missing data is a cache miss and not a loss.
     pub is_cache: bool,
-    /// What this node is to retain, or may delete, and did not yet say is gone.
+    /// The replicas that the node must retain, or may delete but has not reported deleted.
     pub retained: &'a Retained,
 }
 
 impl Told<'_> {
-    /// Ranges that list this node, that another owns, and of whose present reign the base is missing.
+    /// Counts the slots in which this node is a non-owner replica whose watermark has not reached the
+    /// current ownership term.
     #[must_use]
     pub fn behind(&self, own: Handle, held: &Held) -> u32 {
         let snapshot = self.snapshot;
@@ -223,9 +227,11 @@ impl Told<'_> {
             .collect()
     }
 
-    /// What to do before the node serves under the epoch. `ever_held`: a copy was opened in this
-    /// incarnation, so that a missing one is a loss and never made up for by an empty one, but where a
-    /// range began anew after the epoch that this node has `acked`.
+    /// Plans the replica changes that the node must make before it serves under this epoch.
+    ///
+    /// `ever_held` says whether this incarnation has ever opened a replica. If so, a missing replica of a
+    /// durable ring is data loss, and is not replaced by an empty one. The exception is a slot that was
+    /// restarted empty after `acked`, the last epoch that the node acknowledged.
     #[must_use]
     pub fn before(&self, own: Handle, held: &Held, ever_held: bool, acked: Epoch) -> Before {
         let mut plan = Before::default();
@@ -241,8 +247,8 @@ impl Told<'_> {
         let cache = self.is_cache;
         let gained = self.gained(own).into_iter();
         let gained = gained.filter(|slot| held.live.contains_key(slot));
-        // A gainer has no live copy before the switch, and none beside its staging copy afterwards. Such
-        // a one is from before it lost the slot, which it slept through.
+        // An incoming node has no live replica before the switch, and never has both a live and a staging
+        // one. Such a live replica is left over: the node missed the epoch in which it lost the slot.
         let (left_over, promoted): (BTreeSet<Slot>, BTreeSet<Slot>) = gained.partition(|slot| {
             let staged = running.is_some_and(|of| held.staging.contains_key(&(of, *slot)));
             staged || snapshot_step < Some(Step::Switched)
@@ -263,13 +269,14 @@ impl Told<'_> {
             if let Some(begun) = self.begun_empty.get(&slot) {
                 let watermark = live.map(|live| live.watermark);
                 match watermark {
-                    // Nobody who holds a copy of before is listed, so the directory is an older one. What was
-                    // given up must not come back by it.
+                    // The replica predates the slot's empty restart, so this directory must be an old
+                    // copy. Serving it would bring back data that was declared lost.
                     Some(Some(at)) if at.reign < *begun => {
                         plan.unheld.insert(slot);
                         continue;
                     }
-                    // Nor by a staging copy of a session that is over. Opened, then interrupted: once more.
+                    // Open an empty replica, and ignore any old staging data. Repeat an interrupted
+                    // opening.
                     None | Some(None) if acked < *begun => {
                         plan.found.push(slot);
                         plan.begin.push((slot, *begun));
@@ -279,18 +286,20 @@ impl Told<'_> {
                 }
             }
             if let Some(live) = live {
-                // A new owner confirmed F before its reign was committed: it holds the base.
+                // A new owner caught up with its predecessor before its term was committed, so it can
+                // begin the term.
                 if owner && live.watermark.is_some_and(|held| held.reign < reign) {
                     plan.begin.push((slot, reign));
                 } else if owner && live.watermark.is_none() {
-                    // Opened at founding, then interrupted: nobody else ever ordered its writes.
+                    // Bootstrap was interrupted after opening the replica. No other node has ordered its
+                    // writes.
                     plan.begin.push((slot, reign));
                 }
                 continue;
             }
-            // Listed by the running transition: its session's copy. Listed before: the newest complete
-            // one, which the transition that gave the slot was evidence for. Its switch was slept
-            // through, and another transition may touch the slot by now.
+            // Choose the staging replica to promote. An incoming node uses the running session's. A node
+            // that is already in the old set missed an earlier switch, so it uses its newest complete
+            // one, which that transition verified. Another transition may be moving the slot by now.
             let staged = if sets.old.contains(&own) {
                 sessions.iter().copied().rfind(|session| {
                     held.staging
@@ -304,20 +313,21 @@ impl Told<'_> {
             if let Some(session) = staged.filter(whole) {
                 plan.promote.entry(session).or_default().push(slot);
                 if owner {
-                    // Made owner by the switch itself.
+                    // The switch itself made this node the owner.
                     plan.begin.push((slot, reign));
                 }
             } else if !ever_held && sets.old.contains(&own) {
                 plan.found.push(slot);
                 if owner {
-                    // Only this node could have ordered writes in its reign, and it was not there.
+                    // Only this node can order writes in its term, and it has never served, so there are
+                    // none.
                     plan.begin.push((slot, reign));
                     founded_reign = Some(reign);
                 } else {
                     founded_elsewhere.push((slot, reign));
                 }
             } else if cache {
-                // A cache that lost its entries, or never got them, begins cold: each is a miss.
+                // A cache replica without data starts empty, which only causes misses.
                 plan.found.push(slot);
                 if owner {
                     plan.begin.push((slot, reign));
@@ -326,8 +336,8 @@ impl Told<'_> {
                 plan.unheld.insert(slot);
             }
         }
-        // In the founding reign the base is empty. A slot of a younger reign was handed over before
-        // this node came up: its base comes from its owner.
+        // A slot that is still in the bootstrap term started empty. A slot in a later term was handed
+        // over before this node started, so the node must fetch its data from the owner.
         let empty_base = founded_elsewhere
             .into_iter()
             .filter(|(_, reign)| Some(*reign) == founded_reign);
@@ -336,8 +346,8 @@ impl Told<'_> {
         plan
     }
 
-    /// Live copies of slots that no longer list this node, neither to read nor to write, by the session
-    /// under which they are to be retained.
+    /// The live replicas of slots whose write set no longer includes this node, grouped by the session
+    /// under which to retain them.
     #[must_use]
     pub fn given_up(&self, own: Handle, held: &Held) -> BTreeMap<SessionId, Vec<Slot>> {
         let snapshot = self.snapshot;
@@ -346,8 +356,8 @@ impl Told<'_> {
         self.by_session(held, lost)
     }
 
-    /// By the newest session that took each slot from this node, as the control plane has it: the node
-    /// itself may have slept through it. By session 0 where none did.
+    /// Groups slots by the newest session that moved each away from this node, or by session 0 if none
+    /// did. It uses the control plane's records, because the node may have been down at the time.
     fn by_session(
         &self,
         held: &Held,
@@ -366,8 +376,8 @@ impl Told<'_> {
     }
 }
 
-/// Slots that changed after `acked`, of those with these last changes: what must be drained before the
-/// epoch is acked.
+/// The slots whose last change is newer than `acked`. Their in-flight requests must finish before the
+/// node acks the new epoch.
 #[must_use]
 pub fn changed_since(last_changes: &[Epoch], acked: Epoch) -> Vec<Slot> {
     let changes = (0..).map(Slot).zip(last_changes.iter());
@@ -412,7 +422,7 @@ mod tests {
         }
     }
 
-    /// Two slots with these lists and reigns; at `step`, session 7 gives slot 0 a new list.
+    /// Two slots with these replica sets and terms. With `step`, session 7 is moving slot 0 to a new set.
     fn view(lists: [&[Handle]; 2], reigns: [u64; 2], step: Option<(Step, &[Handle])>) -> View {
         let mut slots = SlotTable::empty(1, 2);
         slots.set(Slot(0), lists[0]);
@@ -463,13 +473,13 @@ mod tests {
         }
     }
 
-    /// Of a node that has acked whatever began anew.
+    /// The plan of a node that has already acked the view's epoch.
     fn before(view: &View, own: Handle, held: &Held, ever_held: bool) -> Before {
         let acked = view.snapshot.epoch;
         view.told().before(own, held, ever_held, acked)
     }
 
-    /// The same, of a cache ring.
+    /// Like `view`, but for a cache ring.
     fn cache(lists: [&[Handle]; 2], reigns: [u64; 2], step: Option<(Step, &[Handle])>) -> View {
         View {
             is_cache: true,
@@ -494,11 +504,11 @@ mod tests {
         let plan = before(&founded, OWN, &Held::default(), false);
         assert_eq!(plan.found, [Slot(0), Slot(1)]);
         assert_eq!(plan.begin, [(Slot(0), Epoch(2)), (Slot(1), Epoch(2))]);
-        // The other slot was handed over before this founder came up: its base is not empty.
+        // Slot 1 was handed over before this initial member started, so it may already have data.
         let late = view([&[B, A], &[A, B]], [2, 6], None);
         let plan = before(&late, OWN, &Held::default(), false);
         assert_eq!(plan.begin, [(Slot(0), Epoch(2))]);
-        // A store that held something once is never refilled with emptiness.
+        // A store that once held data never replaces missing replicas with empty ones.
         let plan = before(&founded, OWN, &Held::default(), true);
         assert_eq!((plan.found, plan.begin), (vec![], vec![]));
         assert_eq!(plan.unheld, BTreeSet::from([Slot(0), Slot(1)]));
@@ -522,7 +532,7 @@ mod tests {
         let nothing = (vec![], vec![], BTreeSet::new());
         assert_eq!(plan(vec![], 5), opens);
         assert_eq!(plan(vec![], 6), refuses, "lost since");
-        // What it once gained, or lost, is not that of the range which began.
+        // Staging and retained replicas from before the restart are ignored.
         let staged = holding(0, Copy::Staging(SessionId(7)), Some(2), true);
         let kept = holding(0, Copy::Retained(SessionId(5)), Some(2), true);
         assert_eq!(plan(vec![staged, kept], 5), opens);
@@ -532,7 +542,7 @@ mod tests {
             let new = holding(0, Copy::Live, Some(6), true);
             assert_eq!(plan(vec![new], acked), nothing);
         }
-        // Stopped between opening it and beginning its reign.
+        // The node stopped after opening the replica, but before beginning its term.
         assert_eq!(plan(vec![holding(0, Copy::Live, None, true)], 5), opens);
     }
 
@@ -552,7 +562,7 @@ mod tests {
             let promotes = plan.promote.contains_key(&session);
             assert_eq!(promotes, step == Step::Switched, "{step}");
         }
-        // After a restart that slept through the switch's own epoch.
+        // The node was down during the switch, and restarts after the transition has ended.
         let settled = view([&[A, B], &[A, C]], [2, 2], None);
         let plan = before(&settled, OWN, &held(true), true);
         assert_eq!(plan.promote, BTreeMap::from([(session, vec![Slot(0)])]));
@@ -584,7 +594,7 @@ mod tests {
     fn a_cache_serves_with_what_it_has() {
         let session = SessionId(7);
         let half = Held::from(vec![holding(0, Copy::Staging(session), None, false)]);
-        // Of rf 1: the switch makes the gainer owner, in a new reign.
+        // With rf 1, the switch makes the incoming replica the owner, in a new term.
         let lists: [&[Handle]; 2] = [&[A], &[C]];
         let switched = cache(lists, [9, 2], Some((Step::Switched, &[B])));
         let plan = before(&switched, OWN, &half, true);
@@ -593,7 +603,7 @@ mod tests {
         assert!(plan.unheld.is_empty());
         let joint = cache(lists, [2, 2], Some((Step::Joint, &[B])));
         assert_eq!(before(&joint, OWN, &half, true), Before::default());
-        // Nothing left at all: cold, and never unheld.
+        // A cache without any replica starts empty instead of rejecting requests.
         let plan = before(&switched, OWN, &Held::default(), true);
         assert_eq!((plan.found, plan.unheld), (vec![Slot(0)], BTreeSet::new()));
     }
@@ -616,7 +626,7 @@ mod tests {
             let back = (step == Step::FlippingBack).then(|| (session, vec![Slot(0)]));
             assert_eq!(plan.demote, back, "{step}");
         }
-        // Who slept through the switch has nothing to hide.
+        // A node that missed the switch has no live replica to demote.
         let slept = Held::from(vec![
             holding(0, Copy::Staging(session), Some(2), true),
             holding(1, Copy::Live, Some(2), true),
@@ -658,7 +668,7 @@ mod tests {
         assert_eq!(settled.told().given_up(OWN, &held), unnamed);
         assert_eq!(changed_since(&settled.last_changes, Epoch(2)), [Slot(1)]);
         assert_eq!(losing(Step::Copying).told().gained(C), [Slot(0)]);
-        // Lost by 3, regained, lost by 7, which it may have slept through.
+        // Session 3 moved the slot away, it came back, and session 7 moved it away again.
         let retained = [3, 7].map(|of| (SessionId(of), BTreeSet::from([Slot(0)])));
         let settled = View {
             retained: retained.into(),
@@ -688,7 +698,7 @@ mod tests {
             assert_eq!((plan.retain, plan.demote), (aside.clone(), None), "{step}");
             let promotes = plan.promote.contains_key(&session);
             assert_eq!(promotes, step == Step::Switched, "{step}");
-            // Alone it is what the switch has promoted.
+            // From the switch on, a live replica without a staging one is the promoted replica.
             let plan = copies(vec![live]);
             assert_eq!(plan.retain.is_empty(), step >= Step::Switched, "{step}");
         }

@@ -1,69 +1,69 @@
-//! What lies between two tables of ranges, whatever layouts they came from.
+//! The difference between two range tables, from any layouts.
 //!
-//! Build both whole tables and compare: with zones the walk is not local, so no shortcut through
-//! "the neighbours of the new token" is right.
+//! Always compare complete tables. With zones, a new token can change replica sets far away, so examining
+//! only its neighbors gives wrong results.
 
 use crate::{Handle, List, RangeTable, RangeTableError, Token, TokenRange, ranges::without};
 
-/// A range whose list differs.
+/// A range whose replica set differs between two tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeChange {
-    /// Which.
+    /// The changed range.
     pub range: TokenRange,
-    /// O: its list before; empty where nobody held it.
+    /// The replica set before the change. Empty if the range had none.
     pub old: List,
-    /// N: its list after.
+    /// The replica set after the change.
     pub new: List,
 }
 
 impl RangeChange {
-    /// N minus O, in the order of N: these copy the range.
+    /// The incoming replicas, which copy the range, in the order of `new`.
     #[must_use]
     pub fn gainers(&self) -> List {
         without(&self.new, &self.old)
     }
 
-    /// O minus N, in the order of O: these give it up.
+    /// The outgoing replicas, which give the range up, in the order of `old`.
     #[must_use]
     pub fn losers(&self) -> List {
         without(&self.old, &self.new)
     }
 
-    /// The owner changes: a hand-over.
+    /// Whether the owner changes.
     #[must_use]
     pub fn owner_changes(&self) -> bool {
         self.old.first() != self.new.first()
     }
 
-    /// Nobody gains or loses, the order alone is another; nothing is copied.
+    /// Whether only the order of the replicas changes, so that no data is copied.
     #[must_use]
     pub fn order_only(&self) -> bool {
         self.gainers().is_empty() && self.losers().is_empty()
     }
 }
 
-/// Why changes do not fit a table.
+/// Why changes cannot be applied to a table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// Two changes speak of one hash.
+    /// Two changes overlap.
     #[error("range {range} overlaps another change")]
     Overlap {
-        /// The later one.
+        /// The range of the later change.
         range: TokenRange,
     },
-    /// The table's list is not the change's old one.
+    /// The table's replica set differs from the change's `old` one.
     #[error("range {range}: the current replica set differs from the one that the change expects")]
     OtherBase {
         /// The change's range.
         range: TokenRange,
     },
-    /// The result is no table.
+    /// The resulting table is invalid.
     #[error(transparent)]
     Table(#[from] RangeTableError),
 }
 
-/// The ranges whose lists differ, clockwise by their ends, each as long as it can be: no two
-/// neighbours have the same old and the same new list. O(ranges of both x rf).
+/// The ranges whose replica sets differ, sorted by end token. Adjacent ranges with the same old and new
+/// replica sets are merged. O(ranges of both tables x rf).
 #[must_use]
 pub fn diff(old: &RangeTable, new: &RangeTable) -> Vec<RangeChange> {
     let ends = merged(old.tokens(), new.tokens());
@@ -90,7 +90,8 @@ pub fn diff(old: &RangeTable, new: &RangeTable) -> Vec<RangeChange> {
         }
         start = end;
     }
-    // The range that wraps was begun first; what runs into it from behind was found last.
+    // The range that wraps around comes first. Merge the last change into it if they are adjacent and
+    // equal.
     if changes.len() > 1
         && let Some(tail) = changes.pop_if(|tail| tail.range.end == last)
     {
@@ -104,11 +105,11 @@ pub fn diff(old: &RangeTable, new: &RangeTable) -> Vec<RangeChange> {
     changes
 }
 
-/// The table after the changes: `diff(old, apply(old, diff(old, new)))` is `diff(old, new)`. Ranges
-/// of equal lists are joined.
+/// Applies the changes to `old`, and merges adjacent ranges with equal replica sets. `diff(old,
+/// apply(old, diff(old, new)))` equals `diff(old, new)`.
 ///
 /// # Errors
-/// [`ApplyError`]; nothing is made then.
+/// [`ApplyError`] if the changes overlap, do not match `old`, or give an invalid table.
 pub fn apply(old: &RangeTable, rf: u8, changes: &[RangeChange]) -> Result<RangeTable, ApplyError> {
     let mut edges: Vec<_> = changes
         .iter()
@@ -123,8 +124,8 @@ pub fn apply(old: &RangeTable, rf: u8, changes: &[RangeChange]) -> Result<RangeT
         .collect();
     let mut touched = vec![false; ends.len()];
     for change in changes {
-        // Every edge is among the ends, so the range is whole pieces: those after its start, up
-        // to the one that its end closes.
+        // `ends` includes both bounds of every change, so this range covers whole pieces: from the first
+        // one after its start through the one at its end.
         let range = change.range;
         let after = |token: Token| ends.partition_point(|end| *end <= token);
         let (mut at, count) = (after(range.start), ends.len());
@@ -146,7 +147,7 @@ pub fn apply(old: &RangeTable, rf: u8, changes: &[RangeChange]) -> Result<RangeT
     Ok(RangeTable::new(rf, ends.into_iter().zip(lists))?.joined())
 }
 
-/// A table read clockwise, once round.
+/// Reads a table clockwise in a single pass.
 struct Cursor<'a> {
     table: &'a RangeTable,
     at: usize,
@@ -157,7 +158,7 @@ impl<'a> Cursor<'a> {
         Self { table, at: 0 }
     }
 
-    /// The list at a token not before the last one asked for.
+    /// The replica set at `token`. Tokens must not decrease between calls.
     fn advance(&mut self, token: Token) -> &'a [Handle] {
         let tokens = self.table.tokens();
         while tokens.get(self.at).is_some_and(|end| *end < token) {
@@ -174,7 +175,7 @@ fn same(change: &RangeChange, old: &[Handle], new: &[Handle]) -> bool {
     change.old.as_slice() == old && change.new.as_slice() == new
 }
 
-/// Two sorted sequences as one, each token once.
+/// Merges two sorted token lists and removes duplicates.
 fn merged(one: &[Token], other: &[Token]) -> Vec<Token> {
     let mut both = [one, other].concat();
     // Two sorted runs: the stable sort finds and merges them in one pass.

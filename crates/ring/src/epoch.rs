@@ -1,4 +1,4 @@
-//! Numbers that order things: epochs, generations, incarnations, positions.
+//! Ordering counters: epochs, generations, incarnations, session IDs and write positions.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The value after this one; epochs and their like never come near `u64::MAX`.
+            /// The next value. These counters never come near `u64::MAX`.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -36,24 +36,25 @@ macro_rules! counter {
 }
 
 counter!(
-    /// Number of a published snapshot of one ring: +1 each, never reused; 0 = none yet.
+    /// The number of a ring's published snapshot. It rises by one and is never reused; 0 = none yet.
     Epoch
 );
 counter!(
-    /// Rises only when a backup is restored. Snapshots are ordered by (generation, epoch).
+    /// Rises when a ring is recovered, or deleted and created again. Snapshots are ordered by
+    /// (generation, epoch).
     Generation
 );
 counter!(
-    /// One life of a node's data: +1 each time its id is registered with an empty directory.
+    /// One lifetime of a node's data. It rises each time the node's ID registers with an empty directory.
     Incarnation
 );
 counter!(
-    /// A multi-step movement of ranges within one ring.
+    /// The ID of a transition, a multi-step move of slots within one ring.
     TransitionId
 );
 counter!(
-    /// One transition's copying of ranges. Equal to the number of its [`TransitionId`]; closed by
-    /// abort and by step 8, and its packets are refused from then on.
+    /// The ID on a transition's requests between nodes, equal to its [`TransitionId`]. Once the
+    /// transition ends or aborts, nodes reject requests with this ID.
     SessionId
 );
 
@@ -63,23 +64,23 @@ impl From<TransitionId> for SessionId {
     }
 }
 
-/// A place in the order of a range's writes, and so both the version of a record and the
-/// watermark of a copy.
+/// A write's place in its slot's order. Used as a record's version and as a replica's watermark.
 ///
-/// `reign` is the epoch that made the writing owner owner. Positions of two reigns are
-/// ordered by reign and never counted across: `seq` starts at 1 in every reign.
+/// Positions are ordered by ownership term (`reign`) first. `seq` restarts at 1 in each term, so
+/// distances across terms are meaningless.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position {
-    /// The epoch that began the reign.
+    /// The ownership term: the epoch in which the writing owner took over.
     pub reign: Epoch,
-    /// 1 for the first write of the reign; 0 = holds the base of the reign and no write of it.
+    /// The sequence number, from 1. In a watermark, 0 means all data from before the term and no write of
+    /// it.
     pub seq: u64,
 }
 
 impl Position {
-    /// A position from its two numbers.
+    /// A position from an ownership term and a sequence number.
     #[must_use]
     pub fn new(reign: Epoch, seq: u64) -> Self {
         Self { reign, seq }

@@ -1,80 +1,79 @@
-//! What a client does after an attempt: a pure decision, kept as one table.
+//! A client's retry policy: a pure function from the result of an attempt to the next action.
 //!
 //! ```text
-//!   answer            epochs                      next
-//!   ---------------   -------------------------   ------------------------------------------
-//!   Stale, NotOwner   node newer than held        wait for its epoch, once; then its hint or a pause
-//!   Stale, NotOwner   held moved on meanwhile     at once, where the ring now says
-//!   Stale, NotOwner   node not newer than asked   it must catch up: another member, or a pause
-//!   Behind            node older                  another member, or a pause
-//!   Sealed                                        a pause, shorter if a newer epoch comes
-//!   Unavailable                                   another member, or a pause
-//!   Unknown           may be repeated             as Unavailable
-//!   Unknown           may not be repeated         give up
-//!   Failed                                        give up
+//!   response          condition                       next action
+//!   ---------------   -----------------------------   -----------------------------------------------
+//!   Stale, NotOwner   node is ahead of the client     wait once for its epoch; then redirect or pause
+//!   Stale, NotOwner   client has since caught up      route again immediately
+//!   Stale, NotOwner   node is not ahead of request    try another replica, or pause
+//!   Behind                                            try another replica, or pause
+//!   Sealed                                            pause, ending early on a newer epoch
+//!   Unavailable                                       try another replica, or pause
+//!   Unknown           idempotent request              as Unavailable
+//!   Unknown           other request                   give up
+//!   Failed                                            give up
 //! ```
 //!
-//! The ring decides where a request goes; a node's hint is followed only where the ring cannot
-//! be refreshed, only to a member of the ring, and at most two hops in all. A client never
-//! goes back to an older epoch. Every path is bounded by tries and by the deadline, and every
-//! way back to the same ring goes through a pause: no busy loop.
+//! The client's snapshot decides where a request goes. A node's redirect hint is followed only if the
+//! snapshot cannot be refreshed, only to a member of the ring, and for at most two hops in total. A
+//! client never returns to an older epoch. Retries are bounded by a count and by the deadline, and a
+//! retry with the same snapshot always pauses first, so there is no busy loop.
 //!
-//! The client library asks it for every request; the model of the state machine has its clients do the
-//! same.
+//! The client library and the clients in the model tests both use this policy.
 
 use std::time::Duration;
 
 use crate::{Epoch, NodeId, Snapshot};
 
-/// Most hops of one request: from the client, and once more on a node's word.
+/// The maximum hops of one request: the client's own choice, and one redirect by a node.
 pub const MAX_HOPS: u8 = 2;
 
-/// What an attempt came to, without its texts.
+/// The result of a failed attempt, without its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The range changed after the epoch that was asked by.
+    /// The slot changed after the request's epoch.
     Stale {
-        /// The node's.
+        /// The node's epoch.
         epoch: Epoch,
     },
-    /// Another node owns the range.
+    /// Another node owns the slot.
     NotOwner {
-        /// The node's.
+        /// The node's epoch.
         epoch: Epoch,
-        /// Whom it named.
+        /// The owner that the node named.
         hint: Hint,
     },
-    /// The node has not got the epoch that was asked by.
+    /// The node has not reached the request's epoch.
     Behind {
-        /// The node's.
+        /// The node's epoch.
         epoch: Epoch,
     },
-    /// The range is being handed over.
+    /// The slot is sealed, for example during a handover.
     Sealed,
-    /// Nothing was done.
+    /// The node is unavailable, and did not apply the request.
     Unavailable,
-    /// It may have been done.
+    /// The outcome is unknown: the request may have been applied.
     Unknown,
-    /// The node's final answer.
+    /// The request failed, and a retry would not help.
     Failed,
 }
 
-/// Whom a refusing node named, as the held ring sees it.
+/// The owner that a rejecting node named, classified against the client's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hint {
-    /// Nobody.
+    /// The node named no owner.
     None,
-    /// A node that was asked since the last pause, mostly itself.
+    /// A node that the client has already tried since its last pause, usually the responding node itself.
     Asked,
-    /// A node that the ring does not list.
+    /// A node that is not in the client's snapshot.
     Stranger,
-    /// Another member.
+    /// A member that the client has not tried yet.
     Member,
 }
 
 impl Hint {
-    /// What it is worth that a node named this owner, to a client that holds `ring` and has `asked` these
-    /// since its last pause. O(log members).
+    /// Classifies the `named` owner for a client that has the snapshot `ring` and has tried the nodes in
+    /// `asked` since its last pause. O(log members).
     #[must_use]
     pub fn of(named: Option<&NodeId>, asked: &[NodeId], ring: Option<&Snapshot>) -> Self {
         match named {
@@ -86,51 +85,51 @@ impl Hint {
     }
 }
 
-/// Everything the decision depends on.
+/// The state of a request, on which the retry decision depends.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts {
     /// The epoch that the attempt was stamped with.
     pub asked: Epoch,
-    /// The epoch held now.
+    /// The client's current epoch.
     pub held: Epoch,
-    /// The newest epoch that was already waited for in vain.
+    /// The newest epoch that the client has already waited for without receiving it.
     pub waited: Epoch,
     /// Attempts made, this one included.
     pub tries: u32,
-    /// Most attempts.
+    /// The maximum number of attempts.
     pub max_tries: u32,
-    /// Hops of this attempt; 1 = straight from the ring.
+    /// Hops of this attempt; 1 = routed by the snapshot, without a redirect.
     pub hops: u8,
-    /// Members of the list that may serve this and were not asked since the last pause.
+    /// Replicas that may serve the request and have not been tried since the last pause.
     pub untried: usize,
-    /// Whether doing it twice is harmless.
+    /// Whether the request is idempotent.
     pub repeatable: bool,
     /// What is left of the caller's deadline.
     pub left: Duration,
-    /// How long a pause would take.
+    /// The length of the next backoff pause.
     pub pause: Duration,
 }
 
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Ask the ring again, now.
+    /// Route the request again immediately.
     Reroute,
-    /// Pause, then ask the ring again.
+    /// Back off, then route the request again.
     Pause,
-    /// Pause until a newer epoch is held, at most as long; then ask the ring again.
+    /// Back off, but stop early if a newer epoch arrives. Then route the request again.
     PauseForNews,
-    /// Wait until this epoch, or a newer one, is held; then ask the ring again.
+    /// Wait for this epoch or a newer one, then route the request again.
     Await(Epoch),
-    /// The next member that the list names.
+    /// Try the next replica.
     Other,
-    /// The member that the node named.
+    /// Try the member that the node named.
     Hinted,
-    /// Tell the caller.
+    /// Return the error to the caller.
     GiveUp,
 }
 
-/// The table above.
+/// Chooses the next action, according to the table in the [module documentation](self).
 #[must_use]
 pub fn decide(answer: Answer, facts: &Facts) -> Next {
     let final_answer = match answer {
@@ -146,7 +145,7 @@ pub fn decide(answer: Answer, facts: &Facts) -> Next {
         return Next::GiveUp;
     }
     match wish(answer, facts) {
-        // A pause that outlasts the deadline only hides the answer from the caller.
+        // A pause that outlasts the deadline would only replace the real error by a timeout.
         Next::Pause | Next::PauseForNews if facts.left <= facts.pause => Next::GiveUp,
         next => next,
     }
@@ -161,23 +160,23 @@ fn wish(answer: Answer, facts: &Facts) -> Next {
     match answer {
         Answer::Stale { epoch } => newer(epoch, Hint::None, facts).unwrap_or(elsewhere),
         Answer::NotOwner { epoch, hint } => newer(epoch, hint, facts).unwrap_or(elsewhere),
-        // A node that says "behind" and names a newer epoch contradicts itself: believe the
-        // number, for it costs one bounded wait.
+        // A node that claims to be behind but reports a newer epoch contradicts itself. Trust the epoch,
+        // which costs at most one bounded wait.
         Answer::Behind { epoch } => newer(epoch, Hint::None, facts).unwrap_or(elsewhere),
         Answer::Unavailable | Answer::Unknown => elsewhere,
-        // What ends a seal is an epoch.
+        // A handover ends with a new epoch, so wait for one.
         Answer::Sealed => Next::PauseForNews,
         Answer::Failed => Next::GiveUp,
     }
 }
 
-/// What a node's newer epoch calls for; nothing when it is not newer than what was asked.
+/// The next action if the node's epoch is newer than the request's. Otherwise `None`.
 fn newer(seen: Epoch, hint: Hint, facts: &Facts) -> Option<Next> {
     if seen <= facts.asked {
         return None;
     }
     if seen <= facts.held {
-        // The refresh came while the attempt was under way.
+        // The client received that epoch while the attempt was in flight.
         return Some(Next::Reroute);
     }
     if seen > facts.waited {
@@ -229,7 +228,6 @@ mod tests {
         }
     }
 
-    /// C42, row by row.
     #[test]
     fn c42_every_answer_has_one_bounded_way_on() {
         let waited = Facts {
@@ -250,7 +248,7 @@ mod tests {
             ..facts()
         };
         let table = [
-            // 1. "not owner, epoch newer than yours": once wait for it, then pause.
+            // The node's epoch is newer: wait for it once, then back off.
             (
                 "newer, first time",
                 stale(12),
@@ -271,7 +269,7 @@ mod tests {
                 facts(),
                 Next::Await(Epoch(12)),
             ),
-            // 2. "not owner, epoch older than yours": never back; it has to catch up.
+            // The node's epoch is not newer: the node must catch up, and the client never goes back.
             ("older", not_owner(9, Hint::Member), facts(), Next::Pause),
             (
                 "older, another member may serve",
@@ -298,7 +296,7 @@ mod tests {
                 facts(),
                 Next::Await(Epoch(12)),
             ),
-            // 3. A names B, B names A: the second hop is the last.
+            // Two nodes redirect to each other: the second hop is the last.
             (
                 "hint, ring not to be had",
                 not_owner(12, Hint::Member),
@@ -311,7 +309,7 @@ mod tests {
                 second_hop,
                 Next::Pause,
             ),
-            // 4. A names itself. 5. A names a stranger.
+            // A node redirects to itself, or to a node that is not a member.
             (
                 "names itself",
                 not_owner(12, Hint::Asked),
@@ -324,7 +322,7 @@ mod tests {
                 waited,
                 Next::Pause,
             ),
-            // The rest of what a node can answer.
+            // The remaining responses.
             ("sealed", Answer::Sealed, spare, Next::PauseForNews),
             ("unavailable", Answer::Unavailable, facts(), Next::Pause),
             (
@@ -352,7 +350,7 @@ mod tests {
         }
     }
 
-    /// Found by the model: two members of a list sent a reader to the same third one, again and again.
+    /// Regression test: two replicas kept redirecting a reader to the same third node.
     #[test]
     fn nobody_is_asked_twice_on_the_word_of_others() {
         let node = |name: &str| NodeId::new(name).unwrap();
@@ -402,8 +400,8 @@ mod tests {
         assert_eq!(decide(stale(12), &refreshed), Next::Reroute);
     }
 
-    /// Without a pause a request moves only to a newer ring, another member or a further hop;
-    /// each of them runs out.
+    /// Without a pause, a request may only move on to a newer epoch, an untried replica or a further hop.
+    /// All three are finite.
     #[test]
     fn no_busy_loop() {
         let answers = |epoch| [stale(epoch), not_owner(epoch, Hint::Member), behind(epoch)];

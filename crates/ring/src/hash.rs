@@ -1,22 +1,21 @@
-//! The hash of a key, named in the layout and so part of the protocol.
+//! The key hash functions. A snapshot names one, so they are part of the protocol.
 //!
-//! | name | function | bits that count | seed |
+//! | name | function | effective bits | seed |
 //! |---|---|---|---|
 //! | `xxh3-64` | XXH3 (Collet, xxHash 0.8, 2020) | 64 | XXH3's own |
 //! | `siphash-2-4` | SipHash-2-4 (Aumasson, Bernstein, 2012) | 64 | the key: k0 = seed, k1 = 0 |
-//! | `murmur3-x64-128` | MurmurHash3 x64 128 (Appleby, 2011), first half (h1) | 64 | both halves start at it |
+//! | `murmur3-x64-128` | MurmurHash3 x64 128 (Appleby, 2011), first half (h1) | 64 | initializes both halves |
 //! | `md5-64` | MD5 (RFC 1321), first 8 bytes of the digest, little-endian | 64 | before the key |
 //! | `fnv1a-mix-64` | FNV-1a (Fowler, Noll, Vo), 64 bits, then [`mix64`] | 64 | before the key |
 //! | `crc32-mix` | CRC-32/ISO-HDLC (zlib's), widened to 64 bits, then [`mix64`] | 32 | before the key |
 //!
-//! *Before the key*: with seed 0 the function gets the key alone, so that its published values
-//! hold; with any other seed it gets the seed as 8 little-endian bytes and then the key.
+//! *Before the key*: with seed 0 the function hashes only the key, so its published values hold. Any
+//! other seed is prepended as 8 little-endian bytes.
 //!
-//! Choose `xxh3-64` unless something else already hashes the keys. `siphash-2-4` is for keys
-//! that strangers choose. `md5-64` costs some twenty times as much, and `crc32-mix` knows only
-//! 2^32 values, so two of 100,000 keys are likely to share one. Bare FNV-1a is offered by
-//! [`fnv1a_64`] for comparison only: its values for names that differ in the last letters lie
-//! close together, which overloads a node two- to threefold.
+//! Choose `xxh3-64` unless you must match an existing system. Use `siphash-2-4` for keys from untrusted
+//! sources. `md5-64` is about twenty times slower. `crc32-mix` has only 2^32 values, so a collision is
+//! likely among 100,000 keys. Bare FNV-1a ([`fnv1a_64`]) exists only for comparison: keys that differ in
+//! their last characters hash close together, which can overload a node two- to threefold.
 
 use std::{cmp::Reverse, fmt, str::FromStr};
 
@@ -60,7 +59,7 @@ pub enum HashName {
 pub struct UnknownHash(pub String);
 
 impl UnknownHash {
-    /// The known name that begins most like it and, of several, differs in the fewest letters.
+    /// The most similar known name: by longest common prefix, then by edit distance.
     #[must_use]
     pub fn nearest(&self) -> HashName {
         let lower = self.0.to_ascii_lowercase();
@@ -118,7 +117,7 @@ impl HashName {
         }
     }
 
-    /// Hash of a key, which is a byte string as it stands: never trimmed, never normalised.
+    /// Hashes a key's exact bytes, without trimming or normalizing them.
     #[must_use]
     #[inline]
     pub fn hash(self, seed: u64, key: &[u8]) -> u64 {
@@ -141,7 +140,7 @@ impl HashName {
     }
 }
 
-/// What goes before the key: nothing for seed 0, else the seed's 8 bytes, little-endian.
+/// The prefix to hash before the key: empty for seed 0, otherwise the seed's 8 little-endian bytes.
 fn seeded(seed: u64) -> smallvec::SmallVec<[u8; 8]> {
     match seed {
         0 => smallvec::SmallVec::new(),

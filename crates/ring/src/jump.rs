@@ -1,20 +1,18 @@
-//! The `jump` layout: numbered buckets, no table at all.
+//! The `jump` layout: jump consistent hashing over numbered buckets, with no table.
 //!
-//! A key's bucket among n is followed from 0 upwards by jumps whose lengths a small generator
-//! draws from the key; growing to n + 1 moves 1/(n+1) of the keys, all into the new bucket. Only
-//! the last bucket may leave, and there are no weights and no zones: for caches whose shards
-//! are numbered.
+//! A key starts in bucket 0 and jumps upward by distances that a small generator derives from the key.
+//! Growing from n to n + 1 buckets moves 1/(n+1) of the keys, all into the new bucket. Only the last
+//! bucket can be removed, and there are no weights or zones, so it suits caches with numbered shards.
 //!
-//! (Lamping, Veach: A Fast, Minimal Memory, Consistent Hash Algorithm, 2014. The paper divides and
-//! multiplies in double precision; the same roundings are done here with integers, so that
-//! buckets agree with its program for every key.)
+//! (Lamping, Veach: A Fast, Minimal Memory, Consistent Hash Algorithm, 2014. This module reproduces the
+//! paper's double-precision rounding with integers, so every key gets the same bucket.)
 
 use crate::{Handle, HashName, rounding::Rounded};
 
 /// Multiplier of the paper's generator.
 const STEP: u64 = 2_862_933_555_777_941_757;
 
-/// The bucket of a hash among `buckets`, from 0; `None` among none. O(log buckets) jumps.
+/// The bucket of a hash, from 0. `None` if `buckets` is 0. O(log buckets) jumps.
 #[must_use]
 pub fn bucket(hash: u64, buckets: u32) -> Option<u32> {
     let last = u64::from(buckets.checked_sub(1)?);
@@ -22,7 +20,7 @@ pub fn bucket(hash: u64, buckets: u32) -> Option<u32> {
     loop {
         state = state.wrapping_mul(STEP).wrapping_add(1);
         let drawn = (state >> 33) + 1;
-        // The paper: (at + 1) * (double(2^31) / double(drawn)), cut to an integer.
+        // The paper's formula: (at + 1) * (double(2^31) / double(drawn)), truncated to an integer.
         let stretch = Rounded::<53>::of(1 << 31).over(Rounded::of(drawn));
         let next = Rounded::of(at + 1).times(stretch).floor();
         if next > last {
@@ -32,7 +30,7 @@ pub fn bucket(hash: u64, buckets: u32) -> Option<u32> {
     }
 }
 
-/// Buckets in the order of their numbers.
+/// Jump consistent hashing over an ordered list of nodes, one per bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Jump {
     hash: HashName,
@@ -40,38 +38,38 @@ pub struct Jump {
     buckets: Vec<Handle>,
 }
 
-/// Why a bucket was refused or kept.
+/// Why a bucket cannot be added or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JumpError {
-    /// Another number than the last would leave.
+    /// Only the last bucket can be removed.
     #[error(
         "cannot remove handle {handle} from bucket {bucket}: jump hashing can remove only the last \
          bucket, {last}, without moving other keys"
     )]
     NotLast {
-        /// Who would leave.
+        /// The node to remove.
         handle: u16,
-        /// Its bucket.
+        /// That node's bucket.
         bucket: u32,
         /// The last bucket.
         last: u32,
     },
-    /// Nobody has this handle.
+    /// No bucket has this handle.
     #[error("handle {handle} has no bucket")]
     Unknown {
-        /// The handle.
+        /// The unknown handle.
         handle: u16,
     },
-    /// The handle has a bucket already, or is the one that pads lists.
+    /// The handle already has a bucket, or is the reserved [`Handle::NONE`].
     #[error("handle {handle} already has a bucket or is reserved")]
     Handle {
-        /// The handle.
+        /// The rejected handle.
         handle: u16,
     },
 }
 
 impl Jump {
-    /// No buckets yet.
+    /// A layout without buckets.
     #[must_use]
     pub fn new(hash: HashName, seed: u64) -> Self {
         Self {
@@ -93,10 +91,10 @@ impl Jump {
         Ok(())
     }
 
-    /// Takes the last bucket away, if it is this node's.
+    /// Removes the node's bucket, which must be the last.
     ///
     /// # Errors
-    /// [`JumpError::NotLast`], [`JumpError::Unknown`]; nothing changes then.
+    /// [`JumpError::NotLast`] or [`JumpError::Unknown`]. The layout is then unchanged.
     pub fn remove(&mut self, handle: Handle) -> Result<(), JumpError> {
         let Some(bucket) = self.buckets.iter().position(|other| *other == handle) else {
             return Err(JumpError::Unknown { handle: handle.0 });
@@ -114,7 +112,7 @@ impl Jump {
         Ok(())
     }
 
-    /// Who has each bucket, by number.
+    /// The node of each bucket, in bucket order.
     #[must_use]
     pub fn buckets(&self) -> &[Handle] {
         &self.buckets
@@ -126,7 +124,7 @@ impl Jump {
         self.owner_of_hash(self.hash.hash(self.seed, key))
     }
 
-    /// The same for a key's hash.
+    /// Like [`Jump::owner`], for a key's hash.
     #[must_use]
     pub fn owner_of_hash(&self, hash: u64) -> Option<Handle> {
         let buckets = u32::try_from(self.buckets.len()).ok()?;

@@ -1,9 +1,9 @@
-//! The `ketama` layout: the continuum of memcached clients, so that a fleet can be taken over
-//! without moving a key.
+//! The `ketama` layout: the hash ring ("continuum") of memcached clients. It lets you take over an
+//! existing fleet without moving any key.
 //!
-//! A circle of u32. Point group g of a server is the MD5 of `name-g`, whose 16 bytes are four
-//! points, each little-endian. A key belongs to the first point at or after the first 4 bytes,
-//! little-endian, of its MD5; past the last point it wraps to the first.
+//! The hash space has 32 bits. Point group g of a server is the MD5 of `name-g`, read as four
+//! little-endian points. A key's hash is the first 4 bytes of its MD5, little-endian. The key belongs to
+//! the first point at or after its hash, wrapping around after the last point.
 //!
 //! | client | name | groups of 4 points | equal points |
 //! |---|---|---|---|
@@ -11,15 +11,15 @@
 //! | twemproxy, `distribution: ketama` | the same, or the name in its file; `path:` for a Unix socket | the weighted rule | the shorter name's, then by byte order |
 //! | spymemcached, `KetamaNodeLocator` | `ip:port` or `host/ip:port` | 40 at equal weights, else the weighted rule | the last server's |
 //!
-//! *The weighted rule*: `floor(weight / total x 160 / 4 x servers)`, each step in single precision,
-//! so that some numbers of equal servers get 39 groups and not 40. It is done here with integers
-//! and the same roundings. First and last refer to the order in which servers are given; it
-//! decides nothing else.
+//! *The weighted rule* is `floor(weight / total x 160 / 4 x servers)`, with each operation in single
+//! precision. For some fleet sizes, equal servers therefore get 39 groups instead of 40. This module
+//! reproduces the rounding with integers. "First" and "last" refer to the order of the server list, which
+//! matters only for equal points.
 //!
-//! twemproxy hashes keys as its file says, by default with its own shortened FNV-1a:
-//! [`twemproxy_fnv1a_64`]. It hashes the empty key to 0 under every hash, and only the first 272
-//! bytes of `name-g`. If the pool has a `hash_tag`, pass only the tagged part of the key.
-//! libmemcached's unweighted `KETAMA` is another continuum and not offered.
+//! twemproxy hashes keys as configured, by default with its own truncated FNV-1a: [`twemproxy_fnv1a_64`].
+//! It hashes the empty key to 0 under every hash, and uses only the first 272 bytes of `name-g`. If the
+//! pool has a `hash_tag`, pass only the tagged part of the key. libmemcached's unweighted `KETAMA` is a
+//! different continuum, which is not supported.
 //!
 //! (Jones: libketama, 2007. Checked against libmemcached 1.1.4, twemproxy 0.5.0 and spymemcached
 //! 2.12.3: `tests/fixtures/ketama`. The last column was observed only for twemproxy.)
@@ -28,14 +28,14 @@ use md5::{Digest, Md5};
 
 use crate::{Handle, Weight, rounding::Rounded};
 
-/// Points of a server, were all weights equal and nothing rounded.
+/// The nominal number of points per server, at equal weights and without rounding.
 pub const POINTS_PER_SERVER: u64 = 160;
 /// The port that clients leave out of a server's name.
 pub const DEFAULT_PORT: u16 = 11_211;
 /// twemproxy formats `name-g` into a buffer that holds this many bytes.
 const TWEMPROXY_LABEL_BYTES: usize = 272;
 
-/// Whose continuum.
+/// The client whose continuum to reproduce.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KetamaClient {
     /// libmemcached with `MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED`, and what is built on it.
@@ -50,15 +50,15 @@ pub enum KetamaClient {
 /// A cache server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KetamaServer {
-    /// As the client writes it; see [`server_name`].
+    /// The server's name as the client formats it; see [`server_name`].
     pub name: String,
-    /// Its number.
+    /// The handle that lookups return for this server.
     pub handle: Handle,
-    /// Its share; 0 owns nothing and is not counted as a server.
+    /// The server's relative share. With weight 0 it owns nothing and does not count as a server.
     pub weight: Weight,
 }
 
-/// Points and whose they are. Memory: 8 bytes per point, about 1,280 per server.
+/// A ketama continuum: points and their servers. Memory: 8 bytes per point, about 1,280 per server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ketama {
     /// Sorted by point, each once.
@@ -66,19 +66,19 @@ pub struct Ketama {
     empty_key_hash: u32,
 }
 
-/// Why there is no continuum.
+/// Why a continuum cannot be built.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KetamaError {
-    /// Nobody has weight, or every share is below one group of points.
+    /// Every weight is 0, or too small for one group of points.
     #[error("no eligible server: every weight is too small for a point on the ring")]
     NoEligibleServer,
-    /// Two servers have one handle, or one has the handle that pads lists.
+    /// Two servers share a handle, or one has the reserved [`Handle::NONE`].
     #[error("handle {handle} is reserved or assigned to two servers")]
     Handle {
         /// The offending handle.
         handle: u16,
     },
-    /// Two servers have one name.
+    /// Two servers share a name.
     #[error("server {name:?} is listed twice")]
     Twice {
         /// The offending name.
@@ -163,7 +163,7 @@ impl Ketama {
         })
     }
 
-    /// Sorted by point, each once, never empty.
+    /// The points with their servers, sorted and unique. Never empty.
     #[must_use]
     pub fn points(&self) -> &[(u32, Handle)] {
         &self.points
@@ -178,7 +178,7 @@ impl Ketama {
         })
     }
 
-    /// The owner of a hash that the client made in its own way.
+    /// The owner of a key hash that the caller computed, for example with [`twemproxy_fnv1a_64`].
     #[must_use]
     pub fn owner_of_hash(&self, hash: u32) -> Handle {
         let at = self.points.partition_point(|(point, _)| *point < hash);
@@ -186,11 +186,11 @@ impl Ketama {
     }
 }
 
-/// Groups of four points under the weighted rule.
+/// The number of four-point groups that a server gets under the weighted rule.
 fn groups(weight: Weight, total: u64, servers: u64) -> u64 {
     let single = Rounded::<24>::of;
     let share = single(weight.get().into()).over(single(total));
-    // x 160 / 4: dividing by a power of two never rounds, so the order of the two is free.
+    // Dividing by 4 is exact, so the order of `x 160` and `/ 4` does not matter.
     let groups = share.times(single(POINTS_PER_SERVER)).over(single(4));
     groups.times(single(servers)).floor()
 }

@@ -1,26 +1,26 @@
-//! What a ring is for: data that must not be lost, or entries that may.
+//! Ring kinds: durable rings, which must not lose data, and cache rings, which may.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-/// Whether a ring's ranges are data or entries of a cache.
+/// Whether a ring holds durable data or cache entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RingKind {
-    /// Ownership moves only when the data has, verified.
+    /// A slot switches to new replicas only after its data is copied and verified.
     #[default]
     Durable,
-    /// A miss costs time and loses nothing: ranges move warm where they can, and no digest, seal or
-    /// permit is asked.
+    /// A lost entry is only a miss. Incoming replicas are warmed if possible, and moves need no digests,
+    /// seals or deletion evidence.
     Cache,
 }
 
 impl RingKind {
-    /// Both.
+    /// All ring kinds.
     pub const ALL: [Self; 2] = [Self::Durable, Self::Cache];
 
-    /// The word used everywhere.
+    /// The kind's name in flags, JSON and protobuf.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -29,7 +29,7 @@ impl RingKind {
         }
     }
 
-    /// For `skip_serializing_if`: what was written before there were kinds stays as it was.
+    /// Whether this is the default kind. Used with `skip_serializing_if` to keep the older stored format.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         *self == Self::Durable
@@ -42,11 +42,11 @@ impl fmt::Display for RingKind {
     }
 }
 
-/// A kind that nobody knows.
+/// An unknown ring kind.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown ring kind {found:?}, expected durable or cache")]
 pub struct UnknownKind {
-    /// As given.
+    /// The rejected name.
     pub found: String,
 }
 

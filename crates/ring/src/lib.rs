@@ -1,29 +1,27 @@
-//! Geometry of the ring: names, the circle, placement, and the lookup of a key.
+//! Consistent hashing for Annulus: slot tables, placement and key lookup, as pure functions.
 //!
-//! Used by both sides: the control plane decides with it, clients and data nodes route with
-//! it. It knows no I/O, no clock, no chance, no floats and no map order, so that equal
-//! snapshots give equal answers on every machine (PLACE-PURE).
+//! The control plane uses this crate to place slots, and clients and nodes use it to route requests. It
+//! uses no I/O, clock, randomness, floats or hash-map order, so equal snapshots give equal results on
+//! every machine (the invariant PLACE-PURE).
 //!
-//! A worked ring of three nodes, two slots (k = 1), two replicas:
+//! An example with three nodes, two slots (k = 1) and two replicas:
 //!
 //! ```text
 //!            hash 0                 2^63                2^64 - 1
 //!              |-------- slot 0 ------|-------- slot 1 -----|
-//!   lists            [a, b]                  [c, a]
+//!   replicas         [a, b]                  [c, a]
 //!   owner            a                       c
 //! ```
 //!
-//! Read on in [`token`] (the circle), [`slots`] (who holds each piece), [`place`] (how that is
-//! chosen), [`snapshot`] (what is published) and [`lookup`] (the hot path).
+//! Start with [`token`] (the hash space), [`slots`] (replica sets), [`place`] and [`strategy`] (how slots
+//! are assigned), [`snapshot`] (what is published) and [`lookup`] (the hot path).
 //!
-//! What follows from an epoch for whoever holds it: [`copies`] and [`admission`] for a data node,
-//! [`forward`] for a client that was refused.
+//! A node uses [`copies`] to prepare its replicas for an epoch, and [`admission`] to check requests. A
+//! client uses [`forward`] to retry rejected requests.
 //!
-//! A running ring assigns its slots by a [`strategy`].
-//!
-//! Layouts without slots: [`tokens`] (ranges that follow from names), and for caches [`rendezvous`],
-//! [`jump`] and [`ketama`]; [`bounded`] chooses among the members of any list. Whatever has ranges
-//! becomes a [`RangeTable`], and [`mod@diff`] says what lies between two of them.
+//! The layouts [`tokens`], [`rendezvous`], [`jump`] and [`ketama`] also work without slots, and
+//! [`bounded`] spreads load within any replica set. Every range-based layout converts to a
+//! [`RangeTable`], and [`mod@diff`] compares two such tables.
 
 pub mod admission;
 pub mod bounded;

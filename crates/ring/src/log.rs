@@ -1,20 +1,21 @@
-//! Logarithms in fixed point, for weighted rendezvous: integers only, the same everywhere.
+//! Fixed-point logarithms for weighted rendezvous hashing. They use only integers, so every machine gets
+//! the same result.
 //!
-//! `log2(x)` for 1 <= x < 2^64 in units of 2^-57: the place of the highest bit, and for the rest
-//! a straight line between two of 2,049 table entries. Entry i is `floor(2^57 x log2(1 + i/2048))`
-//! but for the last bits, found by repeated squaring in 64 bits (Knuth, The Art of Computer
-//! Programming, volume 1, section 1.2.2, on computing logarithms).
+//! `log2(x)` is computed for 1 <= x < 2^64, in units of 2^-57. The highest set bit gives the integer
+//! part, and the fraction is interpolated linearly in a table of 2,049 entries. Entry i is `floor(2^57 x
+//! log2(1 + i/2048))`, except in its last bits, and is computed by repeated squaring in 64 bits (Knuth,
+//! The Art of Computer Programming, volume 1, section 1.2.2).
 //!
-//! - Monotone: the table rises, and a line is rounded down.
-//! - Error: a chord lies below the curve by at most (1/2048)^2 / (8 ln 2), that is 4.4 x 10^-8,
-//!   and by rounding 2^-55 more.
-//! - [`cost`], which is `64 - log2`, is too large by at most one part in 2^12 of itself: it is
-//!   smallest next to a table entry, where the line is nearest to the curve. Rounding adds up to
-//!   two units of 2^-57, which shows only in hashes so near to 2^64 that one key in 2^40 has one.
+//! - The function is monotone, because the table increases and interpolation rounds down.
+//! - Interpolation underestimates by at most (1/2048)^2 / (8 ln 2) = 4.4 x 10^-8, and rounding by 2^-55
+//!   more.
+//! - [`cost`], which is `64 - log2`, has a relative error of at most 2^-12, because it is smallest next
+//!   to a table entry, where interpolation is most accurate. Rounding adds up to two units of 2^-57,
+//!   which matters only for the one hash in 2^40 that is closest to 2^64.
 
-/// Bits behind the point.
+/// The number of fractional bits.
 pub const FRACTION_BITS: u32 = 57;
-/// Intervals of the table: 2^11.
+/// The table has 2^11 intervals.
 const INDEX_BITS: u32 = 11;
 /// Entries of the table; the last is log2(2).
 pub const TABLE_LEN: usize = (1 << INDEX_BITS) + 1;
@@ -33,8 +34,8 @@ const fn table() -> [u64; TABLE_LEN] {
     table
 }
 
-/// log2(x / 2^11) for 2^11 <= x < 2^12: squaring doubles the logarithm, and whether it passes 1
-/// is its next bit.
+/// log2(x / 2^11) for 2^11 <= x < 2^12. Squaring doubles the logarithm, so each squaring yields one bit:
+/// whether the square reaches 2.
 const fn by_squaring(x: u64) -> u64 {
     let mut value = x << (63 - INDEX_BITS); // 1.0 is 2^63
     let mut log = 0;
@@ -49,12 +50,12 @@ const fn by_squaring(x: u64) -> u64 {
     log
 }
 
-/// `log2(x)` in units of 2^-57, rounded down as the module says; `x` 0 counts as 1.
+/// `log2(x)` in units of 2^-57, rounded down. An `x` of 0 is treated as 1.
 #[must_use]
 pub fn log2(x: u64) -> u64 {
     let x = x.max(1);
     let highest = x.ilog2();
-    // Below the highest bit: 11 bits that choose the interval, 52 that go along it.
+    // After the highest set bit, 11 bits select the interval and 52 give the offset within it.
     let below = (x << (63 - highest)) << 1 >> 1;
     let rest_bits = 63 - INDEX_BITS;
     let at = (below >> rest_bits) as usize;

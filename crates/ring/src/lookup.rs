@@ -1,17 +1,17 @@
-//! The hot path: key to hash to range to list, in one compiled immutable table.
+//! The hot path: maps a key to its slot and replica set through one compiled, immutable table.
 //!
-//! What an access costs (16-byte keys, one core, `cargo run --release -p annulus-bench -- ring
-//! lookup` prints it for yours):
+//! The table shows the cost of each kind of access. To measure it on your machine, run `cargo run
+//! --release -p annulus-bench -- ring lookup`.
 //!
 //! | access | cost |
 //! |---|---|
-//! | [`Lookup::route`] on a table in hand | the hash, one load of 8 or 16 bytes |
-//! | the same through a thread's cached handle (`annulus_client::Reader`) | and one load to see that the table is still the newest |
-//! | the same through a shared handle (`annulus_client::Client`) | and a wait-free guard: two atomic writes |
+//! | [`Lookup::route`] directly on a table | the hash, one load of 8 or 16 bytes |
+//! | the same through a thread's cached handle (`annulus_client::Reader`) | plus one load to check that the table is still the newest |
+//! | the same through a shared handle (`annulus_client::Client`) | plus a wait-free guard: two atomic writes |
 //! | [`Lookup::lookup_batch`] | per key as `route`; cache misses of a block overlap |
 //!
-//! No access allocates, locks or counts. Readers keep the table by one `Arc` per thread, not
-//! per key; a new snapshot is another table, and the old one goes when its last reader looks.
+//! No access allocates, locks or updates a counter. Readers hold one `Arc` per thread, not per key. A new
+//! snapshot compiles to a new table, and the old one is freed once its last reader has moved on.
 
 use std::sync::Arc;
 
@@ -26,58 +26,58 @@ mod index;
 use cells::Cells;
 pub use index::{IndexError, MAX_TOKENS, TokenIndex};
 
-/// Keys of a batch that are hashed before the first of them is looked up: enough for every
-/// cache miss that a core can have open, few enough to stay in registers and the first cache.
+/// The number of keys that a batch hashes before looking them up. It is enough to fill a core's
+/// outstanding cache misses, and small enough to stay in registers and the L1 cache.
 const BLOCK: usize = 32;
 
-/// A snapshot that made sense, with its read lists laid out for lookup.
+/// A validated snapshot, with its read sets laid out for fast lookup.
 ///
-/// Cost of [`Lookup::route`]: the hash, one load from the table; no allocation, no lock.
-/// Memory beside the snapshot: 8 bytes x 2^k with rf 1 to 3, 16 with rf 4 to 7 (128 KiB for
-/// k = 14, rf 3), plus 4 bytes per handle up to the highest.
+/// [`Lookup::route`] costs the hash and one load from the table, with no allocation or lock. Memory in
+/// addition to the snapshot: 8 bytes x 2^k with rf 1 to 3, or 16 with rf 4 to 7 (128 KiB for k = 14, rf
+/// 3), plus 4 bytes per handle up to the highest.
 #[derive(Clone, Debug)]
 pub struct Lookup {
-    // What the hot path needs is here and not behind the snapshot's pointer.
+    // The hot path's fields are copied here to avoid following the snapshot's pointer.
     /// `None` with hash tags, so that other rings need no second branch.
     hash: Option<HashName>,
     bits: u8,
     /// 32 - `bits`: turns the upper half of a hash into its slot.
     shift: u32,
     seed: u64,
-    /// Read sets: O, or N of a changed slot from the switch on.
+    /// Each slot's read set: its old replica set, or the new one after a transition's switch.
     read: Cells,
     snapshot: Arc<Snapshot>,
-    /// Handle to place in `snapshot.members`; [`NOBODY`] for a handle that no member has.
+    /// Maps a handle to its index in `snapshot.members`, or to [`NOBODY`] if it is unused.
     by_handle: Box<[u32]>,
     services: Services,
 }
 
-/// No member's place.
+/// Marks an unused handle in `by_handle`.
 const NOBODY: u32 = u32::MAX;
 
 /// Why a key has no owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    /// The range's list is empty: the ring is not founded, or nobody is eligible.
+    /// The slot has no replicas: the ring is not bootstrapped, or no node has a nonzero weight.
     #[error(
         "no node owns slot {slot} at epoch {epoch}; bootstrap the ring or join a node with a \
          nonzero weight"
     )]
     NoOwner {
-        /// The epoch asked.
+        /// The epoch of the lookup.
         epoch: Epoch,
         /// The slot of the key.
         slot: Slot,
     },
 }
 
-/// Where a key lives, at one epoch.
+/// A key's slot and replicas at one epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Route<'a> {
     lookup: &'a Lookup,
     /// Hash of the key.
     pub hash: u64,
-    /// Its slot.
+    /// The key's slot.
     pub slot: Slot,
     replicas: &'a [Handle],
 }
@@ -86,7 +86,7 @@ impl Lookup {
     /// Checks the snapshot and lays out its table. O(slots x rf + members).
     ///
     /// # Errors
-    /// [`SnapshotError`] from [`Snapshot::check`]; nothing is compiled then.
+    /// [`SnapshotError`] from [`Snapshot::check`].
     pub fn compile(snapshot: Arc<Snapshot>) -> Result<Self, SnapshotError> {
         snapshot.check()?;
         let table = &snapshot.layout.slots;
@@ -100,12 +100,12 @@ impl Lookup {
         Ok(Self::around(snapshot, read))
     }
 
-    /// The table of a later snapshot of the same ring, made from this one: only lists that
-    /// differ are checked and laid out again. Equal to compiling the snapshot, whatever it is.
+    /// Compiles a later snapshot of the same ring incrementally: only changed replica sets are checked
+    /// and laid out again. The result always equals that of [`Lookup::compile`].
     ///
-    /// Cost: two passes of comparing and copying (2 bytes x rf and 8 or 16 bytes per slot),
-    /// O(members), O(rf) per changed list. A snapshot of another k or rf, or one that lost a
-    /// member, costs as much as [`Lookup::compile`].
+    /// Costs two passes to compare and copy (2 bytes x rf, and 8 or 16 bytes, per slot), plus O(members)
+    /// and O(rf) per changed slot. If k or rf changed or a member left, it costs as much as a full
+    /// compile.
     ///
     /// # Errors
     /// As [`Lookup::compile`].
@@ -118,7 +118,7 @@ impl Lookup {
         let changed = changed(old, new);
         snapshot.check_after(&self.snapshot, &changed)?;
         let mut read = self.read.clone();
-        // What was read in N and is not any more, then what O says now, then what is read in N.
+        // Undo the previous snapshot's switch, apply the table's changes, then apply the new switch.
         for change in switched(&self.snapshot) {
             read.set(change.slot.index(), new.list(change.slot));
         }
@@ -154,7 +154,7 @@ impl Lookup {
         }
     }
 
-    /// Whether both answer every key alike, at the same epoch with the same members.
+    /// Whether both tables route every key alike, with the same epoch, members and services.
     #[must_use]
     pub fn same(&self, other: &Self) -> bool {
         self.read == other.read
@@ -169,7 +169,7 @@ impl Lookup {
         &self.snapshot
     }
 
-    /// The epoch of every answer.
+    /// The epoch of the compiled snapshot.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.snapshot.epoch
@@ -179,7 +179,7 @@ impl Lookup {
     #[must_use]
     pub fn member(&self, handle: Handle) -> Option<&Member> {
         let at = *self.by_handle.get(handle.index())?;
-        // `NOBODY` is beyond any member.
+        // `NOBODY` is out of bounds, so it yields `None`.
         self.snapshot.members.get(at as usize)
     }
 
@@ -200,8 +200,8 @@ impl Lookup {
     #[must_use]
     #[inline(always)]
     pub fn hash(&self, key: &[u8]) -> u64 {
-        // The default is part of the caller's loop (always: called, a lookup took 11 ns instead
-        // of 5). The others are called, as their bodies would only crowd it.
+        // Inline the default hash into the caller's loop: as a call, a lookup took 11 ns instead of 5.
+        // The other hashes stay out of line to keep that loop small.
         match self.hash {
             Some(HashName::Xxh3_64) => HashName::Xxh3_64.hash(self.seed, key),
             _ => called(&self.snapshot.layout, key),
@@ -222,22 +222,22 @@ impl Lookup {
         self.read.list(slot.index())
     }
 
-    /// Old list, new list and step of a slot.
+    /// A slot's old and new replica sets and its transition step.
     #[must_use]
     pub fn sets(&self, slot: Slot) -> RangeSets<'_> {
         self.snapshot.sets(slot)
     }
 
-    /// Where `key` lives.
+    /// Finds the slot and replicas of `key`.
     ///
     /// # Errors
-    /// [`LookupError::NoOwner`] where the list is empty.
+    /// [`LookupError::NoOwner`] if the slot has no replicas.
     #[inline(always)]
     pub fn route(&self, key: &[u8]) -> Result<Route<'_>, LookupError> {
         self.route_hash(self.hash(key))
     }
 
-    /// Where the keys of this hash live.
+    /// Finds the slot and replicas of a key's hash.
     ///
     /// # Errors
     /// As [`Lookup::route`].
@@ -261,10 +261,10 @@ impl Lookup {
         })
     }
 
-    /// Where many keys live: `each` gets the place of a key and its answer, in order.
+    /// Routes many keys, calling `each` with every key's index and result, in order.
     ///
-    /// All are answered from this one table. A block of keys is hashed before the first of
-    /// them is looked up, so that the cache misses of large tables overlap.
+    /// All results come from this table. Keys are hashed in blocks before they are looked up, so that
+    /// cache misses in large tables overlap.
     ///
     /// ```
     /// # fn owners(lookup: &annulus_ring::Lookup) {
@@ -299,13 +299,13 @@ fn called(layout: &Layout, key: &[u8]) -> u64 {
     layout.hash_key(key)
 }
 
-/// The longest list that may be read: of O, or of N from the switch on.
+/// The maximum size of a read set, before or after a transition's switch.
 fn longest(snapshot: &Snapshot) -> u8 {
     let quorums = snapshot.quorums();
     quorums.old.rf.max(quorums.new.rf)
 }
 
-/// Changes whose new lists are read.
+/// The slot changes whose new replica sets serve reads. Empty unless a transition has switched.
 fn switched(snapshot: &Snapshot) -> &[crate::SlotChange] {
     match &snapshot.transition {
         Some(transition) if transition.step == Step::Switched => &transition.target,
@@ -313,10 +313,10 @@ fn switched(snapshot: &Snapshot) -> &[crate::SlotChange] {
     }
 }
 
-/// Slots of two tables of one shape whose lists differ, in order.
+/// The slots whose replica sets differ between two tables of equal k and rf, in order.
 fn changed(old: &SlotTable, new: &SlotTable) -> Vec<Slot> {
     let (rf, mut changed) = (usize::from(old.rf()), Vec::new());
-    // Most stretches are equal: those are passed over whole.
+    // Compare 64 slots at a time, because most such blocks are equal.
     let stretch = 64 * rf;
     let pairs = old.flat().chunks(stretch).zip(new.flat().chunks(stretch));
     for (at, (old, new)) in pairs.enumerate() {
@@ -330,13 +330,13 @@ fn changed(old: &SlotTable, new: &SlotTable) -> Vec<Slot> {
 }
 
 impl<'a> Route<'a> {
-    /// The epoch of this answer.
+    /// The epoch of the snapshot that produced this route.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.lookup.epoch()
     }
 
-    /// The range of the circle that the key is in.
+    /// The token range of the key's slot.
     #[must_use]
     pub fn range(&self) -> TokenRange {
         self.slot.range(self.lookup.bits)
@@ -348,7 +348,7 @@ impl<'a> Route<'a> {
         self.replicas
     }
 
-    /// The owner: first of the list.
+    /// The slot's owner: the first node of the read set.
     #[must_use]
     pub fn owner(&self) -> &'a Member {
         self.member(self.replicas[0])

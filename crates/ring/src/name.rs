@@ -1,4 +1,4 @@
-//! Names as people write them, checked once at the border.
+//! Node IDs, ring names, zones and endpoints, validated once when they are constructed.
 //!
 //! Every name is compared byte by byte: `Z1` and `z1` are two zones.
 
@@ -11,19 +11,19 @@ pub const MAX_NAME_BYTES: usize = 63;
 /// Longest endpoint, in bytes.
 pub const MAX_ENDPOINT_BYTES: usize = 255;
 
-/// Why a name was refused.
+/// Why a name was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Nothing was given.
+    /// The name is empty.
     #[error("{what} is empty")]
     Empty {
-        /// Which kind of name.
+        /// The kind of name, such as "zone".
         what: &'static str,
     },
-    /// More bytes than allowed.
+    /// The name is too long.
     #[error("{what} has {found} bytes, at most {limit} are allowed")]
     TooLong {
-        /// Which kind of name.
+        /// The kind of name, such as "zone".
         what: &'static str,
         /// Bytes given.
         found: usize,
@@ -36,13 +36,13 @@ pub enum NameError {
          start with a letter or digit"
     )]
     Character {
-        /// Which kind of name.
+        /// The kind of name, such as "zone".
         what: &'static str,
         /// The name as given.
         value: String,
         /// The offending character.
         found: char,
-        /// Its byte offset.
+        /// The character's byte offset.
         at: usize,
     },
     /// Not `host:port`.
@@ -147,7 +147,7 @@ name!(
     RingName, "ring name", check
 );
 name!(
-    /// A failure domain that a range's replicas spread over: 1 to 63 bytes.
+    /// A failure domain. A slot's replicas are spread across zones. 1 to 63 bytes.
     Zone, "zone", check
 );
 name!(

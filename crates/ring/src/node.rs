@@ -1,4 +1,4 @@
-//! A node of the ring: its weight, its state, its small number for life.
+//! Ring members, with their weights, handles and lifecycle states.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -8,25 +8,25 @@ use crate::{Endpoint, Incarnation, NodeId, Zone};
 
 /// Largest weight. Sums over the largest ring stay far below 2^64.
 pub const MAX_WEIGHT: u32 = 1_000_000;
-/// Most members of one ring.
+/// The maximum number of members in one ring.
 pub const MAX_MEMBERS: usize = 10_000;
 
-/// A node's relative share, an integer; 0 owns nothing.
+/// A node's relative share of the slots. A node of weight 0 holds nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Weight(u32);
 
 impl Weight {
-    /// Owns nothing.
+    /// The weight of a node that holds nothing.
     pub const ZERO: Self = Self(0);
 
-    /// A weight of 0 to [`MAX_WEIGHT`], or nothing.
+    /// Returns `None` if `value` exceeds [`MAX_WEIGHT`].
     #[must_use]
     pub fn new(value: u32) -> Option<Self> {
         (value <= MAX_WEIGHT).then_some(Self(value))
     }
 
-    /// The number.
+    /// The weight as an integer.
     #[must_use]
     pub fn get(self) -> u32 {
         self.0
@@ -39,14 +39,14 @@ impl fmt::Display for Weight {
     }
 }
 
-/// A small integer that a member keeps for life; the lowest free one is given next, so tables
-/// stay compact.
+/// A member's 16-bit number, fixed for as long as it is a member. A new member gets the lowest free one,
+/// which keeps tables compact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Handle(pub u16);
 
 impl Handle {
-    /// Pads a list that is shorter than rf; never a member's.
+    /// Pads a replica set that is smaller than rf. No member has this handle.
     pub const NONE: Self = Self(u16::MAX);
 
     /// The handle as an index.
@@ -56,42 +56,34 @@ impl Handle {
     }
 }
 
-/// Where a member stands in its life. A summary for people: what a node may do with a range
-/// follows from that range's sets alone.
+/// A member's lifecycle state. It is a summary for operators: only a slot's read and write sets determine
+/// what a node may do with that slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// Accepted and registered; nothing moves to it yet.
-    ///
-    /// - reads: no - writes: no - counts as a replica: no
-    /// - entered by `Start`; left by `Advance` (to `Copying`) or `Abort` (gone)
+    /// The join has started, but the node receives no data yet and serves nothing. It becomes `Copying`,
+    /// or leaves the ring if the join is aborted.
     Joining,
-    /// Receives the new writes of its ranges and copies the old ones.
-    ///
-    /// - reads: no - writes: yes, in the write set - counts as a replica: not yet
-    /// - entered from `Joining` by `Advance`; left by `Advance` or `Abort` (gone)
+    /// The node receives new writes for its slots and copies their existing data. It serves no reads and
+    /// counts toward no quorum. It becomes `CatchingUp`, or leaves the ring if the join is aborted.
     Copying,
-    /// Has a whole copy, catches up, is verified, then acknowledged jointly.
-    ///
-    /// - reads: no - writes: yes - counts as a replica: only from step 6, jointly
-    /// - entered from `Copying` by `Advance`; left by `Advance` or `Abort` (gone)
+    /// The node has a complete copy, and catches up and is verified. It serves no reads, and counts
+    /// toward the new write quorum from the joint step. It becomes `Active` at the switch, or leaves the
+    /// ring if the join is aborted.
     CatchingUp,
-    /// Serves every range whose list names it.
-    ///
-    /// - reads: yes - writes: yes - counts as a replica: yes
-    /// - entered by founding or by the switch; left by `Start` of a drain
+    /// The node serves reads and writes for all its slots. A member enters this state at bootstrap or at
+    /// its join's switch, and leaves it when a drain starts.
     Active,
-    /// Gives its ranges away and goes on serving what it still holds.
-    ///
-    /// - reads: yes, until the switch - writes: yes, until settled - counts: as long as listed
-    /// - entered from `Active` by `Start`; left by `Released` (to `Removed`) or `Abort` (back)
+    /// The node is giving up its slots. It serves reads until the switch and receives writes until the
+    /// transition ends. It becomes `Removed` once its retained replicas are deleted, or `Active` if the
+    /// drain is aborted.
     Draining,
-    /// Gone for good as this incarnation; no longer listed in snapshots.
+    /// This incarnation has left permanently, and snapshots no longer list it.
     Removed,
 }
 
 impl MemberState {
-    /// The word used everywhere: CLI, logs, docs.
+    /// The state's name in the CLI, logs and docs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -111,37 +103,37 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// Committed opinion on reaching a member; changes no placement.
+/// Whether the control plane has marked a member down. This does not affect placement.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Availability {
-    /// Reachable.
+    /// The member is considered reachable.
     #[default]
     Up,
-    /// Tried last.
+    /// The member is considered unreachable, so clients try it last.
     Down,
 }
 
 /// A node together with its state, as a snapshot lists it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
+    /// The node's name.
     pub node_id: NodeId,
-    /// Which life of its data.
+    /// The lifetime of the node's data to which this entry refers.
     pub incarnation: Incarnation,
-    /// Its small number.
+    /// The number that represents the node in replica sets.
     pub handle: Handle,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share.
+    /// The node's relative share of the slots.
     pub weight: Weight,
-    /// Where it listens.
+    /// The node's advertised address.
     pub endpoint: Endpoint,
-    /// Where it stands.
+    /// The node's lifecycle state.
     pub state: MemberState,
-    /// Whether it is tried first or last.
+    /// Whether the node is marked up or down.
     pub availability: Availability,
 }
 

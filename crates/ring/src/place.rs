@@ -1,30 +1,27 @@
-//! The assigner of the `slots` layout: members, zones and weights to lists.
+//! The assigner of the `slots` layout: computes replica sets from members, zones and weights.
 //!
-//! What it aims at, in this order:
+//! Its goals, in order of priority:
 //!
-//! 1. Every list has min(rf, members with weight) members, no member twice.
-//! 2. Zones are spread as widely as their sizes allow (`spread.rs`).
-//! 3. Replicas and owners are balanced by weight, to within one slot of the share that zones
-//!    leave a member (`quota.rs`).
-//! 4. As little moves as that allows: members stay where they are, and only those above
-//!    their share give to those below (`balance.rs`).
-//! 5. Owners stay first; a member gives up ranges that it does not own, so a join needs no
-//!    hand-over. Where an owner leaves, a member that stays follows it, never a gainer
-//!    (`owners.rs`).
+//! 1. Every replica set has min(rf, members with a nonzero weight) distinct members.
+//! 2. Replica sets span as many zones as the zones' sizes allow (`spread.rs`).
+//! 3. Replicas and owners are balanced by weight, to within one slot of each member's share under the
+//!    zone constraints (`quota.rs`).
+//! 4. As few replicas as possible move, from members above their share to those below (`balance.rs`).
+//! 5. Owners stay in place. A member gives up slots that it does not own, so a join needs no handover. If
+//!    an owner leaves, a replica that stays succeeds it, not an incoming one (`owners.rs`).
 //!
-//! The result is a function of the table and the *set* of candidates: order, map and machine
-//! have no part in it. It does depend on the table it starts from: moving least means that
-//! two histories may end in two maps, both balanced.
+//! The result depends only on the current table and the *set* of candidates, not on their order or the
+//! machine. Because movement is minimized, two histories may lead to different, equally balanced tables.
 //!
-//! A member whose share is below one slot (weight 1 beside 1,000,000) may hold none.
+//! A member whose share is below one slot (weight 1 next to 1,000,000) may hold none.
 //!
 //! Six nodes in three zones, rf 3, and what one more node in `z1` does:
 //!
 //! ```text
 //!    zone   before        after
-//!    z1     a1 a2         a1 a2 x     x takes a third of a1's and a2's ranges,
-//!    z2     b1 b2         b1 b2       those that they do not own;
-//!    z3     c1 c2         c1 c2       nobody else moves anything
+//!    z1     a1 a2         a1 a2 x     x takes a third of a1's and a2's slots,
+//!    z2     b1 b2         b1 b2       only ones that they do not own;
+//!    z3     c1 c2         c1 c2       no other replica moves
 //! ```
 
 use std::collections::BTreeMap;
@@ -44,17 +41,17 @@ use pins::Pins;
 use spread::Spread;
 use work::{Node, Work};
 
-/// Version of this algorithm, carried with every target so that people know what made it.
+/// The version of this algorithm. It is recorded with every target, for information only.
 pub const ASSIGNER_VERSION: u32 = 1;
 
-/// A member that may hold ranges.
+/// A member that may be assigned slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its number.
+    /// The member's handle.
     pub handle: Handle,
-    /// Its failure domain.
+    /// The member's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The member's relative share. With weight 0 it holds nothing.
     pub weight: Weight,
 }
 
@@ -68,25 +65,25 @@ impl From<&Member> for Candidate {
     }
 }
 
-/// Why no table can be made.
+/// Why no slot table can be computed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AssignError {
-    /// Nobody has weight.
+    /// No candidate has a nonzero weight.
     #[error("no eligible node: every weight is 0; join a node with a nonzero weight")]
     NoEligibleNode,
-    /// A pin that no table can honour: its slot is not of this table, its node is no candidate
-    /// with weight, the slot's other pins leave no place in its zone, or another owns the slot.
+    /// A pin cannot be satisfied: its slot does not exist, its node is not a candidate with a nonzero
+    /// weight, the slot's other pins leave no room in its zone, or another node is pinned as the owner.
     #[error(
         "slot {slot} cannot be pinned to handle {handle}: the slot does not exist, the node is \
          missing or has weight 0, or the pin conflicts with the slot's other pins"
     )]
     Pin {
-        /// Its slot.
+        /// The pinned slot.
         slot: Slot,
-        /// Its node.
+        /// The pinned node.
         handle: u16,
     },
-    /// Two candidates have one handle, or one has the handle that pads lists.
+    /// Two candidates share a handle, or one has the reserved [`Handle::NONE`].
     #[error("handle {handle} is reserved or assigned to two candidates")]
     Handle {
         /// The offending handle.
@@ -94,30 +91,30 @@ pub enum AssignError {
     },
 }
 
-/// What an operator asks of lists beyond balance.
+/// The operator's placement constraints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// What comes first where zones are too few or too small for rf.
+    /// What to prefer when zones are too few or too small for rf.
     pub spread: ZoneSpread,
-    /// Who must be in which list; in any order, twice is once. Quotas make room for them.
+    /// Nodes that must be in a slot's replica set. Order and duplicates are ignored. Quotas adjust to
+    /// them.
     pub pins: Vec<Pin>,
-    /// Who must own which range, at most one each; a pin like the others besides. Only members
-    /// that hold a range can own it, so [`assign_with`] sees to it where an owner leaves, and
-    /// [`even_owners_with`] where one stays.
+    /// Pinned owners, at most one per slot. Each also counts as an entry of `pins`. Only a node that
+    /// already holds a slot can own it, so [`assign_with`] applies these where the owner leaves, and
+    /// [`even_owners_with`] where it stays.
     pub owners: Vec<Pin>,
-    /// Replicas of a range in the table to be made, 1 to [`crate::slots::MAX_RF`]; none: as many
-    /// as the table started from has.
+    /// The new table's replication factor, 1 to [`crate::slots::MAX_RF`]. `None` keeps the current one.
     pub rf: Option<u8>,
 }
 
-/// What comes first where zones are too few or too small for rf.
+/// What to prefer when zones are too few or too small for rf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ZoneSpread {
-    /// Length: lists are full, and some zone has two of their members.
+    /// Prefer full replica sets, even with several replicas in one zone.
     #[default]
     Soft,
-    /// Zones: no list has two members of one zone, and lists are as short as that makes them
-    /// ([`Shortfall::short`] tells of how many).
+    /// Never put two replicas in one zone, even if that leaves replica sets short. [`Shortfall::short`]
+    /// counts those.
     Hard,
 }
 
@@ -130,27 +127,26 @@ impl ZoneSpread {
     }
 }
 
-/// One slot's list must name a node. Who is first is not its business, except in
-/// [`Rules::owners`].
+/// A rule that keeps a slot on a given node. It makes the node the owner only in [`Rules::owners`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pin {
-    /// The slot.
+    /// The pinned slot.
     pub slot: Slot,
-    /// The node that its list must name.
+    /// The node that must be in the slot's replica set.
     pub handle: Handle,
 }
 
-/// A table, and the work that went into it.
+/// A computed slot table, and the cost of computing it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assigned {
-    /// Every slot's list.
+    /// The replica set of every slot.
     pub table: SlotTable,
-    /// Rows that were looked at to find chains of moves: what planning costs beyond one pass
-    /// over the table. Bounded by [`MAX_STEPS`]; an ordinary join needs none or few.
+    /// The number of replica sets examined in the search for indirect moves, which is the cost beyond one
+    /// pass over the table. At most [`MAX_STEPS`]; an ordinary join needs few or none.
     pub steps: u64,
 }
 
-/// How far a table is from what its members allow.
+/// Counts of the slots that lack replicas or zone spread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortfall {
     /// Slots with fewer than rf replicas.
@@ -159,10 +155,10 @@ pub struct Shortfall {
     pub unspread: u32,
 }
 
-/// Gives every slot a list from `candidates`, staying as near to `current` as balance allows.
+/// Assigns every slot a replica set from `candidates`, changing `current` as little as balance allows.
 ///
-/// Lists keep their order: members that stay, then gainers. Cost: O(slots x rf x log nodes) in
-/// ordinary cases; the search for the last few replicas is bounded by steps, never by time.
+/// Replicas that stay keep their order and precede incoming ones. Costs O(slots x rf x log nodes) in
+/// ordinary cases. The search for the last few replicas is bounded by steps, never by time.
 ///
 /// # Errors
 /// [`AssignError::NoEligibleNode`] when every weight is 0, [`AssignError::Handle`] when handles
@@ -171,10 +167,10 @@ pub fn assign(current: &SlotTable, candidates: &[Candidate]) -> Result<SlotTable
     Ok(assign_with(current, candidates, &Rules::default())?.table)
 }
 
-/// As [`assign`], by an operator's rules; tells the work, too.
+/// Like [`assign`], but follows the operator's `rules` and also returns the search cost.
 ///
 /// # Errors
-/// As [`assign`], and [`AssignError::Pin`] for a pin that no table can honour.
+/// As [`assign`], and [`AssignError::Pin`] for a pin that cannot be satisfied.
 pub fn assign_with(
     current: &SlotTable,
     candidates: &[Candidate],
@@ -194,18 +190,19 @@ pub fn assign_with(
     Ok(Assigned { table, steps })
 }
 
-/// Hand-overs that would even the owners out inside unchanged lists: (slot, successor), in order.
+/// Primary rebalancing: the (slot, successor) handovers that balance ownership without changing the
+/// members of any replica set, in slot order.
 ///
-/// Owners are balanced by weight, within one slot, as far as the lists allow: exact, by
-/// shortest augmenting paths, so that few ranges change hands. A member without weight, or
-/// that is no candidate, owns nothing afterwards where its lists name anybody else.
+/// Ownership is balanced by weight to within one slot, as far as the replica sets allow. Shortest
+/// augmenting paths keep the number of handovers low. A node that has weight 0 or is not a candidate
+/// hands over every slot that has an eligible replica.
 #[must_use]
 pub fn even_owners(table: &SlotTable, candidates: &[Candidate]) -> Vec<(Slot, Handle)> {
     even_owners_with(table, candidates, &[])
 }
 
-/// As [`even_owners`], with the ranges of `pinned` owned by their node where their list names it;
-/// the others are balanced around that.
+/// Like [`even_owners`], but a node in `pinned` owns its slot if it is in the replica set. The other
+/// slots are balanced around those.
 #[must_use]
 pub fn even_owners_with(
     table: &SlotTable,
@@ -218,11 +215,11 @@ pub fn even_owners_with(
     }
 }
 
-/// Whether tables of 2^`bits` slots and `rf` replicas can honour an operator's pins.
-/// O(pins x rf + candidates).
+/// Checks that a table of 2^`bits` slots and `rf` replicas can satisfy the pins. O(pins x rf +
+/// candidates).
 ///
 /// # Errors
-/// [`AssignError::Pin`] names the first that they cannot, [`AssignError::Handle`] as [`assign`].
+/// [`AssignError::Pin`] for the first unsatisfiable pin, or [`AssignError::Handle`] as in [`assign`].
 pub fn check_pins(
     bits: u8,
     rf: u8,
@@ -234,10 +231,10 @@ pub fn check_pins(
     Pins::of(1 << bits, &nodes, &spread, rules).map(|_| ())
 }
 
-/// Compares a table with the best its candidates allow.
+/// Counts the slots that have fewer than rf replicas, or fewer zones than the candidates allow.
 ///
-/// A candidate of weight 0 counts for the lists that name it (it drains, say) and asks for
-/// nothing; a handle that is no candidate's counts as a replica of no zone.
+/// A candidate of weight 0, such as a draining node, counts in the replica sets that contain it, but does
+/// not raise the number of zones expected. An unknown handle counts as a replica without a zone.
 #[must_use]
 pub fn shortfall(table: &SlotTable, candidates: &[Candidate]) -> Shortfall {
     let member = |candidate: &'_ Candidate| (candidate.handle, candidate.zone.clone());
@@ -259,22 +256,22 @@ pub fn shortfall(table: &SlotTable, candidates: &[Candidate]) -> Shortfall {
     found
 }
 
-/// Members' zones by number, for whoever looks at every list of a ring: names take long to compare.
+/// Maps members to zone numbers. Comparing numbers is much faster than names when scanning a whole table.
 #[derive(Clone, Debug)]
 pub struct ZonesOf {
-    /// By handle.
+    /// Zone numbers, indexed by handle.
     zone_of: Vec<Option<u16>>,
     zones: usize,
 }
 
 impl ZonesOf {
-    /// Of these members and no others.
+    /// Builds the map from the members' handles and zones.
     #[must_use]
     pub fn members(members: impl Iterator<Item = (Handle, Zone)>) -> Self {
         let mut numbers: BTreeMap<Zone, u16> = BTreeMap::new();
         let mut zone_of = Vec::new();
         for (handle, zone) in members {
-            // There are fewer zones than members, and handles are 16 bits.
+            // The count fits, because zones cannot outnumber the 16-bit handles.
             let next = numbers.len() as u16;
             let number = *numbers.entry(zone).or_insert(next);
             if zone_of.len() <= handle.index() {
@@ -294,13 +291,13 @@ impl ZonesOf {
         self.zones
     }
 
-    /// The zone of a member; none for anybody else.
+    /// A member's zone number. `None` for an unknown handle.
     #[must_use]
     pub fn zone(&self, handle: Handle) -> Option<u16> {
         self.zone_of.get(handle.index()).copied().flatten()
     }
 
-    /// Over how many zones a list stretches; strangers count for nothing.
+    /// The number of zones that a replica set spans. Unknown handles are ignored.
     #[must_use]
     pub fn over(&self, list: &[Handle]) -> usize {
         let is_first = |(at, handle): &(usize, &Handle)| {
@@ -311,7 +308,7 @@ impl ZonesOf {
     }
 }
 
-/// Candidates with weight, sorted by handle, zones numbered in their order.
+/// The candidates with a nonzero weight, sorted by handle. Zones are numbered in name order.
 fn nodes(candidates: &[Candidate]) -> Result<Vec<Node>, AssignError> {
     let mut sorted: Vec<_> = candidates.iter().collect();
     sorted.sort_unstable_by_key(|candidate| candidate.handle);
@@ -336,22 +333,22 @@ fn nodes(candidates: &[Candidate]) -> Result<Vec<Node>, AssignError> {
     Ok(nodes.collect())
 }
 
-/// A pseudo-random number that is the same everywhere: scatters ties.
+/// A deterministic pseudo-random number, used to break ties.
 fn scatter(a: u32, b: u32) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(&a.to_le_bytes(), b.into())
 }
 
-/// A node at this share of its quota, or above, has all it should.
+/// The value of [`filled`] at which a node has reached its quota.
 const FULL: u64 = 1 << 32;
 
-/// How much of its quota a node has with a part of a range more, in units of 2^-32; below
-/// [`FULL`] exactly when `count < quota`. A node without quota comes last.
+/// `(count + jitter) / quota` in units of 2^-32, where the low 32 bits of `part` give a jitter below 1.
+/// The result is below [`FULL`] exactly when `count < quota`. A node with quota 0 sorts last.
 fn filled(count: u32, quota: u32, part: u64) -> u64 {
     let count = u64::from(count) << 32 | part & 0xffff_ffff;
     count.checked_div(quota.into()).unwrap_or(u64::MAX)
 }
 
-/// A list of node indexes as handles.
+/// Converts a row of node indexes to handles.
 fn handles(nodes: &[Node], row: &[u16]) -> List {
     row.iter()
         .map(|node| nodes[usize::from(*node)].handle)

@@ -1,32 +1,32 @@
-//! What lies between two slot tables: changed slots, and who gains and loses them.
+//! The difference between two slot tables: changed slots and their incoming and outgoing replicas.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Handle, List, Slot, SlotTable};
 
-/// A slot's new list, as carried in entries and snapshots (changed slots only, sorted).
+/// A slot's new replica set. Log entries and snapshots carry these for changed slots only, sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotChange {
-    /// Which slot.
+    /// The changed slot.
     pub slot: Slot,
-    /// Its list in the target.
+    /// The new replica set, owner first.
     pub to: List,
 }
 
-/// What a changed slot means for its nodes.
+/// The incoming and outgoing replicas of a changed slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// Which slot.
+    /// The changed slot.
     pub slot: Slot,
-    /// N minus O: these copy the range.
+    /// The incoming replicas, which copy the slot.
     pub gainers: List,
-    /// O minus N: these give it up.
+    /// The outgoing replicas, which give the slot up.
     pub losers: List,
-    /// The owner changes: a hand-over, which moves no data.
+    /// Whether the owner changes. A handover by itself moves no data.
     pub owner_changes: bool,
 }
 
-/// The slots whose list differs in `new`, in order. One pass over both tables.
+/// The slots whose replica set differs in `new`, in order. One pass over both tables.
 ///
 /// # Panics
 /// If the tables differ in k.
@@ -38,7 +38,7 @@ pub fn diff(old: &SlotTable, new: &SlotTable) -> Vec<SlotChange> {
         "both tables must have the same number of slots"
     );
     if old.flat() == new.flat() {
-        // Most epochs change no list, and everybody who reads deltas waits for this.
+        // Fast path: most epochs change no replica set, and this call delays the delta for every watcher.
         return Vec::new();
     }
     old.slots()
@@ -50,14 +50,14 @@ pub fn diff(old: &SlotTable, new: &SlotTable) -> Vec<SlotChange> {
         .collect()
 }
 
-/// Puts the changed lists into `table`: `apply(old, diff(old, new)) == new`.
+/// Writes the changed replica sets into `table`: `apply(old, diff(old, new)) == new`.
 pub fn apply(table: &mut SlotTable, changes: &[SlotChange]) {
     for change in changes {
         table.set(change.slot, &change.to);
     }
 }
 
-/// Who gains and who loses at one changed slot.
+/// Computes the incoming and outgoing replicas of one slot.
 #[must_use]
 pub fn movement(slot: Slot, old: &[Handle], new: &[Handle]) -> Move {
     let without = |list: &[Handle], other: &[Handle]| -> List {

@@ -1,25 +1,25 @@
-//! Sets of hashes, made of ranges: unions, intersections and what is left over.
+//! Sets of hashes made of token ranges, with union, intersection and difference.
 
 use crate::{Token, TokenRange};
 
-/// Any set of hashes, as the fewest ranges. Two equal sets are equal values.
+/// A set of hashes, stored as the fewest possible ranges, so equal sets compare equal.
 ///
 /// Memory: 16 bytes per range. All operations take one pass over both sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeSet {
-    /// First and last hash of each stretch, both in it; sorted, none touching the next. A range
-    /// that wraps is two stretches here.
+    /// Inclusive (first, last) intervals, sorted and neither overlapping nor adjacent. A range that wraps
+    /// around is stored as two.
     stretches: Vec<(u64, u64)>,
 }
 
 impl RangeSet {
-    /// No hash.
+    /// The empty set.
     #[must_use]
     pub fn empty() -> Self {
         Self::default()
     }
 
-    /// Every hash.
+    /// The set of all hashes.
     #[must_use]
     pub fn whole() -> Self {
         Self {
@@ -27,14 +27,14 @@ impl RangeSet {
         }
     }
 
-    /// How many hashes, from 0 to 2^64.
+    /// The number of hashes in the set, from 0 to 2^64.
     #[must_use]
     pub fn len(&self) -> u128 {
         let length = |(first, last): &(u64, u64)| u128::from(last - first) + 1;
         self.stretches.iter().map(length).sum()
     }
 
-    /// Whether there is no hash.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stretches.is_empty()
@@ -49,8 +49,8 @@ impl RangeSet {
             .is_some_and(|(first, _)| *first <= hash)
     }
 
-    /// The fewest ranges that make up the set, clockwise by their ends; one that wraps comes
-    /// first. The whole circle is closed by the largest token.
+    /// The fewest ranges that make up the set, sorted by end token, so a range that wraps comes first.
+    /// The whole circle is one range that ends at the largest token.
     #[must_use]
     pub fn ranges(&self) -> Vec<TokenRange> {
         let range = |(first, last): &(u64, u64)| {
@@ -64,14 +64,14 @@ impl RangeSet {
         ranges
     }
 
-    /// Hashes in either.
+    /// The hashes in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let both = self.stretches.iter().chain(&other.stretches);
         Self::of(both.copied().collect())
     }
 
-    /// Hashes in both.
+    /// The hashes in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let (mut a, mut b) = (
@@ -84,7 +84,7 @@ impl RangeSet {
             if first <= last {
                 shared.push((first, last));
             }
-            // The one that ends first has met all it can.
+            // Advance the interval that ends first, because it cannot overlap any later one.
             let _ = if one.1 < two.1 { a.next() } else { b.next() };
         }
         Self { stretches: shared }
@@ -113,7 +113,7 @@ impl RangeSet {
         self.intersection(&other.complement())
     }
 
-    /// Sorts stretches and joins those that touch.
+    /// Sorts intervals and merges those that overlap or are adjacent.
     fn of(mut stretches: Vec<(u64, u64)>) -> Self {
         stretches.sort_unstable();
         stretches.dedup_by(|next, open| {

@@ -1,12 +1,12 @@
-//! What every layout with ranges comes down to: tokens in order, each with the list of the range
-//! that it closes.
+//! The common form of all range-based layouts: sorted tokens, each with the replica set of the range that
+//! ends at it.
 
 use crate::{Handle, List, SlotTable, Token, TokenRange, slots::MAX_RF};
 
-/// Who holds each range, whatever layout it came from; the common ground of [`crate::diff`].
+/// The replica set of each token range, independent of the layout. [`crate::diff`] compares these tables.
 ///
-/// Tokens are sorted, each once; range i is `(token i - 1, token i]`, and range 0 wraps from the
-/// last token. Lists are stored flat. No tokens at all: nobody holds anything.
+/// Tokens are sorted and unique. Range i is `(token i - 1, token i]`, and range 0 wraps around from the
+/// last token. A table without tokens assigns no hash to any node.
 ///
 /// Memory: 8 bytes + 2 bytes x rf per range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,42 +17,42 @@ pub struct RangeTable {
     handles: Vec<Handle>,
 }
 
-/// Why ranges make no table.
+/// Why ranges do not form a valid table.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangeTableError {
-    /// Tokens must rise.
+    /// Tokens must be strictly increasing.
     #[error("token {:016x} is not greater than {:016x}; tokens must be sorted and unique", .token.0, .previous.0)]
     Order {
         /// The offending token.
         token: Token,
-        /// The one before it.
+        /// The preceding token.
         previous: Token,
     },
-    /// A list is longer than rf.
+    /// A replica set is larger than rf.
     #[error("token {:016x} has {found} replicas, at most {rf} are allowed", .token.0)]
     TooLong {
-        /// The token that closes the range.
+        /// The token that ends the range.
         token: Token,
         /// Replicas found.
         found: usize,
         /// Replicas allowed.
         rf: u8,
     },
-    /// A list names a node twice, or the padding.
+    /// A replica set contains a node twice, or contains [`Handle::NONE`].
     #[error("token {:016x} has duplicate or reserved handle {handle}", .token.0)]
     Handle {
-        /// The token that closes the range.
+        /// The token that ends the range.
         token: Token,
-        /// The handle.
+        /// The duplicate or reserved handle.
         handle: u16,
     },
 }
 
 impl RangeTable {
-    /// A table that holds nothing: every lookup answers `None`.
+    /// A table without ranges, in which every lookup finds no replicas.
     ///
     /// # Panics
-    /// If `rf` is outside 1 to [`MAX_RF`]: the caller checks input.
+    /// If `rf` is outside 1 to [`MAX_RF`].
     #[must_use]
     pub fn empty(rf: u8) -> Self {
         assert!((1..=MAX_RF).contains(&rf), "rf {rf}");
@@ -63,7 +63,8 @@ impl RangeTable {
         }
     }
 
-    /// A table of closing tokens, rising, each with its list, owner first; lists may be empty.
+    /// Builds a table from increasing end tokens, each with its replica set, owner first. Sets may be
+    /// empty.
     ///
     /// # Errors
     /// The first [`RangeTableError`] found.
@@ -94,7 +95,7 @@ impl RangeTable {
         Ok(table)
     }
 
-    /// Appends a range whose sense the caller vouches for.
+    /// Appends a range without validating it.
     pub(crate) fn push(&mut self, token: Token, list: &[Handle]) {
         debug_assert!(self.tokens.last().is_none_or(|last| *last < token));
         self.tokens.push(token);
@@ -103,7 +104,7 @@ impl RangeTable {
         self.handles.resize(padded, Handle::NONE);
     }
 
-    /// Longest list.
+    /// The maximum size of a replica set.
     #[must_use]
     pub fn rf(&self) -> u8 {
         self.rf
@@ -115,39 +116,39 @@ impl RangeTable {
         self.tokens.len()
     }
 
-    /// Whether nobody holds anything because there are no ranges.
+    /// Whether the table has no ranges.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
 
-    /// The closing tokens, sorted, each once.
+    /// The ranges' end tokens, sorted and unique.
     #[must_use]
     pub fn tokens(&self) -> &[Token] {
         &self.tokens
     }
 
-    /// rf handles per token, in the order of [`RangeTable::tokens`], padded at the end of each
-    /// list with [`Handle::NONE`].
+    /// rf handles per token, in the order of [`RangeTable::tokens`]. Short replica sets are padded with
+    /// [`Handle::NONE`].
     #[must_use]
     pub fn padded_handles(&self) -> &[Handle] {
         &self.handles
     }
 
-    /// Range `at` on the circle.
+    /// The token range at index `at`.
     ///
     /// # Panics
-    /// If there are not so many ranges.
+    /// If `at` is out of bounds.
     #[must_use]
     pub fn range(&self, at: usize) -> TokenRange {
         let before = at.checked_sub(1).unwrap_or(self.tokens.len() - 1);
         TokenRange::new(self.tokens[before], self.tokens[at])
     }
 
-    /// The list of range `at`, owner first; may be empty.
+    /// The replica set of the range at index `at`, owner first. May be empty.
     ///
     /// # Panics
-    /// If there are not so many ranges.
+    /// If `at` is out of bounds.
     #[must_use]
     pub fn list(&self, at: usize) -> &[Handle] {
         let rf = usize::from(self.rf);
@@ -166,13 +167,12 @@ impl RangeTable {
         padded[..list.len()].copy_from_slice(list);
     }
 
-    /// All ranges, clockwise from the one that holds hash 0, with their lists.
+    /// All ranges with their replica sets, clockwise from the one that contains hash 0.
     pub fn iter(&self) -> impl Iterator<Item = (TokenRange, &[Handle])> {
         (0..self.len()).map(|at| (self.range(at), self.list(at)))
     }
 
-    /// The range of a hash: the first token at or after it, past the last one the first. `None`
-    /// without tokens. A binary search.
+    /// The index of the range that contains `hash`, or `None` if the table is empty. A binary search.
     #[must_use]
     pub fn find(&self, hash: u64) -> Option<usize> {
         let at = self.tokens.partition_point(|token| token.0 < hash);
@@ -182,13 +182,13 @@ impl RangeTable {
         }
     }
 
-    /// The list of a hash, owner first; empty where nobody holds it. A binary search.
+    /// The replica set of a hash, owner first. Empty if it has no replicas. A binary search.
     #[must_use]
     pub fn lookup(&self, hash: u64) -> &[Handle] {
         self.find(hash).map_or(&[], |at| self.list(at))
     }
 
-    /// The same answers with neighbours of equal lists joined: the fewest ranges.
+    /// An equivalent table with the fewest ranges: neighbors with equal replica sets are merged.
     #[must_use]
     pub fn joined(&self) -> Self {
         let mut joined = Self::empty(self.rf);
@@ -198,7 +198,7 @@ impl RangeTable {
                 joined.push(self.tokens[at], self.list(at));
             }
         }
-        // One list all round has no border; the last token stands for it.
+        // If all ranges have the same replica set, keep the last token to represent the whole circle.
         if joined.is_empty()
             && let Some(last) = self.len().checked_sub(1)
         {
@@ -208,7 +208,7 @@ impl RangeTable {
     }
 }
 
-/// A handle that stands in a list twice, or may not stand in one.
+/// The first handle in `list` that is duplicated or reserved.
 pub(crate) fn bad_handle(list: &[Handle]) -> Option<u16> {
     let bad =
         |(at, handle): (usize, &Handle)| *handle == Handle::NONE || list[..at].contains(handle);

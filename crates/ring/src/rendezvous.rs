@@ -1,16 +1,15 @@
-//! The `rendezvous` layout: for each key every node bids, and the best bids win.
+//! The `rendezvous` layout: every node gets a pseudo-random score ("bid") for each key, and the best win.
 //!
 //! ```text
 //!   node hash   the layout's hash, under its seed, of: 1 byte length of id, id
 //!   bid         mix64(hash of the key XOR node hash)
-//!   cost        (64 - log2(bid)) / weight, in fixed point (see `log`); the least wins
+//!   cost        (64 - log2(bid)) / weight, in fixed point (see `log`); the lowest wins
 //! ```
 //!
-//! `64 - log2` of an even draw is distributed exponentially, so dividing by the weight makes the
-//! least of several fall on each node in proportion to its weight; and as a bid hangs on nothing
-//! but key and node, a change of one node moves keys to it or from it and no others.
-//! Costs are compared by multiplying crosswise in 128 bits, without dividing; of equal ones the
-//! first node id wins. Zones cap a list as in [`crate::tokens`].
+//! `64 - log2` of a uniform value is exponentially distributed, so after dividing by the weight, each
+//! node wins in proportion to its weight. A bid depends only on the key and the node, so changing one
+//! node moves only keys to or from that node. Costs are compared by cross-multiplying in 128 bits, and
+//! the lower node ID wins a tie. Zones limit a replica set as in [`crate::tokens`].
 //!
 //! (Thaler, Ravishankar: Using name-based mappings to increase hit rates, 1998; the weighting by
 //! the logarithm: Schindelhauer, Schomaker: Weighted distributed hash tables, 2005.)
@@ -33,17 +32,17 @@ use crate::{
 /// A member that may hold keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RendezvousNode {
-    /// Its name, from which its bids follow.
+    /// The node's name, which determines its scores.
     pub node_id: NodeId,
-    /// Its number.
+    /// The node's handle.
     pub handle: Handle,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The node's relative share. With weight 0 it holds nothing.
     pub weight: Weight,
 }
 
-/// Nodes that bid for keys. Memory: 32 bytes per node.
+/// Weighted rendezvous hashing over a set of nodes. Memory: 32 bytes per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rendezvous {
     hash: HashName,
@@ -61,12 +60,12 @@ struct Bidder {
     zone: usize,
 }
 
-/// Who holds a key.
+/// The replicas chosen for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// Owner first; never empty.
+    /// The replica set, owner first. Never empty.
     pub list: List,
-    /// What it lacks.
+    /// The replicas and zones that the set lacks.
     pub shortage: Shortage,
 }
 
@@ -79,13 +78,13 @@ struct Bid {
 }
 
 impl Rendezvous {
-    /// Nodes by name; their order has no part in it.
+    /// Builds the layout. The order of `nodes` does not matter.
     ///
     /// # Errors
     /// [`TokensError::NoEligibleNode`], [`TokensError::Handle`], [`TokensError::Twice`].
     ///
     /// # Panics
-    /// If `rf` is outside 1 to 7: the caller checks input.
+    /// If `rf` is outside 1 to 7.
     pub fn new(
         hash: HashName,
         seed: u64,
@@ -131,19 +130,19 @@ impl Rendezvous {
         }
     }
 
-    /// Who holds `key`. O(nodes x rf), once more for each round that zones make necessary.
+    /// The replica set of `key`. O(nodes x rf) per round; zone limits may require several rounds.
     #[must_use]
     pub fn choose(&self, key: &[u8]) -> Choice {
         self.choose_hash(self.hash.hash(self.seed, key))
     }
 
-    /// The same for a key's hash.
+    /// Like [`Rendezvous::choose`], for a key's hash.
     #[must_use]
     pub fn choose_hash(&self, key: u64) -> Choice {
         let mut chosen: SmallVec<[Bid; MAX_RF as usize]> = SmallVec::new();
         let mut cap = self.zones.first_cap();
         while chosen.len() < self.zones.length() {
-            // What earlier rounds took stays in front.
+            // Replicas chosen in earlier rounds keep their positions.
             let kept = chosen.len();
             for (node, bidder) in (0..).zip(&self.nodes) {
                 if chosen[..kept].iter().any(|bid| bid.node == node) {
@@ -166,7 +165,8 @@ impl Rendezvous {
         }
     }
 
-    /// Keeps `chosen[kept..]` the best bids of those offered, by cost, within rf and the cap.
+    /// Inserts `bid` if it is among the best, keeping `chosen[kept..]` sorted by cost and within rf and
+    /// the zone cap.
     fn offer(
         &self,
         chosen: &mut SmallVec<[Bid; MAX_RF as usize]>,
@@ -175,7 +175,8 @@ impl Rendezvous {
         bid: Bid,
     ) {
         let of_zone = chosen.iter().filter(|other| other.zone == bid.zone).count();
-        // The one that goes when the new one comes: the worst of a full zone, else of a full list.
+        // Find the bid to evict: the worst in this zone if the zone is full, or the worst overall if the
+        // set is.
         let worst = if of_zone >= cap {
             let same = chosen[kept..]
                 .iter()
@@ -201,13 +202,13 @@ impl Rendezvous {
     }
 }
 
-/// What a node's bids are mixed from.
+/// The hash of a node's ID, which is mixed with a key's hash to score the node.
 #[must_use]
 pub fn node_hash(hash: HashName, seed: u64, node: &NodeId) -> u64 {
     hash.hash(seed, &named_bytes(node))
 }
 
-/// The better bid is less.
+/// Orders bids by cost / weight, best first.
 fn order(one: &Bid, other: &Bid) -> Ordering {
     // cost < 2^64 and weight < 2^32: the products fit.
     let left = u128::from(one.cost) * u128::from(other.weight);

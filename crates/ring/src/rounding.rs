@@ -1,12 +1,12 @@
-//! Binary floating point done with integers, for rules that others wrote down in floats.
+//! Emulates floating-point arithmetic with integers, for algorithms that are specified in floats.
 //!
-//! `jump` and `ketama` are defined by programs that round after every step; a client that rounds
-//! otherwise sends some keys elsewhere. Here are the three steps they need, with IEEE 754's
-//! rounding (to nearest, ties to even), and no float.
+//! The reference implementations of `jump` and `ketama` round after every operation, and different
+//! rounding would route some keys elsewhere. This module provides the operations that they need, with
+//! IEEE 754 rounding (to nearest, ties to even).
 
-/// A positive number of at most `BITS` significant bits: 24 for single, 53 for double precision.
+/// A non-negative number with `BITS` significant bits: 24 for single, 53 for double precision.
 ///
-/// Zero has no digits. Exponents stay far from the limits of the formats in what is computed here.
+/// Overflow and subnormals are not modeled, because this crate's exponents stay far from those limits.
 #[derive(Clone, Copy)]
 pub(crate) struct Rounded<const BITS: u32> {
     /// The highest of `BITS` bits is set, unless the number is zero.
@@ -16,12 +16,12 @@ pub(crate) struct Rounded<const BITS: u32> {
 }
 
 impl<const BITS: u32> Rounded<BITS> {
-    /// The nearest number.
+    /// The representable number nearest to `value`.
     pub fn of(value: u64) -> Self {
         Self::round(value.into(), 0)
     }
 
-    /// `digits x 2^exponent` to the nearest; ties go to even digits.
+    /// Rounds `digits x 2^exponent` to the nearest representable number, ties to even.
     fn round(digits: u128, exponent: i32) -> Self {
         let Some(highest) = digits.checked_ilog2() else {
             return Self {
@@ -52,10 +52,10 @@ impl<const BITS: u32> Rounded<BITS> {
         }
     }
 
-    /// The nearest to `self / other`, which is not zero.
+    /// `self / other`, rounded. `other` must not be zero.
     pub fn over(self, other: Self) -> Self {
-        // 53 + 70 bits fit; the quotient has at least 69, so what is cut off can only matter by
-        // not being zero, which the lowest bit remembers.
+        // 53 + 70 bits fit in a `u128`. The quotient has at least 69 bits, so rounding only needs to know
+        // whether the remainder is zero. The lowest bit records that.
         let dividend = u128::from(self.digits) << 70;
         let divisor = u128::from(other.digits);
         let cut = u128::from(!dividend.is_multiple_of(divisor));
@@ -65,13 +65,13 @@ impl<const BITS: u32> Rounded<BITS> {
         )
     }
 
-    /// The nearest to `self x other`.
+    /// `self x other`, rounded.
     pub fn times(self, other: Self) -> Self {
         let product = u128::from(self.digits) * u128::from(other.digits);
         Self::round(product, self.exponent + other.exponent)
     }
 
-    /// The largest integer that is not above it; `u64::MAX` where it does not fit.
+    /// Rounds down to an integer, saturating at `u64::MAX`.
     pub fn floor(self) -> u64 {
         match self.exponent {
             down if down <= -64 => 0,
@@ -88,7 +88,7 @@ impl<const BITS: u32> Rounded<BITS> {
 mod tests {
     use super::*;
 
-    /// Numbers of every size, with an eye to those near powers of two.
+    /// Numbers of every magnitude, especially near powers of two.
     fn numbers() -> Vec<u64> {
         let near = (0..40).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit, (1 << bit) + 1]);
         let odd = (1..200_u64).map(|at| at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (at % 60));

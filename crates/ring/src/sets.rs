@@ -1,7 +1,7 @@
-//! Who may read and who must receive a range, at each step of a transition.
+//! A slot's read set, write set and write quorums at each step of a transition.
 //!
-//! The one place that turns (old list, new list, step) into read set, write set and groups.
-//! Servers, clients and data nodes all ask it, so they cannot disagree.
+//! They follow from the old replica set (O), the new replica set (N) and the step. Servers, clients and
+//! nodes all use this module, so they cannot disagree.
 
 use std::fmt;
 
@@ -10,32 +10,33 @@ use smallvec::SmallVec;
 
 use crate::{Handle, List, Replication};
 
-/// One committed step of a transition. Step 8, settled, is the end: the new lists are then
-/// the lists and there is no transition any more.
+/// A committed step of a transition from the old replica set (O) to the new one (N). Step 8, the end, has
+/// no variant, because the transition then no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// 1: announced. Reads O, writes O.
+    /// Step 1: the transition is announced. Reads and writes still use only O.
     Prepared = 1,
-    /// 2: gainers have opened staging. Reads O, writes O and gainers, acknowledged by w of O.
+    /// Step 2: incoming replicas have opened staging and receive writes. The write quorum is still w of
+    /// O.
     Writing = 2,
-    /// 3: every owner feeds the gainers; a copy may be cut.
+    /// Step 3: every owner sends writes to the incoming replicas, so copying may start.
     Copying = 3,
-    /// 4: every range has its whole copy.
+    /// Step 4: every incoming replica has finished its copy and is catching up.
     CatchingUp = 4,
-    /// 5: equal digests at the same cut, no holes, little lag.
+    /// Step 5: every incoming replica has matched its owner's digest at the same cut, with no gaps.
     Verified = 5,
-    /// 6: acknowledged by w of O and w of N.
+    /// Step 6: a write needs a quorum of both O and N.
     Joint = 6,
-    /// 7: reads N, writes O and N, acknowledged by w of O and w of N.
+    /// Step 7: reads go to N. Writes still need a quorum of both O and N.
     Switched = 7,
-    /// The way back from 7 (8 is the end): reads O, writes O and N, acknowledged by w of O and w
-    /// of N until every gainer refuses reads of before; only then it is an abort.
+    /// Step 9: rolling back from step 7. Reads return to O. Writes need both quorums until every incoming
+    /// replica has stopped serving reads; the transition then aborts.
     FlippingBack = 9,
 }
 
 impl Step {
-    /// All steps, in order; the way back last.
+    /// All steps in order, with the rollback last.
     pub const ALL: [Self; 8] = [
         Self::Prepared,
         Self::Writing,
@@ -66,7 +67,7 @@ impl Step {
         Self::from_number(self.number() + 1)
     }
 
-    /// The word used everywhere.
+    /// The step's name in JSON and other output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -81,8 +82,8 @@ impl Step {
         }
     }
 
-    /// Whether entering this step changes a set, or how a write is acknowledged, and so is
-    /// an epoch by which requests on the range are judged.
+    /// Whether entering this step changes the read set, write set or write quorum. Such a step updates
+    /// the slot's last change, against which nodes check the epochs of requests.
     #[must_use]
     pub fn changes_sets(self) -> bool {
         match self {
@@ -98,41 +99,41 @@ impl fmt::Display for Step {
     }
 }
 
-/// A list of which a write needs so many acknowledgements.
+/// A write quorum: a replica set and the number of acknowledgments that a write needs from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Group<'a> {
-    /// Its members.
+    /// The replica set.
     pub list: &'a [Handle],
-    /// How many of them must hold the write durably: w of the list.
+    /// How many of these replicas must hold the write durably: the set's w.
     pub need: usize,
 }
 
-/// All of them must be satisfied. One outside steps 6, 7 and the way back.
+/// The quorums that a write must all satisfy: two in steps 6, 7 and 9, and otherwise one.
 pub type Groups<'a> = SmallVec<[Group<'a>; 2]>;
 
-/// rf, w and r of the old lists and of the new ones: different only while a transition changes
-/// them, for each list keeps its own until it is read no more.
+/// The replication settings of the old and the new replica sets. They differ only while a transition
+/// changes rf, w or r.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorums {
-    /// Of O.
+    /// The settings of the old replica sets.
     pub old: Replication,
-    /// Of N.
+    /// The settings of the new replica sets.
     pub new: Replication,
 }
 
-/// One range's old list, new list and step: everything its sets follow from.
+/// A slot's old and new replica sets and its transition step, which determine its read and write sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeSets<'a> {
-    /// O: the list before the transition, or the only one.
+    /// O: the replica set before the transition, or the current one if the slot is not moving.
     pub old: &'a [Handle],
-    /// N: the list after it; equal to `old` where nothing changes.
+    /// N: the replica set after the transition. Equal to `old` if the slot is not moving.
     pub new: &'a [Handle],
-    /// The step of the transition that touches this range, if one does.
+    /// The step of the transition that moves this slot, if any.
     pub step: Option<Step>,
 }
 
 impl<'a> RangeSets<'a> {
-    /// A range that no transition touches.
+    /// The sets of a slot that is not part of a transition.
     #[must_use]
     pub fn steady(list: &'a [Handle]) -> Self {
         Self {
@@ -142,7 +143,7 @@ impl<'a> RangeSets<'a> {
         }
     }
 
-    /// Who may answer reads, owner first.
+    /// The replicas that may serve reads, owner first.
     #[must_use]
     pub fn read_set(&self) -> &'a [Handle] {
         match self.step {
@@ -151,13 +152,13 @@ impl<'a> RangeSets<'a> {
         }
     }
 
-    /// Who orders writes: the first of the read set.
+    /// The owner, which orders writes: the first node of the read set.
     #[must_use]
     pub fn owner(&self) -> Option<Handle> {
         self.read_set().first().copied()
     }
 
-    /// Who must receive a write: the old list, then the gainers from step 2 on.
+    /// The nodes that must receive a write: the old replicas and, from step 2, the incoming ones.
     #[must_use]
     pub fn write_set(&self) -> List {
         let mut set = List::from_slice(self.old);
@@ -167,8 +168,8 @@ impl<'a> RangeSets<'a> {
         set
     }
 
-    /// Who must hold a write before it is acknowledged: w of O, and in steps 6, 7 and on the way
-    /// back w of N too, each by its own w.
+    /// The write quorums: w of the old replica set and, in steps 6, 7 and 9, also w of the new one. Each
+    /// set has its own w.
     #[must_use]
     pub fn groups(&self, quorums: Quorums) -> Groups<'a> {
         let group = |list, replication: Replication| Group {
@@ -184,7 +185,7 @@ impl<'a> RangeSets<'a> {
         }
     }
 
-    /// w and r of the list that is read.
+    /// The replication settings of the read set.
     #[must_use]
     pub fn read_quorum(&self, quorums: Quorums) -> Replication {
         match self.step {
@@ -193,12 +194,12 @@ impl<'a> RangeSets<'a> {
         }
     }
 
-    /// Whether members that stay must prove that they hold what was acknowledged by O alone,
-    /// before N is read.
+    /// Whether the replicas that stay must prove, before the switch, that they hold every write that only
+    /// the old set acknowledged.
     ///
-    /// Such a write is held by w of O. Those that lose the range take up to as many copies with
-    /// them, gainers have merged it: of N at least `w - losers + gainers` hold it, which is w of N
-    /// where both lists are equally long and need the same, and may be less where they do not.
+    /// At least w old replicas hold such a write. Outgoing replicas may be among them, and every incoming
+    /// replica has caught up, so at least `w - outgoing + incoming` new replicas hold it. That may be
+    /// less than the new w if the sets differ in size or quorum.
     #[must_use]
     pub fn stayers_must_prove(&self, quorums: Quorums) -> bool {
         let (losers, gainers) = (self.losers().count(), self.gainers().count());
@@ -212,7 +213,7 @@ impl<'a> RangeSets<'a> {
         !self.old.is_empty() && !self.old.iter().any(|handle| self.new.contains(handle))
     }
 
-    /// N minus O, in N's order.
+    /// The incoming replicas: those only in the new set, in its order.
     pub fn gainers(&self) -> impl Iterator<Item = Handle> + use<'a> {
         let old = self.old;
         self.new
@@ -221,7 +222,7 @@ impl<'a> RangeSets<'a> {
             .filter(move |handle| !old.contains(handle))
     }
 
-    /// O minus N, in O's order.
+    /// The outgoing replicas: those only in the old set, in its order.
     pub fn losers(&self) -> impl Iterator<Item = Handle> + use<'a> {
         let new = self.new;
         self.old
@@ -272,7 +273,7 @@ mod tests {
             let joint = matches!(step, Step::Joint | Step::Switched | Step::FlippingBack);
             let groups = sets.groups(MORE);
             assert_eq!(groups.len(), if joint { 2 } else { 1 }, "{step}");
-            // O keeps its own w, N brings its own.
+            // The old and the new replica set each use their own w.
             assert_eq!((groups[0].list, groups[0].need), (sets.old, 2), "{step}");
             if joint {
                 assert_eq!((groups[1].list, groups[1].need), (sets.new, 3), "{step}");
@@ -294,13 +295,13 @@ mod tests {
             old: Replication { w, ..OLD },
             new: Replication { w: new_w, ..OLD },
         };
-        // One for one: the gainer brings what the loser takes away.
+        // One replica is replaced: the incoming one holds whatever the outgoing one held.
         assert!(!sets(&[A, B, C], &[A, B, G]).stayers_must_prove(SAME));
-        // Two more: w of O and both gainers are more than enough.
+        // Two replicas are added: the old quorum plus both incoming replicas exceeds the new w.
         assert!(!sets(&[A, B, C], &[A, B, C, D, G]).stayers_must_prove(MORE));
-        // Two fewer: a write of w 3 may have two of its copies at those that leave.
+        // Two replicas leave: they may be two of the three that acknowledged a write.
         assert!(sets(&[A, B, C, D, G], &[A, B, C]).stayers_must_prove(quorums(3, 2)));
-        // The same list, another w: one more than acknowledged it has to hold it.
+        // The same replicas with a higher w: one more replica must hold each write.
         assert!(sets(&[A, B, C], &[A, B, C]).stayers_must_prove(quorums(2, 3)));
         assert!(!sets(&[A, B, C], &[A, B, C]).stayers_must_prove(quorums(3, 2)));
     }

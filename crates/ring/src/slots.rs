@@ -1,4 +1,4 @@
-//! The `slots` layout: 2^k equal ranges, each with an ordered list of handles.
+//! The slot table: 2^k equal ranges of the hash space, each with an ordered replica set.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use smallvec::SmallVec;
 
 use crate::{Handle, Token, TokenRange};
 
-/// Fewest and most bits of a slot number.
+/// The allowed values of k, the number of bits in a slot number.
 pub const SLOT_BITS: std::ops::RangeInclusive<u8> = 1..=20;
-/// Most replicas of a range.
+/// The maximum replication factor.
 pub const MAX_RF: u8 = 7;
 
 /// One of 2^k equal ranges, numbered clockwise from hash 0.
@@ -35,12 +35,12 @@ impl Slot {
         self.0 as usize
     }
 
-    /// The range `(previous token, token]` that this slot is among 2^`bits`.
+    /// The slot's token range `(previous token, token]` in a ring of 2^`bits` slots.
     #[must_use]
     pub fn range(self, bits: u8) -> TokenRange {
         let shift = 64 - u32::from(bits);
         let start = (u64::from(self.0) << shift).wrapping_sub(1);
-        // The last slot ends at 2^64 - 1; the sum is taken around the circle.
+        // The addition wraps around, so the last slot ends at 2^64 - 1.
         let end = start.wrapping_add(1 << shift);
         TokenRange::new(Token(start), Token(end))
     }
@@ -52,21 +52,21 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A range's replicas in order; the first is the owner. Empty: nobody.
+/// A replica set, owner first. Empty if no node holds the slot.
 pub type List = SmallVec<[Handle; 4]>;
 
-/// How many replicas a range has, and how many of them a write and an exact read need.
+/// The replication factor and the write and read quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replication {
-    /// Replicas of a range.
+    /// Replicas per slot.
     pub rf: u8,
     /// Replicas that must hold a write before it is acknowledged.
     pub w: u8,
-    /// Replicas that an exact read asks.
+    /// Replicas that a quorum read must query.
     pub r: u8,
 }
 
-/// Why a replication setting was refused.
+/// Why replication settings were rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplicationError {
     /// rf is 0 or more than [`MAX_RF`], or w or r is 0 or more than rf.
@@ -102,7 +102,7 @@ pub enum ReplicationError {
 }
 
 impl Replication {
-    /// Checks the rules of the layout.
+    /// Checks that the values are in range, that reads overlap writes, and that w is a majority.
     ///
     /// # Errors
     /// The first rule that is broken.
@@ -121,7 +121,7 @@ impl Replication {
     }
 }
 
-/// Who holds each slot: one list of at most rf handles per slot, stored flat.
+/// The replica set of every slot, stored in one flat array.
 ///
 /// Memory: 2 bytes x rf x 2^k (98 KB for k = 14, rf 3).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,7 +136,7 @@ pub struct SlotTable {
     pub(crate) hash_tags: bool,
 }
 
-/// A table as read, before its bounds are checked.
+/// A deserialized table whose bounds are not checked yet.
 #[derive(Deserialize)]
 struct StoredTable {
     bits: u8,
@@ -172,7 +172,7 @@ impl TryFrom<StoredTable> for SlotTable {
     }
 }
 
-/// A stored table that is none.
+/// A deserialized table has invalid dimensions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "slot table of k={bits} and rf={rf} with {found} handles; expected k 1 to 20, rf 1 to 7 and \
@@ -185,10 +185,10 @@ struct TableError {
 }
 
 impl SlotTable {
-    /// A table of 2^`bits` empty lists.
+    /// A table of 2^`bits` slots without replicas.
     ///
     /// # Panics
-    /// If `bits` is outside [`SLOT_BITS`] or `rf` outside 1 to [`MAX_RF`]: the caller checks input.
+    /// If `bits` is outside [`SLOT_BITS`] or `rf` is outside 1 to [`MAX_RF`].
     #[must_use]
     pub fn empty(bits: u8, rf: u8) -> Self {
         assert!(
@@ -209,7 +209,7 @@ impl SlotTable {
         self.bits
     }
 
-    /// Longest list.
+    /// The maximum size of a replica set.
     #[must_use]
     pub fn rf(&self) -> u8 {
         self.rf
@@ -226,10 +226,10 @@ impl SlotTable {
         (0..1_u32 << self.bits).map(Slot)
     }
 
-    /// The list of `slot`, owner first. One load and a short scan.
+    /// The replica set of `slot`, owner first. One load and a short scan.
     ///
     /// # Panics
-    /// If the slot is not of this table.
+    /// If the slot is out of bounds.
     #[must_use]
     #[inline]
     pub fn list(&self, slot: Slot) -> &[Handle] {
@@ -242,8 +242,8 @@ impl SlotTable {
         &padded[..length]
     }
 
-    /// The table of twice as many slots in which every key keeps its list: each slot is split
-    /// in two. None beyond the most bits of [`SLOT_BITS`].
+    /// Splits every slot in two, so that each key keeps its replica set. Returns `None` if the table
+    /// already has the maximum of [`SLOT_BITS`].
     #[must_use]
     pub fn split(&self) -> Option<Self> {
         let bits = self.bits + 1;
@@ -260,7 +260,7 @@ impl SlotTable {
         })
     }
 
-    /// The same lists in a table of other width; those that are longer than `rf` lose their last.
+    /// A copy with another replication factor. Replica sets larger than `rf` are truncated.
     ///
     /// # Panics
     /// If `rf` is outside 1 to [`MAX_RF`].
@@ -275,15 +275,15 @@ impl SlotTable {
         table
     }
 
-    /// All lists, each padded to rf, in order of slot.
+    /// All replica sets in slot order, each padded to rf.
     pub(crate) fn flat(&self) -> &[Handle] {
         &self.handles
     }
 
-    /// Replaces the list of `slot`.
+    /// Replaces the replica set of `slot`.
     ///
     /// # Panics
-    /// If the list is longer than rf or the slot is not of this table.
+    /// If the replica set is larger than rf or the slot is out of bounds.
     pub fn set(&mut self, slot: Slot, list: &[Handle]) {
         let rf = usize::from(self.rf);
         assert!(

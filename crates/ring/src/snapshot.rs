@@ -1,7 +1,6 @@
-//! What is published: one immutable answer to "who owns what", at one epoch.
+//! The snapshot: a ring's members and replica sets at one epoch, immutable once published.
 //!
-//! The bytes of a snapshot and its checksum are `annulus-proto`'s business; this is the
-//! value, and whether it makes sense.
+//! This module defines and validates the value. `annulus-proto` handles its encoding and checksum.
 
 use std::fmt;
 
@@ -35,7 +34,7 @@ impl fmt::Debug for Checksum {
     }
 }
 
-/// Drawn once when a control plane is founded; a snapshot of another cluster is refused.
+/// A random ID, chosen when the control plane is bootstrapped. Snapshots of other clusters are rejected.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u128);
@@ -51,18 +50,18 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// How the circle is cut and who holds each piece.
+/// How keys map to slots, and slots to replica sets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// Version of the algorithm that made the lists; for people, lookups do not need it.
+    /// The version of the algorithm that assigned the slots. For information only; lookups ignore it.
     pub placement_version: u32,
     /// The hash function. Use [`Layout::hash_key`] to place a key.
     pub hash: HashName,
     /// Seed of the hash.
     pub seed: u64,
-    /// rf, w and r.
+    /// The replication factor and quorums.
     pub replication: Replication,
-    /// O for every slot. While a transition runs, N of the changed ones is in it.
+    /// Every slot's replica set. During a transition these are the old sets; see [`Transition::target`].
     pub slots: SlotTable,
 }
 
@@ -88,17 +87,17 @@ impl Layout {
     }
 }
 
-/// The running transition, as everybody who routes must know it.
+/// The parts of the running transition that clients and nodes need for routing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transition {
-    /// Its number; the session of its copies has the same.
+    /// The transition's ID, which is also its session ID.
     pub id: TransitionId,
-    /// How far it is.
+    /// The current step.
     pub step: Step,
-    /// N of the changed slots, sorted by slot, each once.
+    /// The new replica sets of the changed slots, sorted by slot, each once.
     pub target: Vec<SlotChange>,
-    /// N's rf, w and r where they differ from O's, which are the layout's; then every slot is
-    /// among the changed ones, though its list may stay.
+    /// The new rf, w and r, if the transition changes them. Every slot is then in `target`, even if its
+    /// replica set stays the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,
 }
@@ -106,35 +105,35 @@ pub struct Transition {
 /// Members and placement at one epoch, immutable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Which fields and rules; [`FORMAT`].
+    /// The snapshot format version; see [`FORMAT`].
     pub format: u32,
-    /// Whose.
+    /// The cluster that published the snapshot.
     pub cluster_id: ClusterId,
-    /// Which ring.
+    /// The ring's name.
     pub ring: RingName,
-    /// Rises when a backup is restored.
+    /// Rises when the ring is recovered, or deleted and created again.
     pub generation: Generation,
-    /// +1 per published snapshot, from 1.
+    /// Starts at 1 and rises by one with each published snapshot.
     pub epoch: Epoch,
-    /// Checksum of the epoch before; zeroes at epoch 1.
+    /// The checksum of the previous epoch; zeroes at epoch 1.
     pub previous_checksum: Checksum,
-    /// Wall clock of the entry that made it, in ms since 1970; for people.
+    /// The creation time as Unix time in ms. For display only.
     pub created_at_ms: u64,
-    /// Who holds what.
+    /// The hash, replication settings and slot table.
     pub layout: Layout,
     /// Sorted by node id, each once; may be empty.
     pub members: Vec<Member>,
-    /// What is moving, if anything.
+    /// The running transition, if any.
     pub transition: Option<Transition>,
 }
 
-/// Why a decoded snapshot makes no sense.
+/// Why a decoded snapshot is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// A format from the future.
+    /// This build does not support the snapshot's format.
     #[error("unknown snapshot format {found}, expected {FORMAT}")]
     Format {
-        /// As found.
+        /// The snapshot's format.
         found: u32,
     },
     /// Epochs start at 1.
@@ -146,63 +145,63 @@ pub enum SnapshotError {
         /// The offending member.
         node: NodeId,
     },
-    /// Handles are unique and not the padding.
+    /// A member's handle is a duplicate, or is the reserved [`Handle::NONE`].
     #[error("member {node} has handle {handle}, which is taken or reserved")]
     MemberHandle {
         /// The offending member.
         node: NodeId,
-        /// Its handle.
+        /// The duplicate or reserved handle.
         handle: u16,
     },
-    /// A list names a handle that no member has.
+    /// A replica set contains a handle that no member has.
     #[error("slot {slot} refers to unknown handle {handle}")]
     UnknownHandle {
-        /// The slot.
+        /// The slot with the invalid replica set.
         slot: Slot,
-        /// The handle.
+        /// The unknown handle.
         handle: u16,
     },
-    /// A list names a node twice.
+    /// A replica set contains a node twice.
     #[error("slot {slot} lists handle {handle} twice")]
     Twice {
-        /// The slot.
+        /// The slot with the invalid replica set.
         slot: Slot,
-        /// The handle.
+        /// The duplicate handle.
         handle: u16,
     },
-    /// The transition's slots must be sorted, unique and of this table.
+    /// The transition's slots must be sorted, unique and within the table.
     #[error("transition: slot {slot} is out of order, listed twice or out of bounds")]
     TargetOrder {
-        /// The slot.
+        /// The offending slot.
         slot: Slot,
     },
-    /// A list in the transition is empty or longer than rf.
+    /// A replica set in the transition is empty or larger than rf.
     #[error("transition: slot {slot} has {found} replicas, expected 1 to {rf}")]
     TargetLength {
-        /// The slot.
+        /// The slot with the invalid replica set.
         slot: Slot,
         /// Replicas found.
         found: usize,
         /// Replicas allowed.
         rf: u8,
     },
-    /// The replication changes, and some slot does not.
+    /// The transition changes the replication settings, but does not list every slot.
     #[error("transition: a replication change covers {found} slots, expected all {expected}")]
     TargetCount {
-        /// Slots that change.
+        /// The number of slots that the transition lists.
         found: usize,
-        /// Slots of the table.
+        /// The number of slots in the table.
         expected: usize,
     },
     /// The table's rf differs from the layout's.
     #[error("the slot table has rf {found}, but the layout has rf {expected}")]
     TableRf {
-        /// The table's.
+        /// The slot table's rf.
         found: u8,
-        /// The layout's.
+        /// The layout's rf.
         expected: u8,
     },
-    /// rf, w and r do not go together.
+    /// rf, w or r is out of range.
     #[error(transparent)]
     Replication(#[from] crate::ReplicationError),
     /// More members than a ring may have.
@@ -216,8 +215,8 @@ pub enum SnapshotError {
 }
 
 impl Snapshot {
-    /// Old list, new list and step of a slot. A binary search of the transition; the hot
-    /// path uses [`crate::Lookup`].
+    /// A slot's old and new replica sets and its transition step. This does a binary search of the
+    /// transition, so use [`crate::Lookup`] on the hot path.
     #[must_use]
     pub fn sets(&self, slot: Slot) -> RangeSets<'_> {
         let old = self.layout.slots.list(slot);
@@ -238,7 +237,7 @@ impl Snapshot {
         }
     }
 
-    /// rf, w and r of O and of N.
+    /// The replication settings of the old and the new replica sets.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         let old = self.layout.replication;
@@ -249,7 +248,7 @@ impl Snapshot {
         }
     }
 
-    /// The member with this handle. Linear; for tables and messages, not for the hot path.
+    /// The member with this handle. A linear scan, so use [`crate::Lookup::member`] on the hot path.
     #[must_use]
     pub fn member_by_handle(&self, handle: Handle) -> Option<&Member> {
         self.members.iter().find(|member| member.handle == handle)
@@ -267,10 +266,10 @@ impl Snapshot {
 }
 
 impl Snapshot {
-    /// Whether the value makes sense: sorted, unique, known members, within bounds.
+    /// Validates the snapshot: members are sorted and unique, replica sets contain only members, and all
+    /// values are within bounds. O(slots x rf + members).
     ///
-    /// It does not judge quorums: w and r that may lose a write are the operator's `--accept`.
-    /// O(slots x rf + members).
+    /// Quorums that could lose a write are valid here, because an operator may accept them explicitly.
     ///
     /// # Errors
     /// The first [`SnapshotError`] found.
@@ -278,8 +277,8 @@ impl Snapshot {
         self.check_lists(self.layout.slots.slots(), None)
     }
 
-    /// As [`Snapshot::check`], after `before`, which made sense, has the same k and rf, and
-    /// differs in the lists of `changed`: O(changed x rf + members), or all if a member is gone.
+    /// Like [`Snapshot::check`], but checks only the `changed` slots. `before` must be valid and have the
+    /// same k and rf. O(changed x rf + members), or a full check if a member has left.
     pub(crate) fn check_after(&self, before: &Self, changed: &[Slot]) -> Result<(), SnapshotError> {
         self.check_lists(changed.iter().copied(), Some(before))
     }
@@ -303,7 +302,7 @@ impl Snapshot {
             return Err(SnapshotError::TableRf { found, expected });
         }
         let known = self.check_members()?;
-        // A list that did not change may name a member that is gone.
+        // If a member has left, even an unchanged replica set may now be invalid.
         let gone = before.is_some_and(|before| {
             let listed = |member: &Member| known.has(member.handle);
             !before.members.iter().all(listed)
@@ -378,12 +377,12 @@ impl Snapshot {
     }
 }
 
-/// The handles that members have.
+/// The set of handles that belong to members.
 #[derive(Default)]
 struct Known(Vec<bool>);
 
 impl Known {
-    /// Whether the handle was free and may be a member's.
+    /// Adds a handle. Returns false if it is a duplicate or reserved.
     fn add(&mut self, handle: Handle) -> bool {
         if handle == Handle::NONE {
             return false;
@@ -398,7 +397,7 @@ impl Known {
         self.0.get(handle.index()).is_some_and(|known| *known)
     }
 
-    /// Whether a list names members only, each once.
+    /// Checks that a replica set contains only members, each once.
     fn check(&self, slot: Slot, list: &[Handle]) -> Result<(), SnapshotError> {
         for (at, handle) in list.iter().enumerate() {
             if !self.has(*handle) {

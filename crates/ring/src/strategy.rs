@@ -69,7 +69,7 @@ pub enum StrategyError {
     /// The nodes have no weight or are not distinct.
     #[error(transparent)]
     Nodes(#[from] TokensError),
-    /// The same, for the slots strategy.
+    /// The slots strategy's assigner rejected the nodes.
     #[error(transparent)]
     Assign(#[from] place::AssignError),
 }
@@ -191,7 +191,8 @@ impl Strategy {
                 fill(&|hash| ranking.choose_hash(hash).list)
             }
             Self::Jump if nodes.is_empty() => return Err(TokensError::NoEligibleNode.into()),
-            // Last hashes differ only in their top bits, too few for jump's generator.
+            // The slots' last hashes differ only in their top bits, too few for jump's generator, so mix
+            // them.
             Self::Jump => fill(&|hash| {
                 let bucket = jump::bucket(mix64(hash ^ seed), nodes.len() as u32);
                 List::from_iter(bucket.map(|bucket| nodes[bucket as usize].handle))

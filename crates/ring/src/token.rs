@@ -1,11 +1,11 @@
-//! The circle of u64: tokens and the ranges they close.
+//! The circular 64-bit hash space: tokens and the ranges between them.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-/// A point on the circle. It belongs to the range that it closes.
+/// A point in the hash space. It belongs to the range that ends at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Token(pub u64);
@@ -15,9 +15,9 @@ pub struct Token(pub u64);
 /// `start == end` is the whole circle: a ring of one token has one range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenRange {
-    /// The token before the range; not in it.
+    /// The exclusive start.
     pub start: Token,
-    /// The token that closes the range; in it.
+    /// The inclusive end.
     pub end: Token,
 }
 
@@ -31,7 +31,7 @@ impl TokenRange {
     /// Whether `hash` lies in the range. Constant time.
     #[must_use]
     pub fn contains(self, hash: u64) -> bool {
-        // Distances are measured clockwise from `start`, so the wrap needs no case of its own.
+        // Measuring clockwise from `start` handles wraparound without a special case.
         let length = self.end.0.wrapping_sub(self.start.0);
         let offset = hash.wrapping_sub(self.start.0);
         length == 0 || (offset != 0 && offset <= length)
@@ -46,14 +46,14 @@ impl TokenRange {
         }
     }
 
-    /// The whole circle, closed by `end`.
+    /// The whole circle, as a range that ends at `end`.
     #[must_use]
     pub fn whole(end: Token) -> Self {
         Self::new(end, end)
     }
 
-    /// Cuts the range after `token`: what is up to it, and what is behind it. `None` where nothing
-    /// would be behind it or it lies outside.
+    /// Splits the range into `(start, token]` and `(token, end]`. Returns `None` if `token` is outside
+    /// the range or is its end.
     #[must_use]
     pub fn split(self, token: Token) -> Option<(Self, Self)> {
         (self.contains(token.0) && token != self.end).then(|| {
@@ -62,31 +62,31 @@ impl TokenRange {
         })
     }
 
-    /// Two ranges as one, where `next` begins at the token that closes this one and they do not
-    /// overlap: the inverse of [`TokenRange::split`].
+    /// Merges this range with `next`, if `next` starts at this range's end and they do not overlap. The
+    /// inverse of [`TokenRange::split`].
     #[must_use]
     pub fn join(self, next: Self) -> Option<Self> {
         let fits = self.end == next.start && self.len() + next.len() <= 1 << 64;
         fits.then(|| Self::new(self.start, next.end))
     }
 
-    /// What both hold: nothing, one range, or two where each runs into the other's start. In the
-    /// order in which this range meets them.
+    /// The intersection: zero, one or two ranges, clockwise from this range's start. There are two if
+    /// each range contains the other's start.
     #[must_use]
     pub fn intersect(self, other: Self) -> SmallVec<[Self; 2]> {
-        // A whole circle has no start at which another would have to be cut.
+        // Handle the whole circle separately, so that its arbitrary start does not split the other range.
         match (self.start == self.end, other.start == other.end) {
             (true, _) => return SmallVec::from_slice(&[other]),
             (_, true) => return SmallVec::from_slice(&[self]),
             (false, false) => {}
         }
-        // Clockwise from the start of this range: 0 < offset <= length lies within.
+        // Use clockwise offsets from this range's start. This range is then 0 < offset <= length.
         let length = self.len();
         let offset = |token: Token| u128::from(token.0.wrapping_sub(self.start.0));
         let at = |offset: u128| Token(self.start.0.wrapping_add(offset as u64));
         let (from, reach) = (offset(other.start), other.len());
         let circle = 1_u128 << 64;
-        // The other as one or two stretches of this range's offsets; the second has gone round.
+        // In these offsets, `other` is up to two intervals: the part that wraps around, and the rest.
         let stretches = [
             ((from + reach).saturating_sub(circle), 0),
             ((from + reach).min(circle), from),
@@ -98,7 +98,7 @@ impl TokenRange {
         stretches.into_iter().filter_map(within).collect()
     }
 
-    /// Never: a range closes with its own token.
+    /// Always false, because a range contains its end token.
     #[must_use]
     pub fn is_empty(self) -> bool {
         false

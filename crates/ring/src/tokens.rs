@@ -1,5 +1,5 @@
-//! The `tokens` layout: the classic ring of virtual nodes, for those who need a map that follows
-//! from names alone.
+//! The `tokens` layout: classic consistent hashing with virtual nodes. Placement depends only on the
+//! current nodes, not on the ring's history.
 //!
 //! Token i of a node is the layout's hash, under the layout's seed, of these bytes:
 //!
@@ -8,12 +8,12 @@
 //!    length of id  node id          i, little-endian, from 0
 //! ```
 //!
-//! so that no two (id, i) give the same bytes. A node has `tokens_per_weight` x weight of them:
-//! a smaller weight takes the last ones away and a larger one adds some, and the rest stay.
+//! The length prefix makes the bytes unique for each (ID, i). A node has `tokens_per_weight` x weight
+//! tokens, so a change of weight only adds or removes its last tokens.
 //!
-//! A hash belongs to the first token at or after it. Its list is found by walking clockwise from
-//! there: take a node at most once and at most `ceil(rf / zones)` nodes of one zone; when the
-//! walk has come round and the list is short, raise that cap by one and walk on.
+//! A hash belongs to the first token at or after it. A clockwise walk from there finds its replica set,
+//! taking each node at most once and at most `ceil(rf / zones)` nodes per zone. If a full circle leaves
+//! the set short, the walk raises that cap by one and continues.
 //!
 //! ```text
 //!   rf 2, a and b in z1, c in z2:      tokens  a@100  b@200  c@300  a@400
@@ -36,41 +36,41 @@ use crate::{
 
 mod walk;
 
-/// Most tokens of one ring; a table of them takes about 100 MB at rf 3 while it is made.
+/// The maximum number of tokens in one table. Building such a table takes about 100 MB at rf 3.
 pub const MAX_TOKENS: usize = 1 << 22;
 
 /// A member with its tokens, as a snapshot carries them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenNode {
-    /// Its name; decides between equal tokens.
+    /// The node's name, which breaks ties between equal tokens.
     pub node_id: NodeId,
-    /// Its number.
+    /// The node's handle.
     pub handle: Handle,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share. A node of weight 0 owns nothing, and its tokens count for nothing.
+    /// The node's relative share. With weight 0 it holds nothing, and its tokens are ignored.
     pub weight: Weight,
-    /// Its tokens, by i; need not be sorted or distinct.
+    /// The node's tokens. They need not be sorted or distinct.
     pub tokens: Vec<Token>,
 }
 
-/// A token and whose it is.
+/// A token and its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
-    /// Where.
+    /// The position in the hash space.
     pub token: Token,
-    /// Whose.
+    /// The node that has this token.
     pub handle: Handle,
 }
 
-/// Who holds each range of the circle, by the tokens of the members.
+/// The replica set of each token range, derived from the members' tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenTable {
     /// Sorted by (token, node id, i).
     points: Vec<Point>,
-    /// Distinct tokens with their lists, hand-overs applied.
+    /// Distinct tokens with their replica sets, with handovers applied.
     ranges: RangeTable,
-    /// Lists that a hand-over reordered, sorted by token, each once.
+    /// Replica sets that a handover reordered, sorted by token, each once.
     overrides: Vec<Override>,
     shortfall: Shortfall,
     zones: Zones,
@@ -78,61 +78,61 @@ pub struct TokenTable {
     zone_of: Vec<Option<u16>>,
 }
 
-/// A list that a hand-over put in another order than the walk's.
+/// A replica set whose order a handover has changed from the walk's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Override {
-    /// Closes the range.
+    /// The token that ends the range.
     pub token: Token,
-    /// The list in force.
+    /// The replica set in its current order.
     pub list: List,
-    /// What the walk gives: the same members.
+    /// The same replicas in the walk's order.
     walked: List,
 }
 
-/// Why there is no table.
+/// Why a table cannot be built from the given nodes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokensError {
-    /// Nobody has weight.
+    /// No node has a nonzero weight.
     #[error("no eligible node: every weight is 0; join a node with a nonzero weight")]
     NoEligibleNode,
-    /// Two nodes have one handle, or one has the handle that pads lists.
+    /// Two nodes share a handle, or one has the reserved [`Handle::NONE`].
     #[error("handle {handle} is reserved or assigned to two nodes")]
     Handle {
         /// The offending handle.
         handle: u16,
     },
-    /// Two nodes have one name.
+    /// Two nodes share a name.
     #[error("node {node} is listed twice")]
     Twice {
         /// The offending name.
         node: NodeId,
     },
-    /// A node with weight has no token.
+    /// A node with a nonzero weight has no tokens.
     #[error("node {node} has weight {weight} and no tokens")]
     NoTokens {
-        /// The node.
+        /// The node without tokens.
         node: NodeId,
-        /// Its weight.
+        /// The node's weight.
         weight: Weight,
     },
     /// More tokens than a ring may have.
     #[error("{found} tokens, at most {MAX_TOKENS} are allowed; lower tokens_per_weight or weights")]
     TooMany {
-        /// Tokens found, or asked for.
+        /// The number of tokens given or requested.
         found: u64,
     },
 }
 
-/// Why a list was not reordered.
+/// Why a replica set cannot be reordered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideError {
-    /// No range ends there.
+    /// No range ends at the given token.
     #[error("no range ends at token {:016x}", .token.0)]
     NoSuchToken {
-        /// As given.
+        /// The given token.
         token: Token,
     },
-    /// A hand-over changes the order of a list and nothing else.
+    /// The given replicas differ from the current ones. A handover may change only their order.
     #[error("the given replicas differ from the replica set of token {:016x}", .token.0)]
     OtherMembers {
         /// The range's token.
@@ -140,7 +140,7 @@ pub enum OverrideError {
     },
 }
 
-/// The bytes that token `index` of a node is hashed from, 6 to 68 of them.
+/// The bytes that are hashed to get token `index` of a node: 6 to 68 bytes.
 #[must_use]
 pub fn token_bytes(node: &NodeId, index: u32) -> SmallVec<[u8; 68]> {
     let mut bytes = named_bytes(node);
@@ -148,7 +148,7 @@ pub fn token_bytes(node: &NodeId, index: u32) -> SmallVec<[u8; 68]> {
     bytes
 }
 
-/// The length of a node's id and the id.
+/// A node's ID, prefixed with its length.
 pub(crate) fn named_bytes(node: &NodeId) -> SmallVec<[u8; 68]> {
     let name = node.as_str().as_bytes();
     let length = u8::try_from(name.len()).expect("a node id has at most 63 bytes");
@@ -164,7 +164,7 @@ pub fn token(hash: HashName, seed: u64, node: &NodeId, index: u32) -> Token {
     Token(hash.hash(seed, &token_bytes(node, index)))
 }
 
-/// All tokens of a node of this weight, by i; none for weight 0.
+/// All tokens of a node of this weight, in index order. Empty for weight 0.
 ///
 /// # Errors
 /// [`TokensError::TooMany`] when one node alone would have more than [`MAX_TOKENS`].
@@ -186,7 +186,7 @@ pub fn tokens(
 }
 
 impl TokenTable {
-    /// Every range's list. The order of `nodes` has no part in it.
+    /// Computes the replica set of every range. The order of `nodes` does not matter.
     ///
     /// Cost: O(tokens x log tokens + tokens x rf x min(rf, zones)).
     ///
@@ -194,7 +194,7 @@ impl TokenTable {
     /// The first [`TokensError`] found.
     ///
     /// # Panics
-    /// If `rf` is outside 1 to 7: the caller checks input.
+    /// If `rf` is outside 1 to 7.
     pub fn place(rf: u8, nodes: &[TokenNode]) -> Result<Self, TokensError> {
         Self::walk(rf, nodes, |zones| zones)
     }
@@ -212,7 +212,7 @@ impl TokenTable {
         for (at, node) in (0..).zip(&nodes) {
             points.extend(node.tokens.iter().map(|token| (*token, at)));
         }
-        // Nodes are in the order of their ids, and tokens that differ in i alone are one.
+        // Nodes are indexed in ID order, so equal tokens sort by node ID.
         points.sort_unstable();
 
         let mut ranges = RangeTable::empty(rf);
@@ -245,19 +245,19 @@ impl TokenTable {
         })
     }
 
-    /// All tokens of eligible nodes, sorted by (token, node id, i); equal ones are all there.
+    /// All tokens of eligible nodes, including duplicates, sorted by token and then node ID.
     #[must_use]
     pub fn points(&self) -> &[Point] {
         &self.points
     }
 
-    /// Distinct tokens and their lists, owner first, with hand-overs applied.
+    /// The distinct tokens and their replica sets, owner first, with handovers applied.
     #[must_use]
     pub fn ranges(&self) -> &RangeTable {
         &self.ranges
     }
 
-    /// Lists that differ from the walk's in order, sorted by token.
+    /// The replica sets whose order differs from the walk's, sorted by token.
     #[must_use]
     pub fn overrides(&self) -> &[Override] {
         &self.overrides
@@ -269,7 +269,8 @@ impl TokenTable {
         self.shortfall
     }
 
-    /// The list of a hash, owner first, never empty, and what it lacks. A binary search.
+    /// The replica set of a hash (owner first, never empty), and the replicas and zones that it lacks. A
+    /// binary search.
     #[must_use]
     pub fn lookup(&self, hash: u64) -> (&[Handle], Shortage) {
         let list = self.ranges.lookup(hash);
@@ -279,11 +280,11 @@ impl TokenTable {
         (list, self.zones.shortage(zones.map(usize::from)))
     }
 
-    /// Puts the list of the range that `token` closes in another order, as a hand-over does. The
-    /// walk's own order takes the override away again.
+    /// Reorders the replica set of the range that ends at `token`, as a handover does. Passing the walk's
+    /// own order removes the override.
     ///
     /// # Errors
-    /// [`OverrideError`] when there is no such range or the members differ; nothing changes then.
+    /// [`OverrideError`] if there is no such range or the replicas differ. The table is then unchanged.
     pub fn reorder(&mut self, token: Token, list: &[Handle]) -> Result<(), OverrideError> {
         let Ok(at) = self.ranges.tokens().binary_search(&token) else {
             return Err(OverrideError::NoSuchToken { token });
@@ -315,8 +316,8 @@ impl TokenTable {
         Ok(())
     }
 
-    /// Takes over the overrides of the table before, where the range still ends at the same token
-    /// and its list has the same members. Returns how many were left behind.
+    /// Copies the previous table's overrides for ranges that still have the same end token and replicas.
+    /// Returns the number of overrides dropped.
     pub fn keep_overrides(&mut self, before: &Self) -> usize {
         let mut left = 0;
         for Override { token, list, .. } in &before.overrides {
@@ -326,7 +327,7 @@ impl TokenTable {
     }
 }
 
-/// Nodes with weight, by id; every name and handle once.
+/// Validates the nodes, and returns those with a nonzero weight, sorted by ID.
 fn sorted(nodes: &[TokenNode]) -> Result<Vec<&TokenNode>, TokensError> {
     let mut handles: Vec<_> = nodes.iter().map(|node| node.handle).collect();
     distinct(&mut handles)?;
@@ -354,7 +355,7 @@ fn sorted(nodes: &[TokenNode]) -> Result<Vec<&TokenNode>, TokensError> {
     Ok(sorted)
 }
 
-/// Every handle once, none the padding.
+/// Checks that the handles are unique and none is reserved.
 pub(crate) fn distinct(handles: &mut [Handle]) -> Result<(), TokensError> {
     handles.sort_unstable();
     let twice = handles.windows(2).find(|pair| pair[0] == pair[1]);

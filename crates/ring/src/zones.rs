@@ -1,33 +1,31 @@
-//! The rule by which `tokens` and `rendezvous` spread a list over zones.
+//! The rule by which `tokens` and `rendezvous` spread a replica set over zones.
 
 use crate::{Zone, slots::MAX_RF};
 
-/// Zones by number and how many replicas of one list each may give.
+/// The numbered zones, and how many replicas of one set each may hold.
 ///
-/// The rule (design, "tokens"): take nodes in the order of preference, each at most once and at
-/// most `ceil(rf / zones)` of one zone; when all were asked and the list is short, raise the cap
-/// by one and ask again from the start.
+/// Nodes are taken in order of preference, each at most once and at most `ceil(rf / zones)` per zone. If
+/// a full pass leaves the replica set short, the cap rises by one and another pass starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Zones {
     pub rf: usize,
-    /// Eligible nodes per zone, none 0; zones are numbered in the order of their names.
+    /// Eligible nodes per zone, never 0. Zones are numbered in name order.
     pub sizes: Vec<usize>,
     first_cap: usize,
 }
 
-/// How far one list is from the best that the members allow.
+/// How many replicas and zones one replica set lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shortage {
     /// Replicas missing up to rf.
     pub replicas: u8,
-    /// Zones missing up to the smaller of rf and the number of zones with an eligible node. Not 0
-    /// where zones are too many for a share each under the cap (rf 4 over three zones gives two
-    /// of them two replicas each, if their nodes come first).
+    /// Zones missing up to min(rf, zones with an eligible node). This can be nonzero if the per-zone cap
+    /// is above 1: with rf 4 and three zones, two zones may provide two replicas each.
     pub zones: u8,
 }
 
 impl Shortage {
-    /// Whether the list is as good as can be.
+    /// Whether the replica set lacks nothing.
     #[must_use]
     pub fn is_none(self) -> bool {
         self == Self::default()
@@ -68,17 +66,17 @@ impl Zones {
         }
     }
 
-    /// Most replicas of one zone in the first round.
+    /// The maximum replicas per zone in the first pass.
     pub fn first_cap(&self) -> usize {
         self.first_cap
     }
 
-    /// Length of every list: min(rf, nodes).
+    /// The size of every replica set: min(rf, nodes).
     pub fn length(&self) -> usize {
         self.sizes.iter().sum::<usize>().min(self.rf)
     }
 
-    /// What a list lacks, given the zones of its members.
+    /// Computes a replica set's shortage from the zones of its members.
     pub fn shortage(&self, zones: impl Iterator<Item = usize>) -> Shortage {
         let mut found: smallvec::SmallVec<[usize; MAX_RF as usize]> = zones.collect();
         let replicas = self.rf.saturating_sub(found.len());

@@ -1,14 +1,14 @@
-//! The rules of admission, each over one view: pure.
+//! The admission rules. Each is a pure function of one view.
 
 use super::{Group, Intent, NodeView, Place, Refusal, ReplicaStamp, SourceStamp, Stamp};
 use crate::{Epoch, Generation, Slot, Step, copies::Copy};
 
-/// A refusal, and whether to wait before it is told.
+/// A refusal, and whether the node should wait for a newer view before returning it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The next view would say the same, as far as this one knows.
+    /// Reject now: a newer view is not expected to admit the request.
     No(Refusal),
-    /// The next view may admit it: worth a short wait.
+    /// The next view may admit the request, so a short wait is worthwhile.
     Later(Refusal),
 }
 
@@ -26,13 +26,13 @@ impl From<Verdict> for Refusal {
     }
 }
 
-/// The rules, each over one view.
+/// The admission rules.
 impl NodeView {
-    /// Whether this node serves a client's request. One with an old epoch is served at the right owner:
-    /// the answer's epoch tells it.
+    /// Checks whether this node may serve a client's request. The right owner also serves a request with
+    /// an old epoch, and the client learns the new epoch from the response.
     ///
     /// # Errors
-    /// [`Refusal`], and whether it is worth a wait.
+    /// The [`Refusal`], in a [`Verdict`] that says whether waiting may help.
     pub fn judge(&self, place: Place, stamp: Stamp, intent: Intent) -> Result<(), Verdict> {
         self.await_epoch(stamp.generation, stamp.epoch)?;
         self.judge_place(place)?;
@@ -45,10 +45,10 @@ impl NodeView {
         Ok(())
     }
 
-    /// Whether this view is as new as the sender's.
+    /// Checks that this view is at least as new as the sender's.
     ///
     /// # Errors
-    /// [`Refusal::Behind`], worth a wait.
+    /// [`Refusal::Behind`], as [`Verdict::Later`].
     pub fn await_epoch(&self, generation: Generation, epoch: Epoch) -> Result<(), Verdict> {
         if self.lookup.is_none() || (generation, epoch) > (self.generation(), self.epoch()) {
             return Err(Verdict::Later(self.behind(epoch)));
@@ -56,10 +56,11 @@ impl NodeView {
         Ok(())
     }
 
-    /// Under a conversion a slot of before is another one, or none.
+    /// Checks that the slot number is still valid. A conversion renumbers slots, so this rejects a number
+    /// computed before one, and every request during one.
     ///
     /// # Errors
-    /// [`Refusal::Converted`], or [`Refusal::Converting`], worth a wait.
+    /// [`Refusal::Converted`] as [`Verdict::No`], or [`Refusal::Converting`] as [`Verdict::Later`].
     pub fn judge_place(&self, place: Place) -> Result<(), Verdict> {
         let Place { slot, converted } = place;
         let (generation, epoch) = (self.generation(), self.epoch());
@@ -109,7 +110,7 @@ impl NodeView {
         }
     }
 
-    /// The refusal that a node outside the ring gives to everything.
+    /// The refusal for every request if this node is not a member. `None` if it is.
     fn outsider(&self, slot: Slot) -> Option<Refusal> {
         if self.own.is_some() {
             return None;
@@ -130,11 +131,12 @@ impl NodeView {
         })
     }
 
-    /// Whether this node serves the slot as its owner: with an `intent` unsealed too, and for a write with
-    /// enough replicas. `stamp` only chooses between the refusals of who is not the owner.
+    /// Checks that this node owns the slot and has its data. With an `intent`, the slot must also be
+    /// unsealed, and a write needs enough replicas. `stamp` only decides whether a non-owner returns
+    /// `Stale` or `NotOwner`.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// The [`Refusal`] for the first condition that fails.
     pub fn judge_owner(
         &self,
         slot: Slot,
@@ -171,10 +173,10 @@ impl NodeView {
         Ok(())
     }
 
-    /// Whether this node may answer a read that may be old.
+    /// Checks that this node may serve a stale read.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// A [`Refusal`] if the node is not in the read set or has no live replica.
     pub fn judge_reader(&self, slot: Slot, stamp: Stamp) -> Result<(), Refusal> {
         let sets = self.sets(slot);
         let read_set = sets.read_set();
@@ -190,16 +192,17 @@ impl NodeView {
         Ok(())
     }
 
-    /// Whether the reign `asked` runs here, and its sender's epoch `stamped` knows the slot as it is now.
+    /// Checks that `asked` is the slot's current, unsealed ownership term, and that the sender's epoch
+    /// `stamped` is no older than the slot's last change.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// The [`Refusal`] for the first condition that fails.
     pub fn judge_reign(&self, slot: Slot, asked: Epoch, stamped: Epoch) -> Result<(), Refusal> {
         let (epoch, reign) = (self.epoch(), self.reign(slot));
         if let Some(refusal) = self.outsider(slot) {
             return Err(refusal);
         }
-        // Older than a reign that this node has refused, whoever stamps it (story F1).
+        // A seal rejects its term and all older ones, whatever epoch the request carries.
         if self.seals.get(&slot).is_some_and(|sealed| asked <= *sealed) {
             return Err(Refusal::Sealed { epoch, slot });
         }
@@ -223,11 +226,11 @@ impl NodeView {
         Ok(())
     }
 
-    /// Whether this member of the read set knows no newer reign than the asking owner's, under an epoch
-    /// that is not older than the slot's last change.
+    /// Checks that this node may confirm an owner's term for a linearizable read. It must be in the read
+    /// set, and the request must pass [`NodeView::judge_reign`].
     ///
     /// # Errors
-    /// [`Refusal`], and whether it is worth a wait.
+    /// The [`Refusal`], in a [`Verdict`] that says whether waiting may help.
     pub fn judge_voter(&self, slot: Slot, reign: Epoch, stamped: Epoch) -> Result<(), Verdict> {
         self.await_epoch(self.generation(), stamped)?;
         self.judge_reign(slot, reign, stamped)?;
@@ -239,13 +242,14 @@ impl NodeView {
         Ok(())
     }
 
-    /// Into which copy a write goes that an owner sends here.
+    /// Admits a write that an owner replicates here, and returns the replica (live or staging) to store
+    /// it in.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// A [`Refusal`] if the session, term or epoch is outdated, or this node has no replica to write to.
     pub fn judge_replica(&self, slot: Slot, stamp: ReplicaStamp) -> Result<Copy, Refusal> {
         let epoch = self.epoch();
-        // A closed session is named before anything else: its packets are never worth a retry.
+        // Check the session first, because a retry can never succeed once it has ended.
         let running = self.session();
         if stamp.session.is_some() && stamp.session != running {
             return Err(Refusal::SessionClosed {
@@ -278,11 +282,12 @@ impl NodeView {
         Ok(Copy::Live)
     }
 
-    /// Whether another node may have this one's records, as their source: from the owner in the very
-    /// reign that is asked for, for members and the running session's gainers.
+    /// Checks that this node may send a slot's records to a peer. This node must be the owner in the
+    /// requested term, and the peer must be in the write set or an incoming replica of the running
+    /// session.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// The [`Refusal`] for the first condition that fails.
     pub fn judge_source(&self, slot: Slot, stamp: &SourceStamp) -> Result<(), Refusal> {
         let (epoch, running) = (self.epoch(), self.session());
         let closed = Refusal::SessionClosed {
@@ -331,11 +336,11 @@ impl NodeView {
         Ok(())
     }
 
-    /// Whether `stamp`, the successor of a failover, may have what this member holds of a range
-    /// whose owner it refuses.
+    /// Checks that this node may send its tail to the successor in a failover. This node must have sealed
+    /// the requested term, and the caller must be in the old replica set.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// The [`Refusal`] for the first condition that fails.
     pub fn judge_fenced(&self, slot: Slot, stamp: &SourceStamp) -> Result<(), Refusal> {
         let (epoch, reign) = (self.epoch(), self.reign(slot));
         if stamp.reign != reign {
@@ -347,7 +352,7 @@ impl NodeView {
                 asked,
             });
         }
-        // Without the refusal a tail proves nothing (story F4).
+        // An unsealed replica could still accept writes, so its tail might miss an acknowledged one.
         if self.seals.get(&slot) != Some(&reign) {
             return Err(Refusal::NotOwner {
                 generation: self.generation(),
@@ -371,8 +376,8 @@ impl NodeView {
         }
     }
 
-    /// Members of the read set that must confirm the reign for an exact read; 0 before the first
-    /// view.
+    /// How many nodes of the read set must confirm the ownership term for a linearizable read. 0 before
+    /// the first view.
     #[must_use]
     pub fn confirmations(&self, slot: Slot) -> usize {
         let quorums = self
@@ -382,7 +387,8 @@ impl NodeView {
         quorums.map_or(0, |quorums| self.sets(slot).read_quorum(quorums).w.into())
     }
 
-    /// Who must hold a write before it is acknowledged; none before the first view.
+    /// The write quorums that a write must satisfy before it is acknowledged. Empty before the first
+    /// view.
     #[must_use]
     pub fn groups(&self, slot: Slot) -> Vec<Group> {
         let Some(lookup) = &self.lookup else {

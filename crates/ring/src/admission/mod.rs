@@ -1,11 +1,10 @@
-//! Who may do what under which epoch, as a node judges it: pure, over one view.
+//! Admission: pure checks of whether a node may serve a request under its current view.
 //!
 //! ```text
-//!   NodeView (a snapshot, reigns, seals, what is held) --judge--> leave, or a named Refusal
+//!   NodeView (snapshot, ownership terms, seals, missing replicas) --judge--> Ok, or a Refusal
 //! ```
 //!
-//! The agent on a data node asks it for every request; the model of the state machine has its nodes do
-//! the same.
+//! The agent runs these checks for every request, and so do the nodes in the model tests.
 
 mod judge;
 mod refusal;
@@ -17,78 +16,77 @@ pub use view::{NodeView, Place};
 
 use crate::{Endpoint, Epoch, Generation, Handle, Incarnation, NodeId, SessionId};
 
-/// Under which epoch a client speaks.
+/// The generation and epoch that a client's request carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
     /// The generation of the client's snapshot.
     pub generation: Generation,
-    /// Its epoch.
+    /// The epoch of the client's snapshot.
     pub epoch: Epoch,
 }
 
-/// What a client wants of a slot.
+/// The kind of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Put or delete: the owner, unsealed, with lists of at least w members.
+    /// A put or delete. Needs the owner, an unsealed slot, and replica sets of at least w nodes.
     Write,
-    /// A read that sees every acknowledged write: the owner, unsealed.
+    /// A linearizable read. Needs the owner and an unsealed slot.
     ReadExact,
-    /// A read that may be old: any member of the read set.
+    /// A stale read. Any node of the read set may serve it.
     ReadAny,
 }
 
-/// Under which epoch and reign an owner sends a write to a replica or gainer.
+/// The stamp on a write that an owner replicates to a live or incoming replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaStamp {
     /// The generation of the owner's view.
     pub generation: Generation,
-    /// Its epoch.
+    /// The epoch of the owner's view.
     pub epoch: Epoch,
-    /// The reign the owner writes in.
+    /// The ownership term of the write.
     pub reign: Epoch,
-    /// The session for which the receiver is a gainer; absent for members.
+    /// The session, if the receiver is an incoming replica.
     pub session: Option<SessionId>,
 }
 
-/// Under which epoch another data node asks this one, as a slot's owner, for its records.
+/// The stamp on a peer's request for a slot's records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceStamp {
-    /// The generation of the asker's view.
+    /// The generation of the caller's view.
     pub generation: Generation,
-    /// Its epoch.
+    /// The epoch of the caller's view.
     pub epoch: Epoch,
-    /// The reign it believes this owner to be in.
+    /// The ownership term that the caller expects.
     pub reign: Epoch,
-    /// The session for which the asker is a gainer; absent for members.
+    /// The session, if the caller is an incoming replica.
     pub session: Option<SessionId>,
-    /// Who asks.
+    /// The calling node.
     pub node: NodeId,
-    /// In which life.
+    /// The caller's incarnation.
     pub incarnation: Incarnation,
-    /// It wants a whole copy, which may be cut from step 3 on.
+    /// The caller requests a full copy, which is allowed from the copying step on.
     pub copies: bool,
 }
 
-/// A data node as another one sees it.
+/// The identity and address of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its small number.
+    /// The node's handle.
     pub handle: Handle,
-    /// Its name.
+    /// The node's name.
     pub node_id: NodeId,
-    /// Where it listens.
+    /// The node's advertised address.
     pub endpoint: Endpoint,
-    /// Set for a gainer before the switch: the session to stamp replicated writes with.
+    /// For an incoming replica before the switch: the session to stamp replicated writes with.
     pub session: Option<SessionId>,
 }
 
-/// A list of which so many members must hold a write.
+/// A write quorum: a replica set and the number of its nodes that must hold a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Its members.
+    /// The replica set.
     pub members: Vec<Handle>,
-    /// How many of them: w of this list. Two lists may need different numbers, while a transition
-    /// changes the replication.
+    /// The set's w. The old and new sets may differ in this while a transition changes the replication.
     pub need: usize,
 }
 

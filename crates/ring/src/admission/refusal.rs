@@ -3,192 +3,192 @@
 use super::Peer;
 use crate::{Epoch, Generation, Incarnation, SessionId, Slot};
 
-/// Why a request was not admitted. Nothing of it was done.
+/// Why a request was not admitted. No part of it was executed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The slot changed after the sender's epoch: refresh, then route anew.
+    /// The slot changed after the sender's epoch. The sender should refresh its snapshot and route again.
     #[error(
         "slot {slot} changed after the sender's epoch, and this node is at epoch {epoch}; refresh \
          the ring and retry"
     )]
     Stale {
-        /// This node's.
+        /// This node's generation.
         generation: Generation,
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
-        /// Its read set, owner first.
+        /// The slot's read set, owner first.
         list: Vec<Peer>,
     },
-    /// The sender knows a newer epoch, and it did not come here in time: try again.
+    /// The sender has a newer epoch, which did not reach this node in time. The sender should retry.
     #[error("this node is at epoch {epoch}, behind the sender's epoch {asked}; retry shortly")]
     Behind {
-        /// This node's.
+        /// This node's generation.
         generation: Generation,
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// The sender's.
+        /// The sender's epoch.
         asked: Epoch,
     },
-    /// A hand-over of the slot is under way: try again soon.
+    /// The slot is sealed for a handover or failover. The sender should retry shortly.
     #[error("slot {slot} is sealed for a handover at epoch {epoch}; retry shortly")]
     Sealed {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
-    /// The ring is being converted, and nobody serves: try again soon.
+    /// The ring is stopped for a conversion. The sender should retry shortly.
     #[error("slot {slot}: the ring is being converted at epoch {epoch}; retry shortly")]
     Converting {
-        /// This node's.
+        /// This node's generation.
         generation: Generation,
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
-    /// The ring was converted after the slot was named: locate the key again.
+    /// The slot was computed before a conversion. The sender should locate the key again.
     #[error(
         "slot {slot} was computed before the ring was converted (now at epoch {epoch}); look up \
          the key again"
     )]
     Converted {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// As named.
+        /// The outdated slot number.
         slot: Slot,
     },
-    /// Another node owns the slot (or, for reads of any kind, this one is not in its read set).
+    /// Another node owns the slot or, for a stale read, this node is not in its read set.
     #[error(
         "slot {slot} is not served here at epoch {epoch}; its replicas are: {}",
         owner_of(list)
     )]
     NotOwner {
-        /// This node's.
+        /// This node's generation.
         generation: Generation,
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
-        /// Its read set, owner first.
+        /// The slot's read set, owner first.
         list: Vec<Peer>,
     },
-    /// This node is no member of the ring, or not in the slot's write set.
+    /// This node, or the calling peer, is not a member of the ring or of the slot's write set.
     #[error("this node does not hold slot {slot} at epoch {epoch}; refresh the ring and retry")]
     NotMember {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
-    /// Another incarnation of this node's id is the member: this one is over.
+    /// A newer incarnation has replaced this node in the ring.
     #[error(
         "incarnation {own} of this node was replaced by incarnation {member}; restart it with an \
          empty directory"
     )]
     Removed {
-        /// This node's.
+        /// This node's incarnation.
         own: Incarnation,
-        /// The member's.
+        /// The incarnation that is now the member.
         member: Incarnation,
     },
-    /// The sender's reign is over, or is not the slot's.
+    /// The sender's ownership term is not the slot's current one.
     #[error(
         "slot {slot}: the request has ownership term {asked}, expected {reign} at epoch {epoch}; \
          refresh the ring"
     )]
     Deposed {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
-        /// The reign that runs.
+        /// The slot's current ownership term.
         reign: Epoch,
-        /// The sender's.
+        /// The sender's ownership term.
         asked: Epoch,
     },
-    /// A packet of a session that is closed, or that never was.
+    /// The request's session has ended or is unknown.
     #[error(
         "transfer session {asked:?} is closed (current session at epoch {epoch}: {running:?}); \
          drop the packet"
     )]
     SessionClosed {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// The packet's.
+        /// The request's session.
         asked: Option<SessionId>,
-        /// The one that runs.
+        /// The running session, if any.
         running: Option<SessionId>,
     },
-    /// A list of the slot is shorter than w.
+    /// One of the slot's replica sets is smaller than its write quorum.
     #[error(
         "slot {slot} has {found} replicas at epoch {epoch}, but a write needs {w}; join a node"
     )]
     UnderReplicated {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
-        /// Replicas in the shortest list.
+        /// The size of that replica set.
         found: usize,
         /// Replicas needed.
         w: usize,
     },
-    /// The list names this node, but it holds no live copy: it never serves what it has not got.
+    /// The slot is assigned to this node, but the node has no live replica to serve it from.
     #[error(
         "slot {slot} is assigned to this node at epoch {epoch}, but its data is missing; check the \
          node's log"
     )]
     NoCopy {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
-    /// The control plane is not heard, and the ring's nodes then serve nobody.
+    /// The node has lost contact with the control plane, and the ring forbids serving while isolated.
     #[error(
         "slot {slot}: this node lost contact with the control plane at epoch {epoch}, and the ring \
          forbids serving while isolated; try another replica or restore the connection"
     )]
     Isolated {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
-    /// No leader confirmed this node for as long as the ring's safety window.
+    /// The safety window has expired, because no leader confirmed this node's heartbeats in time.
     #[error(
         "slot {slot}: this node's safety window expired because no leader has renewed it since \
          epoch {epoch}; try another replica or restore the control-plane connection"
     )]
     WindowOver {
-        /// This node's.
+        /// This node's epoch.
         epoch: Epoch,
-        /// Which slot.
+        /// The requested slot.
         slot: Slot,
     },
 }
 
-/// What a client is to make of a refusal; each is a row of its table ([`crate::forward`]).
+/// The category of a refusal, which selects the client's retry rule in [`crate::forward`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The client's epoch is too old for the slot, and the node cannot say whose it is.
+    /// The client's epoch is too old for the slot, and the node names no owner.
     Stale,
-    /// The client's epoch is too new for the node.
+    /// The node has not reached the client's epoch.
     Behind,
-    /// Soon there is an owner again.
+    /// The slot is briefly unavailable, during a handover, failover or conversion.
     Sealed,
     /// Another node is the owner.
     NotOwner,
-    /// Nothing is wrong with the request.
+    /// The request is valid, but this node cannot serve it now.
     Unavailable,
 }
 
 impl Reason {
-    /// As it is written in headers.
+    /// The name used in response headers.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -202,11 +202,11 @@ impl Reason {
 }
 
 impl Refusal {
-    /// What a client is to make of it.
+    /// The category that tells a client how to retry.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
-            // Whoever cannot refresh goes where the node says.
+            // Name the owner, so that a client that cannot refresh its snapshot can follow the redirect.
             Self::Stale { list, .. } if !list.is_empty() => Reason::NotOwner,
             Self::Stale { .. }
             | Self::Converted { .. }
@@ -224,7 +224,7 @@ impl Refusal {
         }
     }
 
-    /// The node's epoch; 0 where the node is over.
+    /// The node's epoch, or 0 for [`Refusal::Removed`].
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         match self {
@@ -245,7 +245,7 @@ impl Refusal {
         }
     }
 
-    /// A short word for counters and wire enums.
+    /// A short name for metrics and wire enums.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! What one node knows of the ring: a snapshot, and by which epochs requests are judged.
+//! A node's view of the ring: a snapshot plus the per-slot state against which it checks requests.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,46 +10,46 @@ use crate::{
     SessionId, Slot, Step, Zone,
 };
 
-/// The node's present opinion, immutable; swapped whole by the agent.
+/// A node's current view of the ring. It is immutable; the agent replaces it atomically.
 #[derive(Clone, Debug)]
 pub struct NodeView {
-    /// Rises by one with every swap in this process, also where the epoch stays (a seal).
+    /// Rises by one each time this process replaces the view, even within an epoch, as for a new seal.
     pub seq: u64,
-    /// The ring.
+    /// The ring's name.
     pub ring: RingName,
-    /// This node.
+    /// This node's ID.
     pub node: NodeId,
-    /// Its life; none before the first welcome.
+    /// This node's incarnation. `None` until its first handshake completes.
     pub incarnation: Option<Incarnation>,
-    /// The compiled snapshot; none until the first view came.
+    /// The compiled snapshot. `None` until the first view arrives.
     pub lookup: Option<Arc<Lookup>>,
-    /// By slot: the epoch that began the owner's reign.
+    /// Each slot's ownership term.
     pub reigns: Arc<[Epoch]>,
-    /// By slot: the last epoch that changed its lists, sets, groups or order.
+    /// For each slot, the last epoch that changed its replicas, quorums or owner.
     pub last_changes: Arc<[Epoch]>,
-    /// This node's handle; none where it is no member in this incarnation.
+    /// This node's handle. `None` if this incarnation is not a member.
     pub own: Option<Handle>,
-    /// Slots whose writes this node has durably given up as owner, with the reign that was sealed.
+    /// The slots that this node has durably sealed against writes, with the sealed ownership term.
     pub seals: Arc<BTreeMap<Slot, Epoch>>,
-    /// Slots whose list names this node while it holds no live copy of them: never served.
+    /// Slots that are assigned to this node but have no live replica on it. It never serves them.
     pub unheld: Arc<std::collections::BTreeSet<Slot>>,
-    /// The ring is being converted: clients are served by nobody.
+    /// The ring is stopped for a conversion, so no node serves clients.
     pub converting: bool,
-    /// The ring's last conversion: slots that were named under another one are not these.
+    /// The epoch of the ring's last conversion. Slot numbers computed before it are invalid.
     pub converted: Epoch,
 }
 
-/// A slot, and under which conversion of the ring it was named: what a request is admitted for.
+/// A slot number, tagged with the conversion under which it was computed. Requests are admitted for one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// The slot.
+    /// The slot number.
     pub slot: Slot,
-    /// [`NodeView::converted`] of the view that named it.
+    /// [`NodeView::converted`] of the view that computed the slot.
     pub converted: Epoch,
 }
 
 impl NodeView {
-    /// Before anything is known: epoch 0, no slot.
+    /// The initial view: epoch 0 and no slots.
     #[must_use]
     pub fn unknown(ring: RingName, node: NodeId) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl NodeView {
         }
     }
 
-    /// The epoch adopted; 0 before the first view.
+    /// The adopted epoch; 0 before the first view.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.lookup
@@ -76,7 +76,7 @@ impl NodeView {
             .map_or(Epoch(0), |lookup| lookup.epoch())
     }
 
-    /// The generation adopted.
+    /// The adopted generation; 0 before the first view.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.lookup
@@ -90,13 +90,13 @@ impl NodeView {
         Some(self.lookup.as_ref()?.slot(key))
     }
 
-    /// Where a key is, to be admitted for it; none before the first view.
+    /// The [`Place`] for which to admit a request on `key`. `None` before the first view.
     #[must_use]
     pub fn locate(&self, key: &[u8]) -> Option<Place> {
         Some(self.place(self.slot(key)?))
     }
 
-    /// A slot of this view, to be admitted for it.
+    /// Tags a slot number of this view with the view's conversion.
     #[must_use]
     pub fn place(&self, slot: Slot) -> Place {
         let converted = self.converted;
@@ -109,7 +109,7 @@ impl NodeView {
         self.reigns.len()
     }
 
-    /// Old list, new list and step of a slot; an empty list for a slot that is not of the ring.
+    /// A slot's old and new replica sets and its transition step. The sets are empty for an unknown slot.
     #[must_use]
     pub fn sets(&self, slot: Slot) -> RangeSets<'_> {
         match &self.lookup {
@@ -118,7 +118,7 @@ impl NodeView {
         }
     }
 
-    /// The owner's reign; 0 for a slot that is not of the ring.
+    /// The slot's ownership term; 0 for an unknown slot.
     #[must_use]
     pub fn reign(&self, slot: Slot) -> Epoch {
         self.reigns.get(slot.index()).copied().unwrap_or_default()
@@ -133,7 +133,7 @@ impl NodeView {
             .unwrap_or_default()
     }
 
-    /// The zone of a member, where that is not this node's own.
+    /// A member's zone, if it differs from this node's.
     #[must_use]
     pub fn other_zone(&self, member: Handle) -> Option<Zone> {
         let snapshot = self.lookup.as_ref()?.snapshot();
@@ -142,8 +142,7 @@ impl NodeView {
         zone(member).filter(|zone| own != Some(zone)).cloned()
     }
 
-    /// The session whose packets are taken: the running transition's. Every other one is closed,
-    /// or was never heard of.
+    /// The running transition's session. Requests with any other session are rejected.
     #[must_use]
     pub fn session(&self) -> Option<SessionId> {
         let transition = self.lookup.as_ref()?.snapshot().transition.as_ref()?;
@@ -162,7 +161,7 @@ impl NodeView {
         self.own.is_some() && self.sets(slot).owner() == self.own
     }
 
-    /// Where a member listens; `session` is filled for gainers that do not count as members yet.
+    /// A member as a peer to call. Pass `session` for an incoming replica before the switch.
     #[must_use]
     pub fn peer(&self, handle: Handle, session: Option<SessionId>) -> Option<Peer> {
         let member = self.lookup.as_ref()?.member(handle)?;
@@ -174,7 +173,7 @@ impl NodeView {
         })
     }
 
-    /// Where a node listens.
+    /// A member's advertised address.
     #[must_use]
     pub fn endpoint(&self, node: &NodeId) -> Option<&Endpoint> {
         Some(&self.lookup.as_ref()?.snapshot().member(node)?.endpoint)
@@ -190,8 +189,8 @@ impl NodeView {
             .collect()
     }
 
-    /// Everybody who must receive a write, this node included. A gainer carries the session until
-    /// the switch: from then on its copy is a live one.
+    /// The nodes that must receive a write, including this one. An incoming replica has `session` set
+    /// until the switch, when its replica becomes live.
     #[must_use]
     pub fn write_set(&self, slot: Slot) -> Vec<Peer> {
         let sets = self.sets(slot);

@@ -1,6 +1,6 @@
-//! Plain functions beneath the named ones, and those that other systems place keys with.
+//! Building blocks of the named hashes, and the hashes that other systems use to place keys.
 //!
-//! FNV-1a alone and CRC-16 are for comparison with those systems: no layout may name them.
+//! Bare FNV-1a and CRC-16 exist only for comparison with those systems. A ring cannot use them.
 
 /// Offset basis of FNV with 64 bits.
 pub(super) const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
@@ -13,8 +13,8 @@ pub(super) fn fnv1a_step(state: u64, byte: &u8) -> u64 {
     (state ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
 }
 
-/// FNV-1a with 64 bits, as published (Fowler, Noll, Vo; RFC 9923). Not a layout's hash: its top
-/// bits hardly depend on the last bytes of a key.
+/// 64-bit FNV-1a, as published (Fowler, Noll, Vo; RFC 9923). A ring cannot use it directly, because its
+/// top bits hardly depend on the last bytes of a key.
 #[must_use]
 pub fn fnv1a_64(key: &[u8]) -> u64 {
     key.iter().fold(FNV_BASIS, fnv1a_step)
@@ -30,8 +30,8 @@ pub fn mix64(value: u64) -> u64 {
     value ^ value >> 33
 }
 
-/// CRC-16/XMODEM: polynomial 0x1021, start 0, not reflected. One step per bit: for comparison
-/// tools, not for a hot path.
+/// CRC-16/XMODEM: polynomial 0x1021, initial value 0, not reflected. It is computed bit by bit, so it
+/// suits comparison tools but not a hot path.
 #[must_use]
 pub fn crc16_xmodem(key: &[u8]) -> u16 {
     key.iter().fold(0, |crc, byte| {

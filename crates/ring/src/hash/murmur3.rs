@@ -3,7 +3,7 @@
 const C1: u64 = 0x87c3_7b91_1142_53d5;
 const C2: u64 = 0x4cf5_ad43_2745_937f;
 
-/// Both halves, (h1, h2), each starting at `seed`.
+/// Returns both halves (h1, h2) of the hash. Each is initialized with `seed`.
 pub(super) fn x64_128(seed: u64, key: &[u8]) -> (u64, u64) {
     let (mut h1, mut h2) = (seed, seed);
     let (blocks, tail) = key.as_chunks::<16>();
@@ -14,7 +14,7 @@ pub(super) fn x64_128(seed: u64, key: &[u8]) -> (u64, u64) {
         h2 = (h2 ^ scramble_2(k2)).rotate_left(31).wrapping_add(h1);
         h2 = h2.wrapping_mul(5).wrapping_add(0x3849_5ab5);
     }
-    // A lane of zeroes scrambles to zero, so a padded tail needs no count of its bytes.
+    // A zero lane scrambles to zero, so zero-padding the tail does not change the result.
     let mut padded = [0; 16];
     padded[..tail.len()].copy_from_slice(tail);
     let (k1, k2) = lanes(&padded);

@@ -1,4 +1,4 @@
-//! Every function against values that its authors, a standard or another implementation gave.
+//! Checks every hash function against values from its authors, a standard or another implementation.
 
 use std::hash::Hasher;
 
@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn xxh3_gives_the_values_of_its_reference() {
-    // xxHash 0.8, cli/xsum_sanity_check.c: length 0, seeds 0 and PRIME64; the rest by its C code.
+    // The first two values are from xxHash 0.8's cli/xsum_sanity_check.c. Its C code produced the rest.
     let hash = |seed, key: &[u8]| HashName::Xxh3_64.hash(seed, key);
     assert_eq!(hash(0, b""), 0x2d06_8005_38d3_94c2);
     assert_eq!(hash(0x9e37_79b1_85eb_ca8d, b""), 0xa8a6_b918_b2f0_364a);
@@ -23,7 +23,7 @@ fn siphash_gives_the_value_of_its_paper() {
     let mut paper = siphasher::sip::SipHasher24::new_with_key(&key.try_into().unwrap());
     paper.write(&input);
     assert_eq!(paper.finish(), 0xa129_ca61_49be_45e5);
-    // The layout's key is (seed, 0); by the C code of Python's siphash24.
+    // A ring uses the SipHash key (seed, 0). This value is from the C code of Python's siphash24.
     assert_eq!(
         HashName::SipHash24.hash(42, b"hello"),
         0x706c_da57_54d7_30a8
@@ -44,8 +44,8 @@ fn murmur3_gives_the_published_values_in_its_first_half() {
     assert_eq!(hash(0, b""), 0);
 }
 
-/// SMHasher's own check of an implementation: keys of every length up to 255 under as many
-/// seeds, all results hashed together.
+/// SMHasher's verification: hash keys of every length up to 255, each with a different seed, then hash
+/// the concatenated results.
 #[test]
 fn murmur3_gives_the_verification_value_of_smhasher() {
     let key: Vec<u8> = (0..=255).collect();
@@ -98,7 +98,7 @@ fn cyclic_codes_give_the_catalogues_check_values() {
     assert_eq!(crc16_xmodem(b""), 0);
 }
 
-/// The examples of the Redis Cluster specification, by `CLUSTER KEYSLOT`'s rule.
+/// The examples from the Redis Cluster specification, as `CLUSTER KEYSLOT` computes them.
 #[test]
 fn a_hash_tag_decides_the_slot_when_it_is_not_empty() {
     let slot = crc16_hash_tag_slot;

@@ -1,4 +1,4 @@
-//! Lists side by side, each in one aligned cell with its length: one load finds a whole list.
+//! Stores each replica set with its length in one aligned cell, so that a single load reads it.
 //!
 //! ```text
 //!   rf 1 to 3   | h0 | h1 | h2 | n |                       8 bytes
@@ -9,14 +9,14 @@
 
 use crate::{Handle, slots::MAX_RF};
 
-/// A list of fewer than `N` handles; the last place is its length.
+/// A replica set of fewer than `N` handles. The last element holds its length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub(super) struct Cell<const N: usize>([Handle; N]);
 
 impl<const N: usize> Cell<N> {
     /// # Panics
-    /// If the list does not fit: the table that it is from bounds it by rf.
+    /// If the replica set has `N` or more handles.
     pub fn new(list: &[Handle]) -> Self {
         assert!(list.len() < N, "{} handles in a cell of {N}", list.len());
         let mut places = [Handle::NONE; N];
@@ -34,12 +34,12 @@ impl<const N: usize> Cell<N> {
     }
 }
 
-/// Places of a short cell: lists of up to three handles.
+/// Elements in a short cell, which holds up to three handles.
 pub(super) const SHORT: usize = 4;
-/// Places of a long one: lists of up to [`MAX_RF`].
+/// Elements in a long cell, which holds up to [`MAX_RF`] handles.
 pub(super) const LONG: usize = MAX_RF as usize + 1;
 
-/// One list per slot. One of the two tables is empty, so the bounds check also selects the cell
+/// One replica set per slot. One of the two tables is empty, so the bounds check also selects the cell
 /// size; an enum would cost a second branch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cells {
@@ -48,7 +48,7 @@ pub(super) struct Cells {
 }
 
 impl Cells {
-    /// Lays out lists of at most `rf` handles, in order.
+    /// Lays out replica sets of at most `rf` handles, in order.
     pub fn new<'a>(rf: u8, lists: impl Iterator<Item = &'a [Handle]>) -> Self {
         let mut cells = Self::default();
         if usize::from(rf) < SHORT {
@@ -60,7 +60,7 @@ impl Cells {
     }
 
     /// # Panics
-    /// If there are not so many.
+    /// If `at` is out of bounds.
     #[inline(always)]
     pub fn list(&self, at: usize) -> &[Handle] {
         match self.short.get(at) {

@@ -1,27 +1,27 @@
-//! Tokens by bucket: hash to bucket to the few tokens in it, each with its list beside it.
+//! A bucketed token index: a hash's top bits select a bucket of a few tokens, stored with their replica
+//! sets.
 //!
 //! ```text
 //!   hash  1011 0110 ..          buckets      entries, sorted by token
 //!         ----                  ...          ...
-//!         1011 ---------------> [11] = 40    40  | 1011 0001 | a b c |   below the hash: go on
-//!                               [12] = 42    41  | 1011 1100 | b d a |   at or after it: this
+//!         1011 ---------------> [11] = 40    40  | 1011 0001 | a b c |   below the hash: skip
+//!                               [12] = 42    41  | 1011 1100 | b d a |   at or after it: match
 //! ```
 //!
-//! There are between one and two buckets per token, so a lookup reads one bucket and, on
-//! average, less than two entries that lie side by side. A binary search of the same tokens
-//! reads log2(tokens) places that do not.
+//! There are one to two buckets per token, so a lookup reads one bucket and, on average, fewer than two
+//! adjacent entries. A binary search would read log2(tokens) scattered locations.
 
 use super::cells::{Cell, LONG, SHORT};
 use crate::{Handle, Token, TokenRange, ranges::RangeTable, slots::MAX_RF};
 
-/// Most tokens of one index: 10,000 members of some 1,600 tokens each.
+/// The maximum number of tokens in one index: enough for 10,000 members with about 1,600 each.
 pub const MAX_TOKENS: usize = 1 << 24;
 
-/// Ranges of a circle cut by tokens, laid out for lookup; immutable.
+/// An immutable index from a hash to its token range and replica set.
 ///
-/// Cost of [`TokenIndex::list`]: one load of a bucket, then on average less than two entries
-/// side by side; no allocation, no lock. The longest run of tokens in one bucket bounds it; for
-/// hashed tokens that is O(log tokens / log log tokens).
+/// [`TokenIndex::list`] loads one bucket and, on average, fewer than two adjacent entries, with no
+/// allocation or lock. The worst case is the fullest bucket, which for hashed tokens has O(log tokens /
+/// log log tokens) entries.
 ///
 /// Memory per token: 16 bytes with rf 1 to 3, 24 with rf 4 to 7, and 4 to 8 for the buckets. A
 /// node of 256 tokens costs 5 to 6 KiB with rf 3.
@@ -29,7 +29,7 @@ pub const MAX_TOKENS: usize = 1 << 24;
 pub struct TokenIndex {
     /// Bits that a hash is shifted right by to give its bucket: 64 - log2(buckets).
     shift: u32,
-    /// Place of the first token at or after each bucket's start.
+    /// For each bucket, the index of the first token at or after its start.
     buckets: Box<[u32]>,
     entries: Entries,
 }
@@ -40,7 +40,7 @@ enum Entries {
     Long(Box<[Entry<LONG>]>),
 }
 
-/// A token and the list of the range that it closes.
+/// A token and the replica set of the range that ends at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 struct Entry<const N: usize> {
@@ -48,19 +48,19 @@ struct Entry<const N: usize> {
     list: Cell<N>,
 }
 
-/// Why ranges cannot be laid out.
+/// Why ranges cannot be indexed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// Tokens must rise, each once: of equal tokens the caller keeps the first.
+    /// Tokens must be strictly increasing. The caller must drop all but the first of equal tokens.
     #[error("token {token:?} is not greater than the previous token")]
     Order {
         /// The offending token.
         token: Token,
     },
-    /// A list longer than any may be.
+    /// A replica set is larger than [`MAX_RF`].
     #[error("the range ending at {token:?} has {found} replicas, at most {MAX_RF} are allowed")]
     TooLong {
-        /// Its token.
+        /// The token that ends the range.
         token: Token,
         /// Replicas found.
         found: usize,
@@ -74,11 +74,11 @@ pub enum IndexError {
 }
 
 impl TokenIndex {
-    /// Lays out ranges given by the token that closes each, in rising order, with its list,
-    /// owner first. None: every lookup answers an empty list. O(tokens).
+    /// Indexes ranges, given as increasing end tokens with their replica sets, owner first. Without
+    /// ranges, every lookup returns an empty set. O(tokens).
     ///
     /// # Errors
-    /// [`IndexError`] for tokens that do not rise, lists that are too long, too many tokens.
+    /// [`IndexError`] for unsorted tokens, an oversized replica set or too many tokens.
     pub fn compile<'a>(
         ranges: impl ExactSizeIterator<Item = (Token, &'a [Handle])> + Clone,
     ) -> Result<Self, IndexError> {
@@ -103,11 +103,11 @@ impl TokenIndex {
         } else {
             Entries::Long(entries(ranges.clone()))
         };
-        // At least two, so that the shift stays below 64.
+        // Use at least two buckets, so that the shift stays below 64.
         let bits = found.next_power_of_two().trailing_zeros().max(1);
         let shift = u64::BITS - bits;
         let mut buckets = vec![0_u32; 1 << bits];
-        // A bucket's first token is the number of tokens in all buckets before it.
+        // The index of a bucket's first token is the number of tokens in all earlier buckets.
         for (token, _) in ranges {
             let bucket = (token.0 >> shift) as usize;
             if let Some(next) = buckets.get_mut(bucket + 1) {
@@ -126,10 +126,10 @@ impl TokenIndex {
         })
     }
 
-    /// Lays out the ranges of a layout of tokens, hand-overs applied ([`TokenTable::ranges`]).
+    /// Indexes a range table, such as the one from [`TokenTable::ranges`].
     ///
     /// # Errors
-    /// [`IndexError::TooMany`] alone: the table has checked the rest.
+    /// Only [`IndexError::TooMany`], because a range table already meets the other conditions.
     ///
     /// [`TokenTable::ranges`]: crate::tokens::TokenTable::ranges
     pub fn of(ranges: &RangeTable) -> Result<Self, IndexError> {
@@ -137,7 +137,7 @@ impl TokenIndex {
         Self::compile(lists)
     }
 
-    /// The list of the range that `hash` is in, owner first; empty without tokens.
+    /// The replica set of the range that contains `hash`, owner first. Empty if there are no tokens.
     #[must_use]
     #[inline]
     pub fn list(&self, hash: u64) -> &[Handle] {
@@ -147,7 +147,7 @@ impl TokenIndex {
         }
     }
 
-    /// The range that `hash` is in; none without tokens.
+    /// The range that contains `hash`. `None` if there are no tokens.
     #[must_use]
     pub fn range(&self, hash: u64) -> Option<TokenRange> {
         match &self.entries {
@@ -165,8 +165,8 @@ impl TokenIndex {
         }
     }
 
-    /// Looks up many hashes and gives each list to `each` with its place, in order: buckets of
-    /// a block are read before its entries, so that their cache misses overlap.
+    /// Looks up many hashes, calling `each` with every index and replica set, in order. It reads a
+    /// block's buckets before its entries, so that their cache misses overlap.
     #[inline]
     pub fn list_batch<'a>(&'a self, hashes: &[u64], mut each: impl FnMut(usize, &'a [Handle])) {
         for (block, hashes) in hashes.chunks(super::BLOCK).enumerate() {
@@ -208,12 +208,12 @@ impl TokenIndex {
     }
 }
 
-/// The first entry from `place` on at or after `hash`. The last entry is at or after every
-/// hash, so the walk ends there.
+/// Scans from index `place` to the first token at or after `hash`. The last entry's token is `u64::MAX`,
+/// so the scan always ends.
 #[inline]
 fn walk<const N: usize>(entries: &[Entry<N>], mut place: usize, hash: u64) -> &Entry<N> {
-    // Two steps as sums: most walks end within them, and where is a coin's toss that a branch
-    // would be wrong about every other time.
+    // The first two steps are branchless. Most scans end within them, at a point that a branch predictor
+    // would miss half the time.
     place += usize::from(entries[place].token < hash);
     place += usize::from(entries[place].token < hash);
     while entries[place].token < hash {
@@ -222,7 +222,7 @@ fn walk<const N: usize>(entries: &[Entry<N>], mut place: usize, hash: u64) -> &E
     &entries[place]
 }
 
-/// The ranges, and the first again at the end of the circle for hashes past the last token.
+/// Builds the entries, plus a sentinel that repeats the first range for hashes past the last token.
 fn entries<'a, const N: usize>(
     ranges: impl Iterator<Item = (Token, &'a [Handle])> + Clone,
 ) -> Box<[Entry<N>]> {

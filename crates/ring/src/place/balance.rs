@@ -1,37 +1,37 @@
-//! Moving replicas from nodes above their quota to nodes below, with as few moves as possible.
+//! Moves replicas from nodes above their quota to nodes below, with as few moves as possible.
 //!
-//! Rows, zones and nodes form a flow network; a replica that changes hands in one row is the
-//! smallest step in it. One step per replica is the least there can be, and in all but tight
-//! tables it is enough. What is left goes along a shortest chain of steps: u gives a range to
-//! v, v gives another to w (augmenting paths: L. R. Ford, D. R. Fulkerson, "Maximal Flow
-//! Through a Network", 1956; shortest first: J. Edmonds, R. M. Karp, 1972).
+//! Rows, zones and nodes form a flow network, in which one step moves one replica within a row. A direct
+//! move per surplus replica is the minimum, and suffices unless the table is tightly constrained. The
+//! rest moves along shortest augmenting paths (here "chains"): u gives a slot to v, and v gives another
+//! to w. (L. R. Ford, D. R. Fulkerson, "Maximal Flow Through a Network", 1956; J. Edmonds, R. M. Karp,
+//! 1972.)
 
 use super::{
     scatter,
     work::{Keep, Work},
 };
 
-/// Most rows looked at while searching chains, over one run.
+/// The maximum number of replica sets that one assignment examines while searching for augmenting paths.
 pub const MAX_STEPS: u64 = 1 << 28;
 
-/// One replica changing hands.
+/// The move of one replica between two nodes.
 struct Handing {
     slot: usize,
     from: u16,
     to: u16,
 }
 
-/// Answers how many rows it looked at in search of chains.
+/// Balances the replicas, and returns how many rows the search for augmenting paths examined.
 pub(super) fn balance(work: &mut Work<'_>) -> u64 {
     let mut steps = MAX_STEPS;
-    // Balance is never worth a list that none of its old members is in: nobody could take it
-    // over. With one replica there is no other way, and the gainer is the successor.
+    // Every replica set must keep one of its current replicas, which can take over as owner. With rf 1
+    // that is impossible, and the incoming replica becomes the owner.
     let keep = if work.single && work.spread.rf == 1 {
         Keep::Nothing
     } else {
         Keep::Successor
     };
-    // What stripping and filling got wrong is put right for nothing: nothing has moved yet.
+    // First correct the imbalance from `strip` and `fill` where that needs no additional move.
     chains(work, Keep::Owner, Budget::Free, &mut steps);
     chains(work, keep, Budget::Free, &mut steps);
     direct(work, Keep::Owner);
@@ -39,8 +39,8 @@ pub(super) fn balance(work: &mut Work<'_>) -> u64 {
     if left == 0 {
         return MAX_STEPS - steps;
     }
-    // Leaving owners alone is worth a few moves more, but not a tenth more (MOVE-MINIMAL). In a
-    // table so small that a tenth is nothing, two.
+    // Avoiding handovers is worth 5% more moves, or two in a small table. The invariant MOVE-MINIMAL
+    // allows 10%.
     let moved: usize = (0..work.rows.len())
         .map(|slot| {
             work.rows[slot]
@@ -56,23 +56,23 @@ pub(super) fn balance(work: &mut Work<'_>) -> u64 {
     MAX_STEPS - steps
 }
 
-/// What chains may cost.
+/// How many replica moves the augmenting paths may add.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Budget {
-    /// Not one move.
+    /// No additional move.
     Free,
-    /// One move per replica, and so many more over all.
+    /// One move per surplus replica, plus this many in total.
     Extra(u64),
 }
 
-/// Moves replicas straight from a node above its quota to one below.
+/// Moves replicas directly from a node above its quota to one below.
 fn direct(work: &mut Work<'_>, keep: Keep) {
     for from in work.indexes() {
         if work.surplus(from) <= 0 {
             continue;
         }
         let mut held = work.held(from);
-        // Scattered, or gainers would get neighbours on the circle from everybody.
+        // Shuffle deterministically, so that incoming replicas do not get runs of adjacent slots.
         held.sort_by_cached_key(|slot| scatter(*slot, from.into()));
         for slot in held {
             let slot = slot as usize;
@@ -89,14 +89,14 @@ fn direct(work: &mut Work<'_>, keep: Keep) {
     }
 }
 
-/// The node that lacks most and may take `from`'s place in a row of which it is no member.
+/// The node furthest below its quota that may replace `from` in the slot's row.
 fn best_under(work: &Work<'_>, slot: usize, from: u16) -> Option<u16> {
-    // `from` is above its quota, so it is never the answer.
+    // `from` is above its quota, so `best` never returns it.
     work.best(&work.without(slot, from), true)
         .filter(|to| !work.rows[slot].contains(to))
 }
 
-/// Moves replicas along cheapest chains, until there is none within the budget.
+/// Moves replicas along the cheapest augmenting paths, until none fits the budget.
 fn chains(work: &mut Work<'_>, keep: Keep, mut budget: Budget, steps: &mut u64) {
     while let Some((chain, moves)) = cheapest(work, keep, budget == Budget::Free, steps) {
         if let Budget::Extra(extra) = &mut budget {
@@ -105,8 +105,8 @@ fn chains(work: &mut Work<'_>, keep: Keep, mut budget: Budget, steps: &mut u64) 
             };
             *extra = rest;
         }
-        // From the end: each step leaves a legal table, and one that the steps behind it made
-        // illegal only leaves the lack one node further up, for the next search.
+        // Apply the path from its end, so that the table is valid after each step. If a step has become
+        // invalid, stop: the deficit has only moved up the path, and the next search handles it.
         for Handing { slot, from, to } in chain.into_iter().rev() {
             let zone = work.nodes[usize::from(to)].zone;
             let rest = work.without(slot, from);
@@ -123,10 +123,10 @@ fn chains(work: &mut Work<'_>, keep: Keep, mut budget: Budget, steps: &mut u64) 
     }
 }
 
-/// A chain with the fewest moves from any node above its quota to any below, and its moves.
+/// The cheapest path from any node above its quota to any node below, and its cost in moves.
 ///
-/// Layer by layer: first all nodes that can be reached without a further move, by handing on
-/// what was only gained or by giving a range back to a member, then one move further.
+/// The search is breadth-first by cost. Each layer first takes all free steps (reassigning an incoming
+/// replica, or returning a slot to a current replica), and then steps that cost one move.
 fn cheapest(
     work: &Work<'_>,
     keep: Keep,
@@ -164,7 +164,7 @@ fn cheapest(
 
 struct Search<'a, 'b> {
     work: &'a Work<'b>,
-    /// Per node: from whom it was reached, and in which slot.
+    /// Per node: the node and the slot through which the search reached it.
     reached: Vec<Option<(u16, u32)>>,
     /// By zone: nodes not reached yet.
     unseen: Vec<(usize, Vec<u16>)>,
@@ -186,8 +186,8 @@ impl<'a, 'b> Search<'a, 'b> {
         }
     }
 
-    /// Reaches all that `from` can hand a range to, or, with `free`, those to which that is no
-    /// further move. The first found that lacks one ends it.
+    /// Visits every node that can take a replica from `from`; with `free`, only through steps that add no
+    /// move. Returns the first such node that is below its quota.
     fn expand(
         &mut self,
         from: u16,

@@ -1,20 +1,20 @@
-//! Nodes in the order in which they are to be given ranges.
+//! The priority order in which nodes receive replicas.
 
 use std::collections::BTreeSet;
 
 use super::{filled, scatter, work::Node};
 
-/// When a node is to get its next range, as a share of all; then the node. Smallest first.
+/// A node's priority (the filled fraction of its quota, with jitter), then its index. Smallest first.
 pub(super) type Key = (u64, u16);
 
-/// Per zone and over all zones: who is to get a range next.
+/// Tracks which node receives the next replica, per zone and overall.
 ///
-/// A node of quota q gets its ranges at one scattered moment in each of q equal intervals, so
-/// that it shares them with many others and not always with the same two.
+/// A node with quota q gets one turn at a pseudo-random point in each of q equal intervals. It therefore
+/// shares replica sets with many nodes, instead of always with the same ones.
 pub(super) struct Order {
     keys: Vec<Key>,
     by_zone: Vec<BTreeSet<Key>>,
-    /// First key of each zone that has one.
+    /// The smallest key of each non-empty zone.
     zones: BTreeSet<(Key, usize)>,
 }
 
@@ -38,7 +38,7 @@ impl Order {
         }
     }
 
-    /// Puts a node where its changed count belongs.
+    /// Repositions node `at` after its replica count changed.
     pub fn update(&mut self, nodes: &[Node], quota: &[u32], count: &[u32], at: usize) {
         let zone = nodes[at].zone;
         let keys = &mut self.by_zone[zone];
@@ -57,8 +57,8 @@ impl Order {
         }
     }
 
-    /// The node that is next of those not in `row`, of zones with `room`.
-    /// With `under`, only nodes that have less than their quota.
+    /// The highest-priority node that is not in `row` and whose zone has `room`. With `under`, considers
+    /// only nodes below their quota.
     pub fn first(&self, row: &[u16], under: bool, room: impl Fn(usize) -> bool) -> Option<u16> {
         let mut best: Option<Key> = None;
         for (first, zone) in &self.zones {
@@ -68,7 +68,7 @@ impl Order {
             if !room(*zone) {
                 continue;
             }
-            // At most rf nodes are passed over.
+            // This skips at most rf nodes.
             let found = self.by_zone[*zone].iter().find(|key| !row.contains(&key.1));
             if let Some(found) = found.filter(|found| !under || found.0 < super::FULL)
                 && best.is_none_or(|best| *found < best)

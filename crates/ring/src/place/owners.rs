@@ -1,4 +1,4 @@
-//! Who is first: balancing owners by weight inside given lists.
+//! Primary rebalancing: balances ownership by weight within fixed replica sets.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,17 +8,17 @@ use super::{
 };
 use crate::{Handle, Slot, SlotTable};
 
-/// A range whose owner may be chosen.
+/// A slot whose owner may be chosen.
 struct Choice {
     slot: Slot,
-    /// Who may own it.
+    /// The nodes that may own the slot.
     from: Row,
-    /// Who does; `None` for somebody who should not.
+    /// The chosen owner. `None` while the slot has no acceptable owner.
     owner: Option<u16>,
 }
 
-/// Orders the finished rows: owners that stay, successors for those that leave, then the
-/// others as they were, then gainers.
+/// Builds the final table. Each replica set starts with its owner, or a successor if the owner leaves.
+/// The other replicas that stay follow in their old order, then the incoming ones.
 pub(super) fn finish(current: &SlotTable, work: &Work<'_>) -> SlotTable {
     let nodes = work.nodes;
     let mut owned = vec![0_u32; nodes.len()];
@@ -36,7 +36,7 @@ pub(super) fn finish(current: &SlotTable, work: &Work<'_>) -> SlotTable {
         if work.owned[at] && staying > 0 && ordered[0] == old[0] {
             owned[usize::from(ordered[0])] += 1;
         } else {
-            // Only a member that stays has the data; a gainer is first where nobody does.
+            // Only a replica that stays has the data. An incoming one becomes owner only if none stays.
             let from = if staying > 0 {
                 &ordered[..staying]
             } else {
@@ -56,7 +56,7 @@ pub(super) fn finish(current: &SlotTable, work: &Work<'_>) -> SlotTable {
     for choice in choices {
         let row = &mut rows[choice.slot.index()];
         if let Some(at) = row.iter().position(|node| choice.owner == Some(*node)) {
-            // The others keep their order.
+            // Move the owner to the front, and keep the order of the others.
             row[..=at].rotate_right(1);
         }
     }
@@ -99,8 +99,8 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
     let uneven = unevenness(nodes, &owned);
     settle(nodes, &replicas, &mut owned, &mut choices);
     undo_rounds(&before, &mut choices, nodes.len());
-    // Handed over again and again for nothing, ranges would be sealed for ever: whoever calls
-    // this until it answers nothing comes to an end.
+    // Propose handovers only if they improve the balance. Otherwise a caller that repeats until the
+    // result is empty would keep sealing slots forever.
     if before.iter().all(Option::is_some) && unevenness(nodes, &owned) >= uneven {
         return Vec::new();
     }
@@ -113,9 +113,9 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
         .collect()
 }
 
-/// Takes back hand-overs that go round: one range from a to b and another from b to a leave both
-/// with what they had. Done one after the other they would even be asked for without end, each time
-/// from the state that the last one left. O(choices + nodes).
+/// Cancels handovers that form a cycle, such as one slot from a to b and another from b to a. They change
+/// no node's count, and if applied one at a time they could be proposed again forever. O(choices +
+/// nodes).
 fn undo_rounds(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
     let mut leaves: Vec<Vec<usize>> = vec![Vec::new(); nodes];
     for (at, (choice, before)) in choices.iter().zip(before).enumerate() {
@@ -123,7 +123,7 @@ fn undo_rounds(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
             leaves[usize::from(was)].push(at);
         }
     }
-    // Where on the path each node is: the path's hand-overs each begin where the last one ended.
+    // Each node's position on the current depth-first path of handovers.
     let mut place: Vec<Option<usize>> = vec![None; nodes];
     for start in 0..nodes {
         let (mut node, mut path) = (start, Vec::<(usize, usize)>::new());
@@ -131,7 +131,7 @@ fn undo_rounds(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
         loop {
             let leaving = leaves[node].pop();
             let Some((at, to)) = leaving.and_then(|at| Some((at, choices[at].owner?))) else {
-                // Nothing leaves it any more, so nothing comes back by it.
+                // This node has no handovers left, so no cycle passes through it. Backtrack.
                 place[node] = None;
                 match path.pop() {
                     Some((from, _)) => node = from,
@@ -156,18 +156,19 @@ fn undo_rounds(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
     }
 }
 
-/// Sum of count^2 / weight, in units of 2^-32: least where counts follow weights.
+/// The sum of count^2 / weight, in units of 2^-32. It is smallest when counts are proportional to
+/// weights.
 fn unevenness(nodes: &[Node], owned: &[u32]) -> u128 {
     let part =
         |(node, owned): (&Node, &u32)| (u128::from(*owned).pow(2) << 32) / u128::from(node.weight);
     nodes.iter().zip(owned).map(part).sum()
 }
 
-/// Chooses owners, so that no other choice balances them better.
+/// Chooses the owners that give the best possible balance.
 ///
-/// `replicas` and `owned` count all ranges, also those of which nobody may choose. Where the
-/// lists do not allow everybody its share, nodes fall apart into those that own too much and
-/// can hand it to nobody else, and the rest; each part then shares by weight what it owns.
+/// `replicas` and `owned` count all slots, including those whose owner is fixed. If the replica sets
+/// prevent a full balance, the nodes split into two parts: the overloaded ones with every node that they
+/// can hand over to, and the rest. Each part then divides its own slots by weight.
 fn settle(nodes: &[Node], replicas: &[u32], owned: &mut [u32], choices: &mut [Choice]) {
     let quota = |part: &[u16], owned: &[u32], open: usize| {
         let total = part
@@ -202,9 +203,9 @@ fn settle(nodes: &[Node], replicas: &[u32], owned: &mut [u32], choices: &mut [Ch
     }
 }
 
-/// The node that owns least of its quota, give or take half a range: of all ranges that two
-/// nodes share each should own about half, or one that joins finds only owners where it needs
-/// others.
+/// The node that has filled the smallest fraction of its quota, with up to one slot of jitter. The jitter
+/// makes two nodes each own about half of the slots that they share. Without it, a joining node might
+/// find only owners where it needs to replace non-owners.
 fn least(
     slot: Slot,
     nodes: impl Iterator<Item = u16>,
@@ -217,7 +218,7 @@ fn least(
     })
 }
 
-/// The one that may own the range and has least of its quota.
+/// Gives the slot to the eligible node that is furthest below its quota.
 fn pick(choice: &mut Choice, owned: &mut [u32], quota: &[u32]) {
     choice.owner = least(choice.slot, choice.from.iter().copied(), owned, quota);
     if let Some(owner) = choice.owner {
@@ -225,7 +226,7 @@ fn pick(choice: &mut Choice, owned: &mut [u32], quota: &[u32]) {
     }
 }
 
-/// Places in `choices` per owner; of members of the part alone.
+/// For each node of the part, the indexes of the `choices` that it owns.
 fn held(member: &[bool], choices: &[Choice]) -> Vec<Vec<usize>> {
     let mut holds = vec![Vec::new(); member.len()];
     for (at, choice) in choices.iter().enumerate() {
@@ -236,7 +237,7 @@ fn held(member: &[bool], choices: &[Choice]) -> Vec<Vec<usize>> {
     holds
 }
 
-/// Members of the part that own more than their quota, and all they could hand to.
+/// Marks the part's nodes that exceed their quota, and every node that they can reach through handovers.
 fn reach(
     part: &[u16],
     member: &[bool],
@@ -268,8 +269,8 @@ fn reach(
     reached
 }
 
-/// Moves ownership within a part of the nodes, straight and then along shortest chains, until
-/// all have their quota or no chain leads from one that has more to one that has less.
+/// Moves ownership within a part, first directly and then along shortest paths of handovers. Stops when
+/// no path leads from a node above its quota to one below.
 fn even_out(
     part: &[u16],
     member: &[bool],
@@ -304,7 +305,7 @@ fn even_out(
     }
 }
 
-/// Gives ranges of a node that owns too many to members of their lists that own too few.
+/// Hands slots of a node above its quota directly to other replicas that are below theirs.
 fn straight(
     node: usize,
     member: &[bool],
@@ -339,7 +340,7 @@ fn straight(
     holds[node] = kept;
 }
 
-/// A shortest chain of (choice, new owner) from `start` to a node that has less than its quota.
+/// A shortest path of (choice, new owner) handovers from `start` to a node below its quota.
 fn chain(
     start: usize,
     member: &[bool],
@@ -380,7 +381,7 @@ fn trace(
     let mut chain = Vec::new();
     let mut to = target;
     while to != start {
-        // Every node but the start was reached by a choice that somebody owns.
+        // Every node except the start was reached through a choice that has an owner.
         let Some(at) = reached[to] else { break };
         let Some(owner) = choices[at].owner else {
             break;

@@ -1,4 +1,4 @@
-//! Who must be in which list, whatever balance says.
+//! Pins: nodes that must be in a slot's replica set, regardless of balance.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::{
     work::{Node, Row, index_by_handle},
 };
 
-/// Pins that go together, by slot.
+/// Validated pins, by slot.
 pub(super) struct Pins {
     rows: BTreeMap<usize, Row>,
     owners: BTreeMap<usize, u16>,
@@ -47,7 +47,7 @@ impl Pins {
         }
         let mut owners = BTreeMap::new();
         for pin in &rules.owners {
-            // Found above: an owner is pinned like the others.
+            // The loop above has already checked this node, because it includes the owner pins.
             let Some(node) = index.get(pin.handle.index()).copied().flatten() else {
                 return Err(refused(*pin));
             };
@@ -61,21 +61,21 @@ impl Pins {
         Ok(Self { rows, owners })
     }
 
-    /// Who must own a slot.
+    /// The node that is pinned as the slot's owner.
     pub fn owner(&self, slot: usize) -> Option<u16> {
         self.owners.get(&slot).copied()
     }
 
     /// Nodes pinned to a slot.
     pub fn row(&self, slot: usize) -> &[u16] {
-        // Most rings have none, and this is asked for every row that might change.
+        // Fast path: most rings have no pins, and this runs for every row that might change.
         if self.rows.is_empty() {
             return &[];
         }
         self.rows.get(&slot).map_or(&[], Row::as_slice)
     }
 
-    /// Slots pinned to each of `nodes` nodes.
+    /// The number of slots pinned to each node.
     pub fn counts(&self, nodes: usize) -> Vec<u32> {
         let mut counts = vec![0; nodes];
         for node in self.rows.values().flatten() {

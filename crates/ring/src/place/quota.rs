@@ -1,18 +1,18 @@
-//! Fair shares in whole slots: water-filling by weight under caps, with integers alone.
+//! Computes each node's fair share in whole slots, by weighted water-filling in integer arithmetic.
 //!
-//! A level rises; each part holds weight x level, but no more than its cap (and a zone no less
-//! than its floor). The level at which the parts hold the total is found by halving, in units
-//! of 2^-64 slots, then the parts are rounded to whole slots that add up.
+//! At a given level, each part (a zone or a node) holds weight x level, limited by its cap and floor. A
+//! binary search, in units of 2^-64 slots, finds the level at which the parts sum to the total. The parts
+//! are then rounded to whole slots with the same sum.
 
 use super::{spread::Spread, work::Node};
 
-/// Fraction bits of a share.
+/// Fractional bits of a share.
 const FRACTION: u32 = 64;
-/// No level is higher: 2^20 slots over weight 1.
+/// Bits of the highest possible level: 2^20 slots at weight 1.
 const LEVEL_BITS: u32 = FRACTION + 21;
 
-/// Fair count of replicas per node. `held` breaks what rounding leaves open, so that a
-/// balanced table stays as it is. Nobody gets less than its `pinned`.
+/// Each node's fair number of replicas, which is at least its `pinned` count. Rounding favors the current
+/// counts in `held`, so that a balanced table does not change.
 pub(super) fn replicas(
     nodes: &[Node],
     spread: &Spread,
@@ -59,7 +59,7 @@ pub(super) fn replicas(
     quotas
 }
 
-/// Fair count of owned ranges per node of a part, of those it has a replica of; 0 for others.
+/// The fair number of owned slots for each node in `part`, at most its replica count. 0 for other nodes.
 pub(super) fn owners(
     nodes: &[Node],
     part: &[u16],
@@ -88,7 +88,8 @@ fn capped(weight: u64, level: u128, cap: u64) -> u128 {
     (u128::from(weight) * level).min(u128::from(cap) << FRACTION)
 }
 
-/// Divides `total`, or all that the caps allow. `part` must not fall as the level rises.
+/// Divides `total` among the parts, as far as their caps allow. `part` must not decrease as the level
+/// rises.
 fn divide(
     total: u64,
     held: &[u64],
@@ -106,8 +107,8 @@ fn divide(
             level = higher;
         }
     }
-    // The true level lies between this one and the next; taking the next keeps exact shares
-    // exact, and is too small a step to round anybody else up.
+    // The true level lies between this one and the next. Using the next keeps whole-number shares exact,
+    // and the step is too small to round any other share up.
     let exact: Vec<_> = (0..count).map(|at| part(at, level + 1)).collect();
     let mut parts: Vec<_> = exact
         .iter()
@@ -116,7 +117,7 @@ fn divide(
     let given: u64 = parts.iter().sum();
     let mut left = total.saturating_sub(given);
 
-    // Whole slots that are left go first to who holds them already, then by fraction.
+    // Leftover slots go first to parts that already hold them, then by largest fractional share.
     let mut order: Vec<_> = (0..count).collect();
     order.sort_by_key(|at| {
         let fraction = exact[*at] as u64;
@@ -191,7 +192,7 @@ mod tests {
     #[test]
     fn zones_share_by_weight_where_there_are_more_than_replicas() {
         let nodes = [(0, 1), (1, 1), (2, 1), (3, 3)];
-        // The heavy one is capped by the number of slots, the others share the rest.
+        // The heavy zone is capped at one replica per slot, and the others share the rest.
         assert_eq!(quotas(&nodes, 2, 60), [20, 20, 20, 60]);
     }
 

@@ -1,31 +1,30 @@
-//! How many replicas of one range each zone gets.
+//! How many replicas of one slot each zone may hold.
 
 use super::work::Node;
 
-/// Bounds per list and zone that make every list as even over zones as their sizes allow.
+/// Per-zone bounds that spread every replica set as evenly as the zones' sizes allow.
 ///
-/// A level rises from 0 until zones, none giving more nodes than it has, fill a list. Below the
-/// level every zone gives all it can; at the level some do. So no zone has two replicas of a
-/// range while another with a node to give has none: the cap is ceil(rf / zones), and higher
-/// only where small zones leave a list short.
+/// The *level* is the smallest per-zone limit at which the zones can fill a replica set. Each zone
+/// provides level - 1 or level replicas, or all its nodes if it has fewer. So no zone has two replicas of
+/// a slot while another has none. The level is ceil(rf / zones), or higher if some zones are too small.
 ///
 /// ```text
-///   rf 3, zones of 1, 1 and 4 nodes: level 1, each zone exactly one
-///   rf 5, the same:                  level 3, the third zone three
-///   rf 4, zones of 4, 4 and 4:       level 2, each zone one or two
+///   rf 3, zones of 1, 1 and 4 nodes: level 1, one replica in each zone
+///   rf 5, the same:                  level 3, three replicas in the third zone
+///   rf 4, zones of 4, 4 and 4:       level 2, one or two replicas in each zone
 /// ```
 pub(super) struct Spread {
-    /// Replicas that a list should have.
+    /// The replication factor.
     pub rf: usize,
-    /// Length of every list: min(rf, nodes), or less where zones are capped.
+    /// The size of every replica set: min(rf, nodes), or less if zones are capped.
     pub length: usize,
-    /// Per zone.
+    /// The bounds of each zone.
     pub zones: Vec<Bounds>,
-    /// Zones with a lower bound above 0. Fewer than `length`, as all their bounds fit a list.
+    /// Zones with a lower bound above 0. There are fewer than `length`, because the bounds fit one set.
     musts: Vec<usize>,
 }
 
-/// How many replicas of one list may be in a zone.
+/// How many replicas of one slot a zone must and may hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub least: usize,
@@ -37,12 +36,12 @@ impl Spread {
         Self::up_to(nodes, rf, usize::MAX)
     }
 
-    /// Never two of one zone, however short that leaves lists.
+    /// Allows at most one replica per zone, even if that leaves replica sets short.
     pub fn hard(nodes: &[Node], rf: usize) -> Self {
         Self::up_to(nodes, rf, 1)
     }
 
-    /// With at most `cap` replicas of a list in one zone.
+    /// Allows at most `cap` replicas of a slot in one zone.
     fn up_to(nodes: &[Node], rf: usize, cap: usize) -> Self {
         let zones = nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0);
         let mut sizes = vec![0_usize; zones];
@@ -78,7 +77,7 @@ impl Spread {
             .count()
     }
 
-    /// Replicas that zones still must have.
+    /// How many more replicas `row` needs to meet every zone's lower bound.
     fn missing(&self, nodes: &[Node], row: &[u16]) -> usize {
         let missing = |zone: &usize| {
             self.zones[*zone]
@@ -88,15 +87,15 @@ impl Spread {
         self.musts.iter().map(missing).sum()
     }
 
-    /// Whether a list that is not full may take one more of `zone` and still be completed.
+    /// Whether an incomplete row can take another node of `zone` and still meet all bounds.
     pub fn room(&self, nodes: &[Node], row: &[u16], zone: usize) -> bool {
         let count = Self::count(nodes, row, zone);
         let Bounds { least, most } = self.zones[zone];
         count < most && (count < least || row.len() + 1 + self.missing(nodes, row) <= self.length)
     }
 
-    /// Whether a zone gives `row` more than it may, so that one of its members must go before
-    /// the row can be completed.
+    /// Whether `row` has too many nodes of `zone`, so that one must leave before the row can be
+    /// completed.
     pub fn excess(&self, nodes: &[Node], row: &[u16], zone: usize) -> bool {
         let count = Self::count(nodes, row, zone);
         let Bounds { least, most } = self.zones[zone];

@@ -1,54 +1,55 @@
-//! The table while it is being made: rows of node indexes, counts, quotas.
+//! The assigner's working state: replica sets as rows of node indexes, with counts and quotas.
 
 use smallvec::SmallVec;
 
 use super::{order::Order, pins::Pins, quota, scatter, spread::Spread};
 use crate::{Handle, Slot, SlotTable};
 
-/// A candidate with weight. Its place among them is its index.
+/// A candidate with a nonzero weight. The assigner refers to it by its index among these nodes.
 pub(super) struct Node {
     pub handle: Handle,
-    /// Number of its zone.
+    /// The index of its zone.
     pub zone: usize,
     pub weight: u64,
 }
 
-/// Indexes of nodes.
+/// A replica set as node indexes.
 pub(super) type Row = SmallVec<[u16; 8]>;
 
-/// What a change of one row must leave as it was.
+/// Which current replicas a change to a row must keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Keep {
-    /// The owner stays, and where it is gone already, somebody who can follow it.
+    /// Keep the owner. If it has already left, keep another current replica to succeed it.
     Owner,
-    /// Somebody who can follow the owner stays: a hand-over, but no gainer becomes first.
+    /// Keep at least one current replica. This may need a handover, but no incoming replica becomes
+    /// owner.
     Successor,
-    /// Nothing: only for tables of one replica.
+    /// Any replica may leave. Used only with rf 1.
     Nothing,
 }
 
 pub(super) struct Work<'a> {
     pub nodes: &'a [Node],
     pub spread: &'a Spread,
-    /// Replicas per node: as they should be, and as they are.
+    /// Replicas per node: the fair share (`quota`) and the number assigned so far (`count`).
     pub quota: Vec<u32>,
     pub count: Vec<u32>,
-    /// Per slot: the members with weight of the table started from, in its order.
+    /// Per slot: the current replicas that have a nonzero weight, in their current order.
     pub old: Vec<Row>,
     /// Per slot: whether the first of `old` is its owner.
     pub owned: Vec<bool>,
-    /// Per slot: the list in the making; its order means nothing yet.
+    /// Per slot: the replica set being built. It is ordered only at the end.
     pub rows: Vec<Row>,
-    /// Per node: slots that it holds or once held.
+    /// Per node: the slots that it holds, or held earlier in this run.
     holds: Vec<Vec<u32>>,
     order: Order,
     pub pins: &'a Pins,
-    /// The table started from has lists of one: nobody but a gainer can follow an owner.
+    /// The current table has rf 1, so only an incoming replica can succeed an owner.
     pub single: bool,
 }
 
 impl<'a> Work<'a> {
-    /// Takes over what is valid of the table, and adds pinned members that it lacks.
+    /// Starts from the current table's eligible replicas, and adds missing pinned nodes.
     pub fn new(table: &SlotTable, nodes: &'a [Node], spread: &'a Spread, pins: &'a Pins) -> Self {
         let index = index_by_handle(nodes);
         let mut count = vec![0; nodes.len()];
@@ -97,7 +98,7 @@ impl<'a> Work<'a> {
         work
     }
 
-    /// Takes members out of rows that have more of a zone than they may.
+    /// Removes replicas from rows that exceed a zone's limit.
     pub fn strip(&mut self) {
         for slot in 0..self.rows.len() {
             while let Some(node) = self.superfluous(slot) {
@@ -106,8 +107,8 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Of members in zones with excess: no owner if possible, then who is furthest above its
-    /// quota.
+    /// Picks an unpinned replica to remove from an overrepresented zone. Prefers a non-owner, and then
+    /// the node furthest above its quota.
     fn superfluous(&self, slot: usize) -> Option<u16> {
         let row = &self.rows[slot];
         let excess = |node: &&u16| {
@@ -125,7 +126,7 @@ impl<'a> Work<'a> {
         })
     }
 
-    /// Completes every row, with those who lack most of their quota.
+    /// Fills every short row with the nodes that are furthest below their quota.
     pub fn fill(&mut self) {
         for slot in 0..self.rows.len() {
             while self.rows[slot].len() < self.spread.length {
@@ -137,13 +138,13 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Who should get a place in `row`; with `under`, only a node below its quota.
+    /// The best node to add to `row`. With `under`, considers only nodes below their quota.
     pub fn best(&self, row: &[u16], under: bool) -> Option<u16> {
         self.order
             .first(row, under, |zone| self.spread.room(self.nodes, row, zone))
     }
 
-    /// Whether `node` is the owner of the slot in the table started from.
+    /// Whether `node` owns the slot in the current table.
     fn owns(&self, slot: usize, node: u16) -> bool {
         self.owned[slot] && self.old[slot].first() == Some(&node)
     }
@@ -165,7 +166,7 @@ impl<'a> Work<'a> {
             .any(|other| *other != node && old.contains(other))
     }
 
-    /// Slots that a node holds, each once, in order of number.
+    /// The slots that a node holds, sorted and without duplicates.
     pub fn held(&self, node: u16) -> Vec<u32> {
         let mut held = self.holds[usize::from(node)].clone();
         held.sort_unstable();
@@ -174,7 +175,7 @@ impl<'a> Work<'a> {
         held
     }
 
-    /// A node leaves a row and another takes its place.
+    /// Replaces `from` by `to` in a slot's row.
     pub fn replace(&mut self, slot: usize, from: u16, to: u16) {
         self.take(slot, from);
         self.give(slot, to);
@@ -195,13 +196,13 @@ impl<'a> Work<'a> {
             .update(self.nodes, &self.quota, &self.count, node.into());
     }
 
-    /// How many replicas a node has beyond its quota; negative: lacks.
+    /// How far a node is above its quota. Negative if it is below.
     pub fn surplus(&self, node: u16) -> i64 {
         let at = usize::from(node);
         i64::from(self.count[at]) - i64::from(self.quota[at])
     }
 
-    /// All nodes.
+    /// The indexes of all nodes.
     pub fn indexes(&self) -> impl Iterator<Item = u16> + use<> {
         0..self.nodes.len() as u16
     }
@@ -216,7 +217,7 @@ impl<'a> Work<'a> {
     }
 }
 
-/// Place of a handle among `nodes`.
+/// Maps each handle to its index in `nodes`.
 pub(super) fn index_by_handle(nodes: &[Node]) -> Vec<Option<u16>> {
     let highest = nodes.last().map_or(0, |node| node.handle.index() + 1);
     let mut index = vec![None; highest];
@@ -226,7 +227,6 @@ pub(super) fn index_by_handle(nodes: &[Node]) -> Vec<Option<u16>> {
     index
 }
 
-/// The slot with this number.
 pub(super) fn slot(number: usize) -> Slot {
     Slot(number as u32)
 }

@@ -1,18 +1,18 @@
-//! The clockwise walk, for all tokens at once.
+//! Computes the clockwise walk for all tokens at once.
 //!
-//! Walking anew from every token costs a whole round where a zone has few nodes. Going backwards
-//! instead, each token changes little: its node comes to the front, of its zone and of the list.
-//! `tests/it/tokens.rs` compares this with the walk as it is told.
+//! A separate walk from each token can take a full circle if a zone has few nodes. Going backward
+//! instead, each token only moves its node to the front of its zone and of the replica set.
+//! `tests/it/tokens.rs` compares the result with the naive walk.
 
 use smallvec::SmallVec;
 
 use crate::{Token, slots::MAX_RF, zones::Zones};
 
-/// A list by node index.
+/// A replica set as node indexes.
 pub(super) type Row = SmallVec<[u16; MAX_RF as usize]>;
 
-/// The list of every distinct token, by token. `points` are sorted by (token, node); `zone_of` by
-/// node.
+/// The replica set of every distinct token, sorted by token. `points` must be sorted by (token, node),
+/// and `zone_of` is indexed by node.
 pub(super) fn lists(
     points: &[(Token, u16)],
     zone_of: &[usize],
@@ -36,8 +36,8 @@ pub(super) fn lists(
     }
 }
 
-/// Calls `step` for every point twice round, last to first, and keeps what it gave at the first
-/// point of each token in the second round, when every node has been seen.
+/// Calls `step` for every point, last to first, in two passes. The first pass only lets `step` see every
+/// node. The second records its result for each distinct token.
 fn backwards(
     points: &[(Token, u16)],
     mut step: impl FnMut(usize, u16) -> Row,
@@ -50,7 +50,7 @@ fn backwards(
     for (at, (token, node)) in points.iter().enumerate().rev() {
         let row = step(at, *node);
         match lists.last_mut() {
-            // Equal tokens: the range belongs to the first of them, and the others hold none.
+            // Among equal tokens, the first in sort order gets the range.
             Some(last) if last.0 == *token => last.1 = row,
             _ => lists.push((*token, row)),
         }
@@ -59,9 +59,8 @@ fn backwards(
     lists
 }
 
-/// At least as many zones as replicas, so one round at a cap of one fills the list: the first
-/// node of each of the first rf zones. A node that comes to the front takes its zone's place, or
-/// the last one.
+/// The step for at least rf zones, where the replica set is the first node of each of the first rf zones.
+/// The node moves to the front and evicts its zone's previous node, or else the last one.
 fn one_per_zone(front: &mut Row, node: u16, zone_of: &[usize], rf: usize) {
     let zone = |node: u16| zone_of[usize::from(node)];
     match front.iter().position(|known| zone(*known) == zone(node)) {
@@ -71,17 +70,17 @@ fn one_per_zone(front: &mut Row, node: u16, zone_of: &[usize], rf: usize) {
     front.insert(0, node);
 }
 
-/// A node where the walk first meets it; `at` counts points, over two rounds.
+/// A node and the index of the point at which the walk first meets it, counted over two passes.
 #[derive(Clone, Copy)]
 struct Seen {
     at: usize,
     node: u16,
 }
 
-/// The first rf nodes of one zone from where the walk stands, nearest first.
+/// The first rf nodes of one zone, clockwise from the current point.
 type Front = SmallVec<[Seen; MAX_RF as usize]>;
 
-/// The walk over what it meets first in each zone, at most 6 x 7 nodes, round by round.
+/// Runs the walk over each zone's nearest nodes (at most 6 x 7), raising the zone cap as needed.
 fn merge(fronts: &[Front], zones: &Zones) -> Row {
     let mut row = Row::new();
     let mut taken = [0_usize; MAX_RF as usize];
