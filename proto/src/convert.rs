@@ -500,12 +500,12 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_comes_back_as_it_went() {
+    fn a_handshake_round_trips_through_protobuf() {
         assert_eq!(Hello::try_from(v1::Hello::from(hello())), Ok(hello()));
     }
 
     #[test]
-    fn what_is_wrong_with_a_hello_is_named() {
+    fn an_invalid_handshake_error_names_the_field() {
         let bent = |bend: fn(&mut v1::Hello)| {
             let mut message = v1::Hello::from(hello());
             bend(&mut message);
@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_of_a_set_rise() {
+    fn a_slot_set_must_be_sorted_and_unique() {
         let set = |slots: &[u32]| {
             slot_set(&v1::SlotSet {
                 session: 4,
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn enum_zero_is_refused() {
+    fn unspecified_enum_values_are_rejected_and_unknown_ones_tolerated() {
         assert!(member_state("state", 0).is_err());
         assert_eq!(member_state("state", 99), Ok(None));
         assert!(availability("availability", 0).is_err());
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_callers_deadline_is_read() {
+    fn grpc_timeout_headers_are_parsed() {
         assert_eq!(grpc_timeout("250m"), Some(Duration::from_millis(250)));
         assert_eq!(grpc_timeout("3S"), Some(Duration::from_secs(3)));
         assert_eq!(

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 /// Why packed handles were rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Damage {
+pub(crate) enum UnpackError {
     /// The handle width is not 1 to 16 bits.
     Width,
     /// The byte length does not match the number of handles.
@@ -16,7 +16,7 @@ pub(crate) enum Damage {
     Hole,
 }
 
-impl Damage {
+impl UnpackError {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Width => "handle width is outside 1 to 16 bits",
@@ -72,13 +72,13 @@ pub(crate) fn unpack(
     rf: usize,
     lists: usize,
     mut take: impl FnMut(List),
-) -> Result<(), Damage> {
+) -> Result<(), UnpackError> {
     if !(1..=16).contains(&width) {
-        return Err(Damage::Width);
+        return Err(UnpackError::Width);
     }
     // No overflow: callers pass at most 2^20 replica sets of at most 7 handles.
     if bytes.len() != (lists * rf * width as usize).div_ceil(8) {
-        return Err(Damage::Length);
+        return Err(UnpackError::Length);
     }
     let missing = (1_u32 << width) - 1;
     let mut input = bytes.iter();
@@ -88,7 +88,7 @@ pub(crate) fn unpack(
         let mut ended = false;
         for _ in 0..rf {
             while count < width {
-                let byte = input.next().ok_or(Damage::Length)?;
+                let byte = input.next().ok_or(UnpackError::Length)?;
                 pending = pending << 8 | u32::from(*byte);
                 count += 8;
             }
@@ -98,7 +98,7 @@ pub(crate) fn unpack(
             if handle == missing {
                 ended = true;
             } else if ended {
-                return Err(Damage::Hole);
+                return Err(UnpackError::Hole);
             } else {
                 list.push(Handle(handle as u16));
             }
@@ -108,7 +108,7 @@ pub(crate) fn unpack(
     if pending == 0 {
         Ok(())
     } else {
-        Err(Damage::Padding)
+        Err(UnpackError::Padding)
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn width_leaves_all_ones_free() {
+    fn handle_width_reserves_the_all_ones_value() {
         for (highest, expected) in [(0, 1), (1, 2), (2, 2), (3, 3), (6, 3), (7, 4), (65534, 16)] {
             let (width, _) = round_trip(&lists(&[&[highest]]), 2);
             assert_eq!(width, expected, "highest {highest}");
@@ -148,12 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_named() {
+    fn malformed_packed_handles_get_a_specific_error() {
         let unpack = |bytes: &[u8], width, rf, count| unpack(bytes, width, rf, count, |_| {});
-        assert_eq!(unpack(&[0], 0, 1, 1), Err(Damage::Width));
-        assert_eq!(unpack(&[0], 17, 1, 1), Err(Damage::Width));
-        assert_eq!(unpack(&[0, 0], 2, 2, 2), Err(Damage::Length));
-        assert_eq!(unpack(&[0b0001_0001], 2, 1, 2), Err(Damage::Padding));
-        assert_eq!(unpack(&[0b1101_0000], 2, 2, 1), Err(Damage::Hole));
+        assert_eq!(unpack(&[0], 0, 1, 1), Err(UnpackError::Width));
+        assert_eq!(unpack(&[0], 17, 1, 1), Err(UnpackError::Width));
+        assert_eq!(unpack(&[0, 0], 2, 2, 2), Err(UnpackError::Length));
+        assert_eq!(unpack(&[0b0001_0001], 2, 1, 2), Err(UnpackError::Padding));
+        assert_eq!(unpack(&[0b1101_0000], 2, 2, 1), Err(UnpackError::Hole));
     }
 }

@@ -38,15 +38,15 @@ type SectionHash = [u8; 32];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct History {
     /// Oldest first; ordered by (generation, epoch).
-    epochs: VecDeque<Kept>,
-    sections: BTreeMap<SectionHash, Counted>,
+    epochs: VecDeque<StoredSnapshot>,
+    sections: BTreeMap<SectionHash, SharedSection>,
     /// The total size of `sections`.
     bytes: usize,
 }
 
 /// One stored epoch, which refers to its sections by hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Kept {
+struct StoredSnapshot {
     generation: Generation,
     epoch: Epoch,
     checksum: Checksum,
@@ -57,7 +57,7 @@ struct Kept {
 
 /// A section with its reference count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Counted {
+struct SharedSection {
     bytes: Bytes,
     uses: usize,
 }
@@ -93,7 +93,7 @@ impl Shelf {
             return;
         }
         history.add(
-            Kept {
+            StoredSnapshot {
                 generation,
                 epoch,
                 checksum: encoded.checksum,
@@ -195,12 +195,12 @@ impl Shelf {
 
 impl History {
     /// Adds an epoch; `bytes` are its sections in order.
-    fn add<'a>(&mut self, kept: Kept, bytes: impl Iterator<Item = &'a Bytes>) {
+    fn add<'a>(&mut self, kept: StoredSnapshot, bytes: impl Iterator<Item = &'a Bytes>) {
         for (hash, bytes) in kept.sections.iter().zip(bytes) {
             let stored = &mut self.bytes;
             let counted = self.sections.entry(*hash).or_insert_with(|| {
                 *stored += bytes.len();
-                Counted {
+                SharedSection {
                     bytes: bytes.clone(),
                     uses: 0,
                 }
@@ -245,7 +245,7 @@ impl History {
         true
     }
 
-    fn message(&self, kept: &Kept) -> Option<v1::SnapshotBytes> {
+    fn message(&self, kept: &StoredSnapshot) -> Option<v1::SnapshotBytes> {
         let sections = kept.sections.iter();
         Some(v1::SnapshotBytes {
             format: kept.format,

@@ -325,7 +325,7 @@ pub fn verify_and_decode(
 pub(crate) fn verify_and_decode_with(
     message: &v1::SnapshotBytes,
     expect: Expect<'_>,
-    known: Option<decode::Known>,
+    known: Option<decode::KnownReplicaSets>,
 ) -> Result<annulus_ring::Snapshot, DecodeError> {
     let (header, found) = verify(message, expect)?;
     let snapshot = decode::decode(message, header, known)?;

@@ -1,6 +1,6 @@
-//! A delta leads to the bytes of the full snapshot or is refused.
+//! Applying a delta either gives exactly the bytes of the full snapshot or fails.
 
-// Helpers of tests are no test functions to clippy.
+// Clippy's exemption for tests does not cover their helper functions.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -17,10 +17,10 @@ use common::*;
 use proptest::prelude::*;
 use prost::Message as _;
 
-/// Numbers that look random, from a seed.
-struct Dice(u64);
+/// A small seeded pseudo-random number generator.
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn roll(&mut self, sides: usize) -> usize {
         self.0 = self
             .0
@@ -45,14 +45,14 @@ impl Dice {
     }
 }
 
-/// Something that may be published after `base`.
+/// A random valid snapshot that could be published after `base`.
 fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     let mut new = base.clone();
-    new.epoch = Epoch(base.epoch.0.saturating_add(1 + dice.roll(3) as u64));
+    new.epoch = Epoch(base.epoch.0.saturating_add(1 + rng.roll(3) as u64));
     new.previous_checksum = base_checksum;
-    if dice.roll(3) == 0 {
-        // As at the end of a transition, give or take a list.
+    if rng.roll(3) == 0 {
+        // End the running transition.
         if let Some(transition) = new.transition.take() {
             if let Some(replication) = transition.replication {
                 new.layout.replication = replication;
@@ -61,37 +61,37 @@ fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
             placement::apply(&mut new.layout.slots, &transition.target);
         }
     }
-    if dice.roll(2) == 0 {
+    if rng.roll(2) == 0 {
         let free = (0..)
             .map(Handle)
             .find(|handle| base.members.iter().all(|member| member.handle != *handle));
         new.members
-            .push(member(&format!("x{}", dice.roll(9)), free.unwrap().0));
+            .push(member(&format!("x{}", rng.roll(9)), free.unwrap().0));
     }
     if !new.members.is_empty() {
-        let at = dice.roll(new.members.len());
-        new.members[at].weight = Weight::new(dice.roll(1_000) as u32).unwrap();
+        let at = rng.roll(new.members.len());
+        new.members[at].weight = Weight::new(rng.roll(1_000) as u32).unwrap();
     }
     new.members.sort_by(|a, b| a.node_id.cmp(&b.node_id));
     new.members.dedup_by(|a, b| a.node_id == b.node_id);
-    for _ in 0..dice.roll(6) {
-        let slot = Slot(dice.roll(new.layout.slots.slot_count()) as u32);
-        let list = dice.list(&new, 0);
+    for _ in 0..rng.roll(6) {
+        let slot = Slot(rng.roll(new.layout.slots.slot_count()) as u32);
+        let list = rng.list(&new, 0);
         new.layout.slots.set(slot, &list);
     }
-    if dice.roll(2) == 0 && !new.members.is_empty() {
-        let mut target: Vec<_> = (0..dice.roll(6))
-            .map(|_| Slot(dice.roll(new.layout.slots.slot_count()) as u32))
+    if rng.roll(2) == 0 && !new.members.is_empty() {
+        let mut target: Vec<_> = (0..rng.roll(6))
+            .map(|_| Slot(rng.roll(new.layout.slots.slot_count()) as u32))
             .collect();
         target.sort_unstable();
         target.dedup();
-        let all = dice.roll(4) == 0;
+        let all = rng.roll(4) == 0;
         if all {
             target = new.layout.slots.slots().collect();
         }
         let change = |slot| SlotChange {
             slot,
-            to: dice.list(&new, 1),
+            to: rng.list(&new, 1),
         };
         let target = target.into_iter().map(change).collect();
         let rf = new.layout.slots.rf();
@@ -107,8 +107,8 @@ fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
             target,
         });
     }
-    if dice.roll(3) == 0 && !new.members.is_empty() {
-        let gone = new.members.remove(dice.roll(new.members.len())).handle;
+    if rng.roll(3) == 0 && !new.members.is_empty() {
+        let gone = new.members.remove(rng.roll(new.members.len())).handle;
         for slot in new.layout.slots.slots() {
             let list = List::from_slice(new.layout.slots.list(slot));
             let rest: List = list.into_iter().filter(|handle| *handle != gone).collect();
@@ -131,19 +131,19 @@ fn after(base: &Snapshot, base_checksum: Checksum, seed: u64) -> Snapshot {
     new
 }
 
-/// A big header's worth of members, so that a delta is worth sending.
+/// Two successive snapshots, large enough that a delta is worth sending.
 fn wide(seed: u64) -> (Snapshot, Snapshot) {
     let mut base = small();
     base.members = (0..30).map(|at| member(&format!("n{at:03}"), at)).collect();
     base.layout.slots = SlotTable::empty(11, 3);
-    let mut dice = Dice(seed);
+    let mut rng = Rng(seed);
     for slot in base.layout.slots.slots() {
-        let list = dice.list(&base, 1);
+        let list = rng.list(&base, 1);
         base.layout.slots.set(slot, &list);
     }
     let target = [3, 700, 1_030, 2_047].map(|slot| SlotChange {
         slot: Slot(slot),
-        to: dice.list(&base, 1),
+        to: rng.list(&base, 1),
     });
     base.transition = Some(Transition {
         replication: None,
@@ -167,14 +167,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_delta_leads_to_the_bytes_of_the_full_snapshot(small in any_snapshot(), seed in any::<u64>()) {
+    fn applying_a_delta_gives_the_bytes_of_the_full_snapshot(small in any_snapshot(), seed in any::<u64>()) {
         let pair = (small.clone(), after(&small, encode(&small).checksum, seed));
         for (base, new) in [pair, wide(seed)] {
             prop_assert_eq!(new.check(), Ok(()));
             let (old, full) = (encode(&base).message(), encode(&new).message());
             let held = Held { bytes: &old, snapshot: &base };
             let Some(delta) = delta::between(held, Held { bytes: &full, snapshot: &new }) else {
-                // More than half of a small snapshot.
+                // The snapshot is so small that the delta would exceed half its size.
                 continue;
             };
             let received = v1::Delta::decode(&delta.encode_to_vec()[..]).unwrap();
@@ -186,7 +186,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_delta_is_refused(seed in any::<u64>(), damages in prop::collection::vec((any::<prop::sample::Index>(), 1..=255_u8), 40)) {
+    fn a_corrupt_delta_never_produces_a_wrong_snapshot(seed in any::<u64>(), damages in prop::collection::vec((any::<prop::sample::Index>(), 1..=255_u8), 40)) {
         let (base, new) = wide(seed);
         let (old, full) = (encode(&base).message(), encode(&new).message());
         let held = Held { bytes: &old, snapshot: &base };
@@ -198,15 +198,15 @@ proptest! {
             let mut bytes = good.clone();
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
-            // What does not decode never gets here; what does is refused, or the damage was
-            // in nothing that matters and it leads to the very bytes.
+            // If the corrupted delta still decodes and applies, the corruption must have been harmless:
+            // the result must be exactly the full snapshot.
             if let Ok(damaged) = v1::Delta::decode(&bytes[..])
                 && let Ok((bytes, snapshot)) = delta::apply(held, &damaged, expect(&base))
             {
                 prop_assert_eq!(&bytes, &full);
                 prop_assert_eq!(&snapshot, &new);
             }
-            // Cut short, too.
+            // The same must hold for a truncated delta.
             if let Ok(cut) = v1::Delta::decode(&good[..at])
                 && let Ok((bytes, _)) = delta::apply(held, &cut, expect(&base))
             {
@@ -216,8 +216,8 @@ proptest! {
     }
 }
 
-/// A delta whose fields were bent, and why it is refused.
-fn bent(bend: impl Fn(&mut v1::Delta)) -> DeltaError {
+/// The error from applying a delta that `bend` has corrupted.
+fn corrupted(corrupt: impl Fn(&mut v1::Delta)) -> DeltaError {
     let (base, new) = wide(1);
     let (old, full) = (encode(&base).message(), encode(&new).message());
     let held = Held {
@@ -232,18 +232,19 @@ fn bent(bend: impl Fn(&mut v1::Delta)) -> DeltaError {
         },
     )
     .unwrap();
-    bend(&mut delta);
+    corrupt(&mut delta);
     delta::apply(held, &delta, expect(&base)).unwrap_err()
 }
 
 #[test]
-fn a_delta_is_refused_for_what_it_is() {
-    let base = |bend: fn(&mut v1::EpochRef)| bent(|delta| bend(delta.base.as_mut().unwrap()));
+fn an_invalid_delta_gets_a_specific_error() {
+    let base =
+        |corrupt: fn(&mut v1::EpochRef)| corrupted(|delta| corrupt(delta.base.as_mut().unwrap()));
     for refused in [
         base(|base| base.epoch += 1),
         base(|base| base.generation += 1),
         base(|base| base.checksum = vec![0; 32].into()),
-        bent(|delta| delta.base = None),
+        corrupted(|delta| delta.base = None),
     ] {
         assert!(matches!(refused, DeltaError::Base { .. }), "{refused}");
         assert!(
@@ -252,36 +253,36 @@ fn a_delta_is_refused_for_what_it_is() {
         );
     }
 
-    let pairs = |bend: fn(&mut v1::SlotPairs)| {
-        bent(|delta| {
+    let pairs = |corrupt: fn(&mut v1::SlotPairs)| {
+        corrupted(|delta| {
             let mut pairs = v1::SlotPairs {
                 gaps: vec![5, 1],
                 bits: 2,
                 handles: vec![0b0001_1111, 0b1111_0000].into(),
             };
-            bend(&mut pairs);
+            corrupt(&mut pairs);
             delta.slots = Some(pairs);
         })
     };
     let removed = |ids: &'static [&str]| {
-        bent(|delta| delta.removed = ids.iter().map(|id| (*id).to_owned()).collect())
+        corrupted(|delta| delta.removed = ids.iter().map(|id| (*id).to_owned()).collect())
     };
     for (refused, what) in [
-        (bent(|delta| delta.format = 2), "format differs"),
+        (corrupted(|delta| delta.format = 2), "format differs"),
         (
-            bent(|delta| delta.header = vec![0xff].into()),
+            corrupted(|delta| delta.header = vec![0xff].into()),
             "malformed header",
         ),
         (
-            bent(|delta| delta.header = vec![].into()),
+            corrupted(|delta| delta.header = vec![].into()),
             "k or rf differs",
         ),
         (
-            bent(|delta| delta.members.push(vec![0xff].into())),
+            corrupted(|delta| delta.members.push(vec![0xff].into())),
             "malformed member",
         ),
         (
-            bent(|delta| delta.members = vec![vec![].into(), vec![].into()]),
+            corrupted(|delta| delta.members = vec![vec![].into(), vec![].into()]),
             "out of order",
         ),
         (removed(&["b", "a"]), "out of order"),
@@ -302,13 +303,13 @@ fn a_delta_is_refused_for_what_it_is() {
         assert!(matches!(refused, DeltaError::Shape { .. }), "{refused}");
         assert!(refused.to_string().contains(what), "{refused}: {what}");
     }
-    // Well-formed, but not what the sender has.
+    // The delta is well-formed, but its result does not match the sender's checksum.
     let refused = pairs(|_| {});
     assert!(
         matches!(refused, DeltaError::Leads(DecodeError::Checksum { .. })),
         "{refused}"
     );
-    let refused = bent(|delta| delta.checksum = vec![1; 32].into());
+    let refused = corrupted(|delta| delta.checksum = vec![1; 32].into());
     assert!(
         matches!(refused, DeltaError::Leads(DecodeError::Checksum { .. })),
         "{refused}"
@@ -316,7 +317,7 @@ fn a_delta_is_refused_for_what_it_is() {
 }
 
 #[test]
-fn a_settled_transition_costs_no_pairs() {
+fn the_delta_that_ends_a_transition_resends_no_replica_sets() {
     let (base, _) = wide(1);
     let mut new = base.clone();
     let target = new.transition.take().unwrap().target;
@@ -342,7 +343,7 @@ fn a_settled_transition_costs_no_pairs() {
 }
 
 #[test]
-fn no_delta_leads_to_another_shape() {
+fn no_delta_is_sent_across_generations_or_table_sizes() {
     let (base, _) = wide(1);
     let bytes = encode(&base).message();
     let held = Held {
@@ -374,12 +375,12 @@ fn no_delta_leads_to_another_shape() {
         None,
         "of another rf"
     );
-    // All lists changed: the full one is sent.
+    // If every replica set changes, the full snapshot is sent instead.
     assert_eq!(
         other(|new| {
-            let mut dice = Dice(99);
+            let mut rng = Rng(99);
             for slot in new.layout.slots.slots() {
-                let list = dice.list(new, 1);
+                let list = rng.list(new, 1);
                 new.layout.slots.set(slot, &list);
             }
         }),

@@ -1,6 +1,6 @@
-//! A snapshot as bytes: what goes in comes out, and what is damaged is refused for what it is.
+//! Snapshots survive encoding, and corrupt ones are rejected with the right error.
 
-// Helpers of tests are no test functions to clippy.
+// Clippy's exemption for tests does not cover their helper functions.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -27,23 +27,23 @@ fn decode(message: &v1::SnapshotBytes) -> Result<Snapshot, DecodeError> {
     )
 }
 
-/// Decodes with the sections bent and the checksum made to fit: a sender's mistake.
-fn mistaken(snapshot: &Snapshot, bend: impl Fn(&mut v1::SnapshotBytes)) -> DecodeError {
+/// The error for a sender's mistake: corrupted sections with a matching checksum.
+fn sender_mistake(snapshot: &Snapshot, corrupt: impl Fn(&mut v1::SnapshotBytes)) -> DecodeError {
     let mut message = encode(snapshot).message();
-    bend(&mut message);
+    corrupt(&mut message);
     message.checksum = checksum_of(&message);
     decode(&message).unwrap_err()
 }
 
-/// Decodes with one section's message bent.
-fn bent<M: prost::Message + Default>(
+/// The error for a snapshot in which one section's message is edited.
+fn corrupted<M: prost::Message + Default>(
     snapshot: &Snapshot,
     section: usize,
-    bend: impl Fn(&mut M),
+    corrupt: impl Fn(&mut M),
 ) -> DecodeError {
-    mistaken(snapshot, |message| {
+    sender_mistake(snapshot, |message| {
         let mut inner = M::decode(message.sections[section].clone()).unwrap();
-        bend(&mut inner);
+        corrupt(&mut inner);
         message.sections[section] = inner.encode_to_vec().into();
     })
 }
@@ -52,7 +52,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_is_decoded_is_what_was_encoded(snapshot in any_snapshot()) {
+    fn a_snapshot_round_trips_through_encoding(snapshot in any_snapshot()) {
         prop_assert_eq!(snapshot.check(), Ok(()));
         let encoded = encode(&snapshot);
         prop_assert_eq!(&encode(&snapshot), &encoded, "one value, one form");
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn c46_a_flipped_bit_is_found(snapshot in any_snapshot(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+    fn a_flipped_bit_fails_the_checksum(snapshot in any_snapshot(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let mut message = encode(&snapshot).message();
         let total: usize = message.sections.iter().map(|section| section.len()).sum();
         let mut at = at.index(total);
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn c46_a_mistaken_sender_never_makes_a_receiver_panic(
+    fn corrupt_content_with_a_valid_checksum_never_panics_the_decoder(
         snapshot in any_snapshot(),
         section in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
@@ -96,7 +96,7 @@ proptest! {
         }
         message.sections[section] = bytes.into();
         message.checksum = checksum_of(&message);
-        // A value that still makes sense, or a refusal.
+        // Decoding must either fail or return a valid snapshot.
         if let Ok(decoded) = decode(&message) {
             prop_assert_eq!(decoded.check(), Ok(()));
         }
@@ -104,14 +104,14 @@ proptest! {
 }
 
 #[test]
-fn c46_truncated_and_reordered_sections_are_refused() {
+fn truncated_and_reordered_sections_are_rejected() {
     let good = encode(&small()).message();
     for keep in 0..good.sections.len() {
         let mut cut = good.clone();
         cut.sections.truncate(keep);
         let expected = if keep == 0 { "length" } else { "checksum" };
         assert_eq!(decode(&cut).unwrap_err().kind(), expected);
-        // Also when the checksum fits what is left.
+        // A truncated snapshot is also rejected if its checksum is recomputed.
         if keep > 0 {
             cut.checksum = checksum_of(&cut);
             assert_eq!(
@@ -124,7 +124,7 @@ fn c46_truncated_and_reordered_sections_are_refused() {
     let mut swapped = good.clone();
     swapped.sections.swap(1, 2);
     assert_eq!(decode(&swapped).unwrap_err().kind(), "checksum");
-    let error = mistaken(&small(), |message| message.sections.swap(1, 2));
+    let error = sender_mistake(&small(), |message| message.sections.swap(1, 2));
     assert!(matches!(
         error,
         DecodeError::Sense {
@@ -132,7 +132,7 @@ fn c46_truncated_and_reordered_sections_are_refused() {
             ..
         }
     ));
-    let error = mistaken(&small(), |message| {
+    let error = sender_mistake(&small(), |message| {
         message.sections.push(message.sections[1].clone())
     });
     assert_eq!(
@@ -142,7 +142,7 @@ fn c46_truncated_and_reordered_sections_are_refused() {
 }
 
 #[test]
-fn c46_the_checksum_of_another_epoch_is_refused() {
+fn the_checksum_of_another_epoch_is_rejected() {
     let (one, mut next) = (small(), small());
     next.epoch = Epoch(8);
     let mut message = encode(&next).message();
@@ -153,7 +153,7 @@ fn c46_the_checksum_of_another_epoch_is_refused() {
 }
 
 #[test]
-fn c46_a_right_checksum_does_not_excuse_nonsense() {
+fn invalid_content_is_rejected_despite_a_valid_checksum() {
     let snapshot = small();
     type Header = v1::SnapshotHeader;
     type Member = v1::MemberSection;
@@ -161,19 +161,19 @@ fn c46_a_right_checksum_does_not_excuse_nonsense() {
         DecodeError::Sense { source, .. } => source,
         other => panic!("{other:?}"),
     };
-    let error = bent::<Member>(&snapshot, 2, |member| member.node_id = "a".into());
+    let error = corrupted::<Member>(&snapshot, 2, |member| member.node_id = "a".into());
     assert!(
         matches!(sense(error), SnapshotError::MemberOrder { .. }),
         "a duplicate id"
     );
-    let error = bent::<Member>(&snapshot, 2, |member| member.handle = 9);
+    let error = corrupted::<Member>(&snapshot, 2, |member| member.handle = 9);
     assert!(matches!(
         sense(error),
         SnapshotError::UnknownHandle { handle: 1, .. }
     ));
-    let error = bent::<Member>(&snapshot, 2, |member| member.handle = 0);
+    let error = corrupted::<Member>(&snapshot, 2, |member| member.handle = 0);
     assert!(matches!(sense(error), SnapshotError::MemberHandle { .. }));
-    let error = mistaken(&snapshot, |message| {
+    let error = sender_mistake(&snapshot, |message| {
         let mut header = Header::decode(message.sections[0].clone()).unwrap();
         header.member_count = 0;
         message.sections[0] = header.encode_to_vec().into();
@@ -184,11 +184,11 @@ fn c46_a_right_checksum_does_not_excuse_nonsense() {
         "no nodes at all"
     );
 
-    let error = bent::<Header>(&snapshot, 0, |header| header.hash = "md6".into());
+    let error = corrupted::<Header>(&snapshot, 0, |header| header.hash = "md6".into());
     assert_eq!(error.kind(), "unknown_hash");
-    let error = bent::<Header>(&snapshot, 0, |header| header.layout = 2);
+    let error = corrupted::<Header>(&snapshot, 0, |header| header.layout = 2);
     assert_eq!(error.kind(), "unknown_layout");
-    for (kind, bend) in [
+    for (kind, corrupt) in [
         ("format", (|header| header.format = 2) as fn(&mut Header)),
         ("malformed", |header| header.rf = 0),
         ("malformed", |header| header.rf = 8),
@@ -218,9 +218,9 @@ fn c46_a_right_checksum_does_not_excuse_nonsense() {
             });
         }),
     ] {
-        assert_eq!(bent::<Header>(&snapshot, 0, bend).kind(), kind);
+        assert_eq!(corrupted::<Header>(&snapshot, 0, corrupt).kind(), kind);
     }
-    for bend in [
+    for corrupt in [
         (|member| member.handle = 1 << 16) as fn(&mut Member),
         |member| member.zone.clear(),
         |member| member.weight = u32::MAX,
@@ -228,9 +228,12 @@ fn c46_a_right_checksum_does_not_excuse_nonsense() {
         |member| member.state = 0,
         |member| member.availability = 0,
     ] {
-        assert_eq!(bent::<Member>(&snapshot, 1, bend).kind(), "malformed");
+        assert_eq!(
+            corrupted::<Member>(&snapshot, 1, corrupt).kind(),
+            "malformed"
+        );
     }
-    for bend in [
+    for corrupt in [
         (|slots| slots.first = 1) as fn(&mut v1::SlotSection),
         |slots| slots.count = 3,
         |slots| slots.bits = 0,
@@ -238,7 +241,7 @@ fn c46_a_right_checksum_does_not_excuse_nonsense() {
         |slots| slots.handles = slots.handles.slice(1..),
     ] {
         assert_eq!(
-            bent::<v1::SlotSection>(&snapshot, 4, bend).kind(),
+            corrupted::<v1::SlotSection>(&snapshot, 4, corrupt).kind(),
             "malformed"
         );
     }
@@ -257,13 +260,13 @@ fn an_empty_ring_is_a_valid_snapshot() {
 fn a_member_in_an_unknown_state_serves_nothing() {
     let mut snapshot = small();
     snapshot.transition = None;
-    // Listed for reads: the snapshot is refused, as nobody routes around a member by himself.
-    let error = bent::<v1::MemberSection>(&snapshot, 1, |member| member.state = 99);
+    // The member is in a read set: reject the snapshot, because a client must not route around it.
+    let error = corrupted::<v1::MemberSection>(&snapshot, 1, |member| member.state = 99);
     assert!(
         matches!(error, DecodeError::UnknownState { found: 99, .. }),
         "{error:?}"
     );
-    // Listed nowhere: it is taken, as a member that serves nothing.
+    // The member is in no replica set: accept the snapshot, and treat the member as not serving.
     for slot in snapshot.layout.slots.slots() {
         snapshot.layout.slots.set(slot, &[Handle(1), Handle(2)]);
     }
@@ -277,7 +280,7 @@ fn a_member_in_an_unknown_state_serves_nothing() {
 }
 
 #[test]
-fn a_receiver_checks_in_the_order_of_the_rules() {
+fn a_receiver_checks_cluster_ring_epoch_and_predecessor_in_order() {
     let snapshot = small();
     let encoded = encode(&snapshot);
     let message = encoded.message();
@@ -327,7 +330,7 @@ fn a_receiver_checks_in_the_order_of_the_rules() {
 }
 
 #[test]
-fn a_format_from_the_future_is_named() {
+fn a_newer_snapshot_format_gives_an_upgrade_error() {
     let mut snapshot = small();
     snapshot.format = 2;
     let error = decode(&encode(&snapshot).message()).unwrap_err();
@@ -349,9 +352,9 @@ fn equal_sections_are_shared_between_epochs() {
     assert_eq!(differ, [0, 2], "the header and the member that moved");
 }
 
-/// Bytes of format 1, once released, are decoded for ever, and hash to what they always did.
+/// Released format 1 bytes must always decode, and must keep their checksums.
 #[test]
-fn fixtures_of_format_1_are_decoded_for_ever() {
+fn format_1_fixtures_still_decode_and_keep_their_checksums() {
     for (name, expected, golden) in [
         (
             "steady.snapshot",
@@ -387,7 +390,7 @@ fn fixtures_of_format_1_are_decoded_for_ever() {
 }
 
 #[test]
-fn all_sections_of_a_large_table_are_there() {
+fn a_table_that_spans_several_sections_round_trips() {
     let mut snapshot = small();
     snapshot.layout.slots = annulus_ring::SlotTable::empty(12, 3);
     for slot in snapshot.layout.slots.slots() {

@@ -259,8 +259,8 @@ impl Told<'_> {
             plan.demote = (!slots.is_empty()).then_some((session, slots));
         }
         let sessions = held.sessions();
-        let mut founded_reign = None;
-        let mut founded_elsewhere = Vec::new();
+        let mut bootstrap_term = None;
+        let mut opened_as_replica = Vec::new();
         for slot in live_slots(snapshot, own) {
             let sets = snapshot.sets(slot);
             let owner = sets.owner() == Some(own);
@@ -322,9 +322,9 @@ impl Told<'_> {
                     // Only this node can order writes in its term, and it has never served, so there are
                     // none.
                     plan.begin.push((slot, reign));
-                    founded_reign = Some(reign);
+                    bootstrap_term = Some(reign);
                 } else {
-                    founded_elsewhere.push((slot, reign));
+                    opened_as_replica.push((slot, reign));
                 }
             } else if cache {
                 // A cache replica without data starts empty, which only causes misses.
@@ -338,9 +338,9 @@ impl Told<'_> {
         }
         // A slot that is still in the bootstrap term started empty. A slot in a later term was handed
         // over before this node started, so the node must fetch its data from the owner.
-        let empty_base = founded_elsewhere
+        let empty_base = opened_as_replica
             .into_iter()
-            .filter(|(_, reign)| Some(*reign) == founded_reign);
+            .filter(|(_, reign)| Some(*reign) == bootstrap_term);
         plan.begin.extend(empty_base);
         plan.begin.sort_unstable();
         plan
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn founding_opens_what_was_never_held_and_nothing_else() {
+    fn bootstrap_opens_empty_replicas_only_on_a_node_that_never_had_data() {
         let founded = view([&[B, A], &[A, B]], [2, 2], None);
         let plan = before(&founded, OWN, &Held::default(), false);
         assert_eq!(plan.found, [Slot(0), Slot(1)]);
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_began_anew_is_opened_empty_once_and_by_nothing_of_before() {
+    fn a_slot_restarted_empty_is_opened_once_and_never_reuses_old_data() {
         let begun = View {
             begun_empty: BTreeMap::from([(Slot(0), Epoch(6))]),
             ..view([&[A, B], &[A, C]], [6, 2], None)
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_slept_through_is_made_up_for_under_the_next_transition_too() {
+    fn a_node_that_missed_a_switch_promotes_staging_during_the_next_transition() {
         let older = SessionId(5);
         let held = Held::from(vec![holding(0, Copy::Staging(older), Some(2), true)]);
         for step in Step::ALL {
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_serves_with_what_it_has() {
+    fn a_cache_node_serves_from_incomplete_or_empty_replicas() {
         let session = SessionId(7);
         let half = Held::from(vec![holding(0, Copy::Staging(session), None, false)]);
         // With rf 1, the switch makes the incoming replica the owner, in a new term.
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn flipping_back_hides_what_was_gained_and_nothing_else() {
+    fn a_rollback_demotes_only_incoming_replicas_to_staging() {
         let session = SessionId(7);
         let lists: [&[Handle]; 2] = [&[A, C], &[A, B]];
         let held = Held::from(vec![
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_owner_begins_its_reign_and_a_member_does_not() {
+    fn only_the_new_owner_begins_the_ownership_term() {
         let handed = view([&[B, A], &[A, B]], [8, 8], None);
         let held = Held::from(vec![
             holding(0, Copy::Live, Some(2), true),
@@ -655,7 +655,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loser_gives_up_its_copy_only_when_nobody_writes_to_it() {
+    fn an_outgoing_replica_stays_live_until_it_leaves_the_write_set() {
         let held = Held::from(vec![holding(0, Copy::Live, Some(2), true)]);
         let losing = |step| view([&[A, B], &[A, C]], [2, 2], Some((step, &[A, C])));
         for step in Step::ALL {
@@ -683,7 +683,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_asleep_is_never_taken_for_what_is_gained_again() {
+    fn an_outdated_replica_is_set_aside_when_its_slot_returns() {
         let (live, session) = (holding(0, Copy::Live, Some(2), true), SessionId(7));
         let staged = holding(0, Copy::Staging(session), Some(2), true);
         let lists: [&[Handle]; 2] = [&[A, C], &[A, C]];

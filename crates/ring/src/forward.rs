@@ -144,14 +144,14 @@ pub fn decide(answer: Answer, facts: &Facts) -> Next {
     if final_answer || facts.tries >= facts.max_tries || facts.left.is_zero() {
         return Next::GiveUp;
     }
-    match wish(answer, facts) {
+    match preferred_action(answer, facts) {
         // A pause that outlasts the deadline would only replace the real error by a timeout.
         Next::Pause | Next::PauseForNews if facts.left <= facts.pause => Next::GiveUp,
         next => next,
     }
 }
 
-fn wish(answer: Answer, facts: &Facts) -> Next {
+fn preferred_action(answer: Answer, facts: &Facts) -> Next {
     let elsewhere = if facts.untried > 0 {
         Next::Other
     } else {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn c42_every_answer_has_one_bounded_way_on() {
+    fn each_response_leads_to_its_documented_retry_action() {
         let waited = Facts {
             waited: Epoch(12),
             ..facts()
@@ -352,7 +352,7 @@ mod tests {
 
     /// Regression test: two replicas kept redirecting a reader to the same third node.
     #[test]
-    fn nobody_is_asked_twice_on_the_word_of_others() {
+    fn a_redirect_to_an_already_tried_node_is_recognized() {
         let node = |name: &str| NodeId::new(name).unwrap();
         let (one, other) = (node("a"), node("b"));
         let asked = [one.clone(), other.clone()];
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn tries_and_deadline_bound_every_answer() {
+    fn retries_stop_at_the_attempt_limit_or_deadline() {
         let answers = [
             stale(12),
             stale(9),
@@ -403,7 +403,7 @@ mod tests {
     /// Without a pause, a request may only move on to a newer epoch, an untried replica or a further hop.
     /// All three are finite.
     #[test]
-    fn no_busy_loop() {
+    fn retries_never_form_a_busy_loop() {
         let answers = |epoch| [stale(epoch), not_owner(epoch, Hint::Member), behind(epoch)];
         for epoch in 0..20 {
             for waited in 0..20 {

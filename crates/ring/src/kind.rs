@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_is_read_as_it_is_written_and_nothing_else_is() {
+    fn ring_kind_names_round_trip_and_are_case_sensitive() {
         for kind in RingKind::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
         }

@@ -47,13 +47,13 @@ pub struct Lookup {
     /// Each slot's read set: its old replica set, or the new one after a transition's switch.
     read: Cells,
     snapshot: Arc<Snapshot>,
-    /// Maps a handle to its index in `snapshot.members`, or to [`NOBODY`] if it is unused.
+    /// Maps a handle to its index in `snapshot.members`, or to [`NO_MEMBER`] if it is unused.
     by_handle: Box<[u32]>,
     services: Services,
 }
 
 /// Marks an unused handle in `by_handle`.
-const NOBODY: u32 = u32::MAX;
+const NO_MEMBER: u32 = u32::MAX;
 
 /// Why a key has no owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,7 +97,7 @@ impl Lookup {
         for change in switched(&snapshot) {
             read.set(change.slot.index(), &change.to);
         }
-        Ok(Self::around(snapshot, read))
+        Ok(Self::from_read_sets(snapshot, read))
     }
 
     /// Compiles a later snapshot of the same ring incrementally: only changed replica sets are checked
@@ -128,16 +128,16 @@ impl Lookup {
         for change in switched(&snapshot) {
             read.set(change.slot.index(), &change.to);
         }
-        Ok(Self::around(snapshot, read))
+        Ok(Self::from_read_sets(snapshot, read))
     }
 
-    fn around(snapshot: Arc<Snapshot>, read: Cells) -> Self {
+    fn from_read_sets(snapshot: Arc<Snapshot>, read: Cells) -> Self {
         let highest = snapshot
             .members
             .iter()
             .map(|member| member.handle.index())
             .max();
-        let mut by_handle = vec![NOBODY; highest.map_or(0, |highest| highest + 1)];
+        let mut by_handle = vec![NO_MEMBER; highest.map_or(0, |highest| highest + 1)];
         for (at, member) in (0_u32..).zip(&snapshot.members) {
             by_handle[member.handle.index()] = at;
         }
@@ -179,7 +179,7 @@ impl Lookup {
     #[must_use]
     pub fn member(&self, handle: Handle) -> Option<&Member> {
         let at = *self.by_handle.get(handle.index())?;
-        // `NOBODY` is out of bounds, so it yields `None`.
+        // `NO_MEMBER` is out of bounds, so it yields `None`.
         self.snapshot.members.get(at as usize)
     }
 
@@ -204,7 +204,7 @@ impl Lookup {
         // The other hashes stay out of line to keep that loop small.
         match self.hash {
             Some(HashName::Xxh3_64) => HashName::Xxh3_64.hash(self.seed, key),
-            _ => called(&self.snapshot.layout, key),
+            _ => hash_out_of_line(&self.snapshot.layout, key),
         }
     }
 
@@ -295,7 +295,7 @@ impl Lookup {
 
 #[cold]
 #[inline(never)]
-fn called(layout: &Layout, key: &[u8]) -> u64 {
+fn hash_out_of_line(layout: &Layout, key: &[u8]) -> u64 {
     layout.hash_key(key)
 }
 

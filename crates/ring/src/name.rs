@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked_at_the_border() {
+    fn invalid_names_are_rejected_on_construction() {
         assert!(NodeId::new("n-1.rack_2").is_ok());
         assert_eq!(Zone::new(""), Err(NameError::Empty { what: "zone" }));
         assert!(matches!(

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_step_rounds_as_the_processor_does() {
+    fn integer_emulation_rounds_like_hardware_floats() {
         for a in numbers() {
             for b in numbers() {
                 let single = Rounded::<24>::of(a).over(Rounded::of(b));

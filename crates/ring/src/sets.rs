@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_follow_the_table_of_steps() {
+    fn each_transition_step_has_the_specified_read_and_write_sets() {
         for step in Step::ALL {
             let sets = at(step);
             let reads: &[Handle] = if step == Step::Switched {
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_stay_prove_what_nobody_else_would_bring_to_the_new_list() {
+    fn remaining_replicas_are_verified_if_the_new_quorum_could_miss_a_write() {
         const D: Handle = Handle(4);
         let sets = |old, new| RangeSets {
             old,
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_numbers_of_steps_are_for_ever() {
+    fn transition_step_numbers_are_stable() {
         let numbers = Step::ALL.map(Step::number);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 9]);
         for step in Step::ALL {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_range_has_one_list() {
+    fn a_slot_outside_a_transition_has_equal_read_and_write_sets() {
         let sets = RangeSets::steady(&[A, B]);
         assert_eq!(sets.read_set(), [A, B]);
         assert_eq!(sets.write_set().as_slice(), [A, B]);

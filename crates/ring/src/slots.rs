@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slot_ranges_meet_at_their_tokens() {
+    fn slot_ranges_cover_the_hash_space_without_gaps() {
         for bits in [1, 3, 10] {
             let count = 1_u32 << bits;
             for slot in (0..count).map(Slot) {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_table_out_of_bounds_is_refused() {
+    fn deserializing_a_table_with_invalid_dimensions_fails() {
         let table = SlotTable::empty(1, 2);
         let stored = serde_json::to_string(&table).unwrap();
         assert_eq!(serde_json::from_str::<SlotTable>(&stored).unwrap(), table);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_rules_name_what_is_wrong() {
+    fn invalid_replication_settings_get_a_specific_error() {
         let rule = |rf, w, r| Replication { rf, w, r }.check();
         assert_eq!(rule(3, 2, 2), Ok(()));
         assert_eq!(rule(1, 1, 1), Ok(()));

@@ -322,7 +322,7 @@ impl Snapshot {
         }
     }
 
-    fn check_members(&self) -> Result<Known, SnapshotError> {
+    fn check_members(&self) -> Result<MemberHandles, SnapshotError> {
         let (found, limit) = (self.members.len(), MAX_MEMBERS);
         if found > limit {
             return Err(SnapshotError::TooManyMembers { found, limit });
@@ -336,7 +336,7 @@ impl Snapshot {
                 node: pair[1].node_id.clone(),
             });
         }
-        let mut known = Known::default();
+        let mut known = MemberHandles::default();
         for member in &self.members {
             if !known.add(member.handle) {
                 let (node, handle) = (member.node_id.clone(), member.handle.0);
@@ -346,7 +346,11 @@ impl Snapshot {
         Ok(known)
     }
 
-    fn check_target(&self, transition: &Transition, known: &Known) -> Result<(), SnapshotError> {
+    fn check_target(
+        &self,
+        transition: &Transition,
+        known: &MemberHandles,
+    ) -> Result<(), SnapshotError> {
         let target = &transition.target;
         let rf = self.quorums().new.rf;
         if let Some(replication) = transition.replication {
@@ -379,9 +383,9 @@ impl Snapshot {
 
 /// The set of handles that belong to members.
 #[derive(Default)]
-struct Known(Vec<bool>);
+struct MemberHandles(Vec<bool>);
 
-impl Known {
+impl MemberHandles {
     /// Adds a handle. Returns false if it is a duplicate or reserved.
     fn add(&mut self, handle: Handle) -> bool {
         if handle == Handle::NONE {

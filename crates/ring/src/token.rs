@@ -87,7 +87,7 @@ impl TokenRange {
         let (from, reach) = (offset(other.start), other.len());
         let circle = 1_u128 << 64;
         // In these offsets, `other` is up to two intervals: the part that wraps around, and the rest.
-        let stretches = [
+        let intervals = [
             ((from + reach).saturating_sub(circle), 0),
             ((from + reach).min(circle), from),
         ];
@@ -95,7 +95,7 @@ impl TokenRange {
             let to = to.min(length);
             (from < to).then(|| Self::new(at(from), at(to)))
         };
-        stretches.into_iter().filter_map(within).collect()
+        intervals.into_iter().filter_map(within).collect()
     }
 
     /// Always false, because a range contains its end token.
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_belongs_to_the_range_it_closes() {
+    fn a_token_belongs_to_the_range_that_ends_at_it() {
         let range = TokenRange::new(Token(100), Token(200));
         assert!(!range.contains(100));
         assert!(range.contains(101));
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn one_token_closes_the_whole_circle() {
+    fn a_range_with_equal_start_and_end_covers_every_hash() {
         let range = TokenRange::new(Token(7), Token(7));
         assert!(
             [0, 6, 7, 8, u64::MAX]

@@ -11,7 +11,7 @@ use super::{DeltaError, Held, pairs};
 use crate::{
     snapshot::{
         SLOTS_PER_SECTION,
-        decode::Known,
+        decode::KnownReplicaSets,
         encode::{slot_section, target_sections},
     },
     v1,
@@ -26,7 +26,7 @@ fn shape<T>(what: &'static str) -> Result<T, DeltaError> {
 pub(super) fn sections(
     held: Held<'_>,
     delta: &v1::Delta,
-) -> Result<(v1::SnapshotBytes, Known), DeltaError> {
+) -> Result<(v1::SnapshotBytes, KnownReplicaSets), DeltaError> {
     starts_from(held, delta)?;
     let (base, slots) = (held.snapshot, &held.snapshot.layout.slots);
     if delta.format != held.bytes.format {
@@ -43,7 +43,7 @@ pub(super) fn sections(
     sections.extend(members(held, delta)?);
     let (slot_sections, table) = slot_sections(held, delta)?;
     sections.extend(slot_sections);
-    let mut known = Known {
+    let mut known = KnownReplicaSets {
         slots: table,
         target: Vec::new(),
     };

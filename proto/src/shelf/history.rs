@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_ring::{Epoch, Generation, Handle, NodeId, RingName, Slot, TransitionId};
 use prost::Message;
 
-use super::{History, Kept, SectionHash, Shelf};
+use super::{History, SectionHash, Shelf, StoredSnapshot};
 use crate::{packing, snapshot::SLOTS_PER_SECTION, v1};
 
 /// A slot's replica set, starting at a given epoch.
@@ -72,7 +72,7 @@ impl Shelf {
         let Some(history) = self.rings.get(ring) else {
             return (None, None);
         };
-        let runs = |kept: &Kept| kept.transition == Some(id);
+        let runs = |kept: &StoredSnapshot| kept.transition == Some(id);
         let mut epochs = history.epochs.iter().skip_while(|kept| !runs(kept));
         let first = epochs.next().map(|kept| kept.epoch);
         let end = epochs.find(|kept| !runs(kept)).map(|kept| kept.epoch);
@@ -92,7 +92,7 @@ impl Reader<'_> {
         M::decode(self.history.sections.get(hash)?.bytes.clone()).ok()
     }
 
-    fn list(&mut self, kept: &Kept) -> Option<(v1::SnapshotHeader, Vec<Handle>)> {
+    fn list(&mut self, kept: &StoredSnapshot) -> Option<(v1::SnapshotHeader, Vec<Handle>)> {
         let header: v1::SnapshotHeader = self.section(kept.sections.first()?)?;
         let chunk = self.slot.index() / SLOTS_PER_SECTION;
         // The slot sections follow the header and the members.
@@ -127,7 +127,7 @@ impl Reader<'_> {
 
     fn names(
         &self,
-        kept: &Kept,
+        kept: &StoredSnapshot,
         header: &v1::SnapshotHeader,
         handles: &[Handle],
     ) -> Option<Vec<NodeId>> {

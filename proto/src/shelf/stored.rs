@@ -9,12 +9,12 @@ use annulus_ring::{Checksum, Epoch, Generation, RingName, TransitionId};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::{History, Kept, Shelf};
+use super::{History, Shelf, StoredSnapshot};
 use crate::snapshot::{checksum, hash_section};
 
 /// Why a serialized snapshot store was rejected.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Damage {
+pub(super) enum LoadError {
     #[error(
         "snapshot store of ring {ring}, epoch {epoch}: refers to section {index}, but only {count} \
      exist"
@@ -138,8 +138,8 @@ impl From<History> for StoredHistory {
 }
 
 impl TryFrom<StoredShelf> for Shelf {
-    type Error = Damage;
-    fn try_from(stored: StoredShelf) -> Result<Self, Damage> {
+    type Error = LoadError;
+    fn try_from(stored: StoredShelf) -> Result<Self, LoadError> {
         let mut shelf = Self::default();
         for (ring, history) in stored.rings {
             let history = history.restore(&ring)?;
@@ -150,7 +150,7 @@ impl TryFrom<StoredShelf> for Shelf {
 }
 
 impl StoredHistory {
-    fn restore(self, ring: &RingName) -> Result<History, Damage> {
+    fn restore(self, ring: &RingName) -> Result<History, LoadError> {
         let sections: Vec<_> = self.sections.into_iter().map(|section| section.0).collect();
         let hashes: Vec<_> = sections
             .iter()
@@ -165,7 +165,7 @@ impl StoredHistory {
                 .find(|at| **at as usize >= sections.len());
             if let Some(index) = wrong {
                 let (ring, count) = (ring.clone(), sections.len());
-                return Err(Damage::Index {
+                return Err(LoadError::Index {
                     ring,
                     epoch,
                     index: *index,
@@ -181,7 +181,7 @@ impl StoredHistory {
                     .try_into()
                     .map(Checksum)
                     .unwrap_or_default();
-                return Err(Damage::Checksum {
+                return Err(LoadError::Checksum {
                     ring: ring.clone(),
                     epoch,
                     found,
@@ -189,7 +189,7 @@ impl StoredHistory {
                 });
             }
             let bytes = at().map(|at| &sections[at]);
-            let kept = Kept {
+            let kept = StoredSnapshot {
                 generation: stored.generation,
                 epoch,
                 checksum: found,

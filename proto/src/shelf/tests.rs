@@ -45,7 +45,7 @@ struct Limits {
     bytes: usize,
 }
 
-const WIDE: Limits = Limits {
+const LARGE_LIMITS: Limits = Limits {
     epochs: 1_000,
     bytes: usize::MAX,
 };
@@ -72,10 +72,10 @@ fn kept(shelf: &Shelf, name: &str) -> Vec<u64> {
 }
 
 #[test]
-fn what_was_pushed_comes_back_and_sections_are_stored_once() {
+fn stored_epochs_are_returned_and_share_equal_sections() {
     let mut shelf = Shelf::default();
     for epoch in 1..=5 {
-        push(&mut shelf, "r", epoch, None, &WIDE);
+        push(&mut shelf, "r", epoch, None, &LARGE_LIMITS);
     }
     let encoded = encode(&snapshot(3, None));
     assert_eq!(shelf.get(&ring("r"), Epoch(3)), Some(encoded.message()));
@@ -97,18 +97,21 @@ fn what_was_pushed_comes_back_and_sections_are_stored_once() {
 }
 
 #[test]
-fn a_repeated_or_older_push_changes_nothing() {
+fn storing_a_repeated_or_older_epoch_changes_nothing() {
     let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 2, None, &WIDE);
+    push(&mut shelf, "r", 2, None, &LARGE_LIMITS);
     let before = shelf.clone();
-    push(&mut shelf, "r", 2, None, &WIDE);
-    push(&mut shelf, "r", 1, Some(1), &WIDE);
+    push(&mut shelf, "r", 2, None, &LARGE_LIMITS);
+    push(&mut shelf, "r", 1, Some(1), &LARGE_LIMITS);
     assert_eq!(shelf, before);
 }
 
 #[test]
-fn the_oldest_go_first_and_their_sections_with_them() {
-    let limits = Limits { epochs: 3, ..WIDE };
+fn trimming_drops_the_oldest_epochs_and_their_sections() {
+    let limits = Limits {
+        epochs: 3,
+        ..LARGE_LIMITS
+    };
     let mut shelf = Shelf::default();
     for epoch in 1..=10 {
         push(&mut shelf, "r", epoch, None, &limits);
@@ -122,8 +125,11 @@ fn the_oldest_go_first_and_their_sections_with_them() {
 }
 
 #[test]
-fn the_base_of_the_running_transition_is_kept() {
-    let limits = Limits { epochs: 3, ..WIDE };
+fn the_epoch_before_a_running_transition_is_never_trimmed() {
+    let limits = Limits {
+        epochs: 3,
+        ..LARGE_LIMITS
+    };
     let mut shelf = Shelf::default();
     push(&mut shelf, "r", 1, None, &limits);
     push(&mut shelf, "r", 2, None, &limits);
@@ -141,16 +147,16 @@ fn the_base_of_the_running_transition_is_kept() {
 }
 
 #[test]
-fn bytes_are_taken_from_the_ring_that_uses_most() {
+fn the_byte_limit_trims_the_largest_ring_first() {
     let mut shelf = Shelf::default();
-    push(&mut shelf, "small", 1, None, &WIDE);
-    push(&mut shelf, "small", 2, None, &WIDE);
+    push(&mut shelf, "small", 1, None, &LARGE_LIMITS);
+    push(&mut shelf, "small", 2, None, &LARGE_LIMITS);
     for epoch in 1..=20 {
-        push(&mut shelf, "large", epoch, None, &WIDE);
+        push(&mut shelf, "large", epoch, None, &LARGE_LIMITS);
     }
     let limits = Limits {
         bytes: shelf.bytes(),
-        ..WIDE
+        ..LARGE_LIMITS
     };
     for epoch in 21..=30 {
         push(&mut shelf, "large", epoch, None, &limits);
@@ -161,7 +167,7 @@ fn bytes_are_taken_from_the_ring_that_uses_most() {
 }
 
 #[test]
-fn the_newest_is_never_trimmed() {
+fn the_newest_epoch_is_never_trimmed() {
     let limits = Limits {
         epochs: 1,
         bytes: 0,
@@ -175,11 +181,17 @@ fn the_newest_is_never_trimmed() {
 }
 
 #[test]
-fn a_log_snapshot_gives_the_same_shelf_and_the_same_bytes() {
+fn the_snapshot_store_round_trips_through_serialization() {
     let mut shelf = Shelf::default();
     for epoch in 1..=4 {
-        push(&mut shelf, "r", epoch, (epoch > 2).then_some(1), &WIDE);
-        push(&mut shelf, "s", epoch, None, &WIDE);
+        push(
+            &mut shelf,
+            "r",
+            epoch,
+            (epoch > 2).then_some(1),
+            &LARGE_LIMITS,
+        );
+        push(&mut shelf, "s", epoch, None, &LARGE_LIMITS);
     }
     let text = serde_json::to_string(&shelf).unwrap();
     let back: Shelf = serde_json::from_str(&text).unwrap();
@@ -196,9 +208,9 @@ fn a_log_snapshot_gives_the_same_shelf_and_the_same_bytes() {
 }
 
 #[test]
-fn damage_in_a_log_snapshot_is_named() {
+fn a_corrupt_serialized_snapshot_store_is_rejected() {
     let mut shelf = Shelf::default();
-    push(&mut shelf, "r", 1, None, &WIDE);
+    push(&mut shelf, "r", 1, None, &LARGE_LIMITS);
     let text = serde_json::to_string(&shelf).unwrap();
     let section = hex::encode(&encode(&snapshot(1, None)).sections[1]);
     let bent = text.replace(&section, &section.replace('f', "e"));
@@ -234,7 +246,7 @@ fn with_list(epoch: u64, list: &[u16], transition: Option<u64>) -> Snapshot {
 }
 
 #[test]
-fn a_ranges_lists_are_told_with_the_transition_that_ended_with_each() {
+fn slot_history_lists_each_replica_set_with_its_transition() {
     let mut shelf = Shelf::default();
     let epochs = [
         with_list(1, &[], None),

@@ -13,7 +13,7 @@ use prost::Message;
 use super::{DecodeError, HASH_TAGS, SLOTS_PER_SECTION};
 use crate::{
     convert::{self, ConvertError},
-    packing::{self, Damage},
+    packing::{self, UnpackError},
     v1,
 };
 
@@ -60,7 +60,7 @@ pub(super) fn previous_checksum(header: &v1::SnapshotHeader) -> Result<Checksum,
 }
 
 /// Replica sets that the caller already has from applying a delta, so decoding need not unpack them.
-pub(crate) struct Known {
+pub(crate) struct KnownReplicaSets {
     pub slots: SlotTable,
     /// The target of the running transition. Empty if there is none.
     pub target: Vec<SlotChange>,
@@ -70,7 +70,7 @@ pub(crate) struct Known {
 pub(super) fn decode(
     message: &v1::SnapshotBytes,
     header: v1::SnapshotHeader,
-    known: Option<Known>,
+    known: Option<KnownReplicaSets>,
 ) -> Result<Snapshot, DecodeError> {
     let epoch = Epoch(header.epoch);
     let layout = empty_layout(&header, epoch)?;
@@ -80,7 +80,7 @@ pub(super) fn decode(
         rf: layout.replication.rf.into(),
     };
 
-    let (members, strangers) = reader.members(&header)?;
+    let (members, unknown_state_members) = reader.members(&header)?;
     let (slots, mut target) = match known {
         Some(known) => {
             reader.next += known.slots.slot_count().div_ceil(SLOTS_PER_SECTION);
@@ -112,8 +112,8 @@ pub(super) fn decode(
         members,
         transition,
     };
-    for stranger in strangers {
-        stranger.must_not_serve(&snapshot)?;
+    for unknown in unknown_state_members {
+        unknown.must_not_serve(&snapshot)?;
     }
     Ok(snapshot)
 }
@@ -147,13 +147,13 @@ fn empty_layout(header: &v1::SnapshotHeader, epoch: Epoch) -> Result<Layout, Dec
 }
 
 /// A member in a state that this build does not know.
-struct Stranger {
+struct UnknownStateMember {
     handle: Handle,
     node: NodeId,
     state: i32,
 }
 
-impl Stranger {
+impl UnknownStateMember {
     /// Rejects the snapshot if a read set includes this member. It counts as not serving, and a client
     /// must never decide by itself to route around a replica.
     fn must_not_serve(self, snapshot: &Snapshot) -> Result<(), DecodeError> {
@@ -190,7 +190,7 @@ impl Reader<'_> {
     fn members(
         &mut self,
         header: &v1::SnapshotHeader,
-    ) -> Result<(Vec<Member>, Vec<Stranger>), DecodeError> {
+    ) -> Result<(Vec<Member>, Vec<UnknownStateMember>), DecodeError> {
         let count = header.member_count as usize;
         if count > MAX_MEMBERS || count >= self.message.sections.len() {
             return Err(DecodeError::Shape {
@@ -198,13 +198,13 @@ impl Reader<'_> {
                 what: "more members than sections",
             });
         }
-        let (mut members, mut strangers) = (Vec::with_capacity(count), Vec::new());
+        let (mut members, mut unknown_state_members) = (Vec::with_capacity(count), Vec::new());
         for _ in 0..count {
             let (at, found) = self.take::<MemberSection>()?;
             let (member, known) = member(at, &found)?;
             if !known {
                 let (handle, node) = (member.handle, member.node_id.clone());
-                strangers.push(Stranger {
+                unknown_state_members.push(UnknownStateMember {
                     handle,
                     node,
                     state: found.state,
@@ -212,7 +212,7 @@ impl Reader<'_> {
             }
             members.push(member);
         }
-        Ok((members, strangers))
+        Ok((members, unknown_state_members))
     }
 
     fn slots(&mut self, mut table: SlotTable) -> Result<SlotTable, DecodeError> {
@@ -307,9 +307,11 @@ fn lists(
     count: usize,
     take: impl FnMut(List),
 ) -> Result<(), DecodeError> {
-    packing::unpack(handles, bits, rf, count, take).map_err(|damage: Damage| DecodeError::Shape {
-        section,
-        what: damage.as_str(),
+    packing::unpack(handles, bits, rf, count, take).map_err(|damage: UnpackError| {
+        DecodeError::Shape {
+            section,
+            what: damage.as_str(),
+        }
     })
 }
 

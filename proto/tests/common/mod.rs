@@ -1,5 +1,5 @@
-//! Snapshots to test with, and the checksum as its documentation says it.
-// Each test binary uses some of it.
+//! Test snapshots, and an independent implementation of the checksum.
+// Each test binary uses only some of these helpers.
 #![allow(dead_code)]
 
 use annulus_proto::v1;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use proptest::{collection::vec, prelude::*, sample::subsequence};
 use sha2::{Digest, Sha256};
 
-/// docs/decisions/0002-snapshot-bytes.md, written down a second time.
+/// The checksum as docs/decisions/0002-snapshot-bytes.md specifies it, independent of the crate's code.
 pub fn checksum_of(message: &v1::SnapshotBytes) -> Bytes {
     let mut hashed = b"annulus snapshot\0".to_vec();
     hashed.extend(message.format.to_be_bytes());
@@ -37,7 +37,7 @@ pub fn member(id: &str, handle: u16) -> Member {
     }
 }
 
-/// Three members, four slots, one slot changing. Fixed for ever: the fixtures are made of it.
+/// Three members and four slots, one of them moving. Never change it: the fixtures encode this snapshot.
 pub fn small() -> Snapshot {
     let list = |handles: &[u16]| -> List { handles.iter().copied().map(Handle).collect() };
     let mut slots = SlotTable::empty(2, 3);
@@ -77,7 +77,7 @@ pub fn small() -> Snapshot {
     }
 }
 
-/// Any snapshot that makes sense.
+/// Generates arbitrary valid snapshots.
 pub fn any_snapshot() -> impl Strategy<Value = Snapshot> {
     let handles = subsequence((0..40_u16).chain(65_530..65_535).collect::<Vec<_>>(), 0..=9);
     let shape = (handles.prop_shuffle(), 1..=6_u8, 1..=4_u8);
@@ -86,7 +86,7 @@ pub fn any_snapshot() -> impl Strategy<Value = Snapshot> {
         let list = subsequence(handles.clone(), 0..=most).prop_shuffle();
         let slots = 1_usize << bits;
         let given = handles.clone();
-        // Of every slot, by another rf, or of some.
+        // A transition either changes rf, and with it every slot, or moves only some slots.
         let new_rf = prop_oneof![2 => Just(None), 1 => (1..=7_u8).prop_map(Some)];
         let transition = new_rf.prop_flat_map(move |new_rf| {
             let new_rf = new_rf.filter(|_| !given.is_empty());

@@ -1,4 +1,4 @@
-//! Deltas: between the epochs of every history, and those that must be refused.
+//! Delta vectors: valid deltas between the epochs of each history, and deltas that must be rejected.
 
 use annulus_proto::{
     delta::{self, Held},
@@ -11,14 +11,14 @@ use prost::Message as _;
 
 use crate::{
     common::checksum_of,
-    refusals::{self, Header, Judged, Refusal, Refusals, Sent},
+    refusals::{self, CorruptionWithReason, Header, Refusal, Refusals, Sent},
     rings::{Entry, Rings},
 };
 
-/// How far two epochs lie apart that a delta is made of.
+/// The distances, in entries, between the two snapshots of a delta.
 const SPANS: [usize; 4] = [1, 2, 5, 11];
 
-/// Every pair of epochs so far apart that the encoder makes a delta of.
+/// Every pair of snapshots at one of those distances for which the encoder produces a delta.
 pub fn pairs(rings: &Rings) -> Vec<(&Entry, v1::Delta, &Entry)> {
     let mut pairs = Vec::new();
     for span in SPANS {
@@ -42,9 +42,9 @@ impl Entry {
     }
 }
 
-type Bend = refusals::Bend<v1::Delta>;
-/// What is held, the delta, the name of the case, and what is wrong.
-type Bent<'a> = (&'static str, &'a v1::Delta, &'static str, Bend);
+type Corruption = refusals::Corruption<v1::Delta>;
+/// The receiver's snapshot, a valid delta, the case's name and its corruption.
+type CorruptCase<'a> = (&'static str, &'a v1::Delta, &'static str, Corruption);
 
 impl Refusals<'_> {
     fn refused_delta(
@@ -72,7 +72,7 @@ impl Refusals<'_> {
         };
         let (steady, joining) = ("walk: join, settled", "walk: join, step 3");
         let down = "walk: a member is down";
-        // A member differs; lists differ; both, with a new target; a target settles.
+        // Valid deltas to corrupt: a changed member, changed replica sets, a new target, and so on.
         let member = between(steady, down);
         let lists = between(down, "walk: a hand-over of three ranges");
         let target = between("walk: a hand-over of three ranges", "walk: drain, step 1");
@@ -94,7 +94,7 @@ impl Refusals<'_> {
             "a delta that is applied already",
             lists.clone(),
         );
-        let bases: [(&str, Bend); 5] = [
+        let bases: [(&str, Corruption); 5] = [
             ("no base", |delta| delta.base = None),
             ("another epoch", |delta| base(delta).epoch += 1),
             ("another generation", |delta| base(delta).generation = 2),
@@ -105,13 +105,13 @@ impl Refusals<'_> {
                 base(delta).checksum.truncate(31)
             }),
         ];
-        for (name, bend) in bases {
+        for (name, corrupt) in bases {
             let name = format!("a delta whose base has {name}");
-            self.refused_delta(down, "base", &name, bent(&lists, bend));
+            self.refused_delta(down, "base", &name, corrupted(&lists, corrupt));
         }
 
-        // Cannot be put together.
-        let shapes: [Bent<'_>; 21] = [
+        // Malformed deltas, which cannot be applied.
+        let shapes: [CorruptCase<'_>; 21] = [
             (down, &lists, "another format", |delta| delta.format = 2),
             (down, &lists, "no header", |delta| delta.header.clear()),
             (down, &lists, "half a header", |delta| {
@@ -190,13 +190,13 @@ impl Refusals<'_> {
                 |delta| delta.removed.push(delta.removed[0].clone()),
             ),
         ];
-        for (held, delta, name, bend) in shapes {
+        for (held, delta, name, corrupt) in shapes {
             let name = format!("a delta with {name}");
-            self.refused_delta(held, "malformed", &name, bent(delta, bend));
+            self.refused_delta(held, "malformed", &name, corrupted(delta, corrupt));
         }
 
-        // Can be put together, and leads to bytes that the sender has not.
-        let leads: [Bent<'_>; 16] = [
+        // Deltas that apply, but give bytes that do not match the sender's checksum.
+        let leads: [CorruptCase<'_>; 16] = [
             (down, &lists, "another checksum", |delta| {
                 delta.checksum = vec![7; 32].into()
             }),
@@ -255,18 +255,18 @@ impl Refusals<'_> {
                 header(delta, |header| header.transition = None)
             }),
         ];
-        for (held, delta, name, bend) in leads {
+        for (held, delta, name, corrupt) in leads {
             let name = format!("a delta with {name}");
-            self.refused_delta(held, "checksum", &name, bent(delta, bend));
+            self.refused_delta(held, "checksum", &name, corrupted(delta, corrupt));
         }
-        self.deltas_to_what_is_refused();
+        self.deltas_to_invalid_snapshots();
     }
 
-    /// The sender's checksum fits what the delta leads to, and that is refused like any snapshot.
-    fn deltas_to_what_is_refused(&mut self) {
+    /// Deltas with a matching checksum whose resulting snapshot is invalid.
+    fn deltas_to_invalid_snapshots(&mut self) {
         let held = "walk: a member is down";
         let base = self.rings.named(held);
-        let lead = |bend: fn(&mut Header)| {
+        let lead = |corrupt: fn(&mut Header)| {
             let mut next = base.snapshot.clone();
             next.epoch = next.epoch.next();
             next.previous_checksum = Checksum(base.bytes.checksum[..].try_into().unwrap());
@@ -280,12 +280,12 @@ impl Refusals<'_> {
                 },
             )
             .unwrap();
-            header(&mut delta, bend);
+            header(&mut delta, corrupt);
             bytes.sections[0] = delta.header.clone();
             delta.checksum = checksum_of(&bytes);
             delta
         };
-        let cases: [Judged<Header>; 11] = [
+        let cases: [CorruptionWithReason<Header>; 11] = [
             ("cluster", "another cluster", |header| {
                 header.cluster_id = vec![1; 16].into()
             }),
@@ -314,21 +314,21 @@ impl Refusals<'_> {
             }),
             ("sense", "w 4 of rf 3", |header| header.w = 4),
         ];
-        for (why, name, bend) in cases {
+        for (why, name, corrupt) in cases {
             self.refused_delta(
                 held,
                 why,
                 &format!("a delta that leads to {name}"),
-                lead(bend),
+                lead(corrupt),
             );
         }
-        // Through a gap nobody asks for the predecessor; the sense is asked all the same.
+        // A delta that skips epochs has no predecessor check, but its result is still validated.
         let gone = lead(|header| {
             header.epoch += 3;
             header.w = 4;
         });
         self.refused_delta(held, "sense", "a delta over a gap to w 4 of rf 3", gone);
-        // All members go, the lists stay.
+        // Remove all members but keep their replica sets.
         let mut nobody = lead(|header| header.member_count = 0);
         nobody.removed = base
             .snapshot
@@ -349,9 +349,9 @@ impl Refusals<'_> {
     }
 }
 
-fn bent(delta: &v1::Delta, bend: Bend) -> v1::Delta {
+fn corrupted(delta: &v1::Delta, corrupt: Corruption) -> v1::Delta {
     let mut delta = delta.clone();
-    bend(&mut delta);
+    corrupt(&mut delta);
     delta
 }
 
@@ -363,8 +363,8 @@ fn slots(delta: &mut v1::Delta) -> &mut v1::SlotPairs {
     delta.slots.as_mut().unwrap()
 }
 
-fn header(delta: &mut v1::Delta, bend: fn(&mut Header)) {
+fn header(delta: &mut v1::Delta, corrupt: fn(&mut Header)) {
     let mut header = Header::decode(delta.header.clone()).unwrap();
-    bend(&mut header);
+    corrupt(&mut header);
     delta.header = header.encode_to_vec().into();
 }

@@ -1,4 +1,4 @@
-//! A vector file: what it holds in a sentence, then one case per line.
+//! The format of a vector file: a one-sentence description, then one case per line.
 
 use annulus_proto::v1;
 use annulus_ring::{
@@ -23,7 +23,8 @@ impl File {
     }
 }
 
-/// Every number that may pass 2^53 is written as 16 hexadecimal digits.
+/// Numbers that may exceed 2^53 are written as 16 hex digits, so that every JSON parser reads them
+/// exactly.
 pub fn hex64(value: u64) -> String {
     format!("{value:016x}")
 }
@@ -39,7 +40,7 @@ pub struct SnapshotCase {
     lookups: Vec<LookupCase>,
 }
 
-/// A snapshot as it travels.
+/// A snapshot in its wire form.
 #[derive(Serialize)]
 pub struct BytesCase {
     format: u32,
@@ -129,7 +130,7 @@ pub enum SentCase {
     Delta { delta: String },
 }
 
-/// A case of what this build makes of the bytes.
+/// Builds a case from a snapshot's bytes and this build's decoding of them.
 pub fn snapshot_case(name: &str, bytes: &v1::SnapshotBytes, lookup: &Lookup) -> SnapshotCase {
     let snapshot = lookup.snapshot();
     let layout = &snapshot.layout;
@@ -181,13 +182,13 @@ fn member_case(member: &Member) -> MemberCase {
     }
 }
 
-/// Most keys that are looked for because of their slot.
-const MOST_KEYS: usize = 14;
+/// The maximum number of slots for which a matching key is searched.
+const MAX_KEYS: usize = 14;
 
-/// Some keys as they come, and keys of slots at which a reader may go wrong.
+/// Lookups of a few unusual keys, and of one key in each slot that a decoder is likely to get wrong.
 fn lookup_cases(lookup: &Lookup) -> Vec<LookupCase> {
     let odd: [&[u8]; 5] = [b"", b"\0", b"user:1000", "\u{e9}".as_bytes(), b"\xff\xfe"];
-    let mut wanted = telling_slots(lookup.snapshot());
+    let mut wanted = edge_case_slots(lookup.snapshot());
     let searched = (0..200_000).map(|at| format!("key:{at}").into_bytes());
     let keys = odd.into_iter().map(<[u8]>::to_vec).chain(searched);
     let mut cases = Vec::new();
@@ -215,9 +216,9 @@ fn lookup_cases(lookup: &Lookup) -> Vec<LookupCase> {
     cases
 }
 
-/// First and last, both sides of a section's end, the first of each length of list, some that
-/// change; all of a small table.
-fn telling_slots(snapshot: &Snapshot) -> Vec<Slot> {
+/// The slots most likely to expose a decoding bug: the first and last, both sides of a section boundary,
+/// one per replica-set size, and some that are moving. A small table is covered completely.
+fn edge_case_slots(snapshot: &Snapshot) -> Vec<Slot> {
     let table = &snapshot.layout.slots;
     let last = table.slot_count() as u32 - 1;
     let mut slots: Vec<_> = [0, last, 1_023, 1_024].map(Slot).into();
@@ -238,6 +239,6 @@ fn telling_slots(snapshot: &Snapshot) -> Vec<Slot> {
             once.push(slot);
         }
     }
-    once.truncate(MOST_KEYS);
+    once.truncate(MAX_KEYS);
     once
 }

@@ -1,9 +1,9 @@
-//! The language-neutral vectors of snapshots, deltas and refusals in `proto/vectors/`: made anew in
-//! memory and compared byte for byte, and every case answered as written.
+//! Regenerates the language-neutral vectors of snapshots, deltas and rejections in `proto/vectors/`,
+//! compares them byte for byte, and checks that this build passes every case.
 //!
-//! `cargo x vectors` writes them. A changed byte is a changed protocol.
+//! `cargo x vectors` writes the files. Any difference is a protocol change.
 
-// Helpers of tests are no test functions to clippy.
+// Clippy's exemption for tests does not cover their helper functions.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -30,8 +30,8 @@ use file::{DeltaCase, File, RefusalCase, SentCase, snapshot_case};
 use refusals::{Refusals, Sent};
 use rings::{Entry, Rings};
 
-/// Most bytes of one file: they are carried along and read in reviews.
-const MOST_BYTES: usize = 600_000;
+/// The size limit of one vector file, which keeps it easy to bundle and review.
+const MAX_FILE_BYTES: usize = 600_000;
 
 fn all() -> BTreeMap<&'static str, String> {
     let rings = Rings::all();
@@ -100,10 +100,10 @@ fn folder() -> PathBuf {
 }
 
 #[test]
-fn c07_vectors_of_snapshots_are_what_this_build_makes() {
+fn stored_snapshot_vectors_match_this_build() {
     for (name, made) in all() {
         assert!(
-            made.len() < MOST_BYTES,
+            made.len() < MAX_FILE_BYTES,
             "proto/vectors/{name}: {} bytes",
             made.len()
         );
@@ -115,7 +115,7 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
         let (mut stored_lines, mut made_lines) = (stored.lines(), made.lines());
         for line in 1.. {
             let (stored, made) = (stored_lines.next(), made_lines.next());
-            // Lines are long: their ends are not shown.
+            // The lines are long, so show only their beginnings.
             let shown =
                 |line: Option<&str>| line.map(|line| line.chars().take(200).collect::<String>());
             assert!(
@@ -135,9 +135,9 @@ fn c07_vectors_of_snapshots_are_what_this_build_makes() {
     }
 }
 
-/// What a client of another language is measured by: at least 2,000 cases in all files together.
+/// Clients in other languages rely on these vectors as their conformance suite.
 #[test]
-fn there_are_cases_enough() {
+fn the_test_vectors_have_at_least_2000_cases() {
     let mut total = 0;
     for entry in std::fs::read_dir(folder()).unwrap() {
         let path = entry.unwrap().path();
@@ -165,9 +165,9 @@ fn there_are_cases_enough() {
     assert!(refusals.len() >= 300, "{} refusals", refusals.len());
 }
 
-/// A name is how the files speak of a snapshot, and how a failure is found.
+/// The files refer to snapshots by name, and failures are reported by name.
 #[test]
-fn names_are_unique() {
+fn test_vector_names_are_unique() {
     let rings = Rings::all();
     let snapshots: Vec<_> = rings
         .entries
@@ -187,9 +187,9 @@ fn names_are_unique() {
     }
 }
 
-/// C10: a parser that reads numbers as doubles changes nothing. Whatever may pass 2^53 is text.
+/// Numbers that may exceed 2^53 must be strings, because some JSON parsers read numbers as doubles.
 #[test]
-fn c10_vectors_of_snapshots_survive_a_parser_of_doubles() {
+fn json_numbers_in_snapshot_vectors_fit_in_a_double() {
     fn through_doubles(value: &serde_json::Value) {
         match value {
             serde_json::Value::Number(number) => {
@@ -206,7 +206,7 @@ fn c10_vectors_of_snapshots_survive_a_parser_of_doubles() {
     }
 }
 
-// -- the receiver answers as written ----------------------------------------------------------
+// -- this build passes every case -------------------------------------------------------------
 
 fn expect<'a>(ring: &'a RingName, cluster: Option<ClusterId>, held: Option<&Entry>) -> Expect<'a> {
     Expect {
@@ -220,7 +220,7 @@ fn expect<'a>(ring: &'a RingName, cluster: Option<ClusterId>, held: Option<&Entr
 }
 
 #[test]
-fn every_snapshot_is_taken_and_decodes_to_its_value() {
+fn every_snapshot_vector_is_accepted_and_decodes_correctly() {
     let rings = Rings::all();
     for entry in &rings.entries {
         let snapshot = &entry.snapshot;
@@ -238,7 +238,7 @@ fn every_snapshot_is_taken_and_decodes_to_its_value() {
             entry.name
         );
     }
-    // Each follows the one before in its history.
+    // A receiver that has one epoch of a history must accept the next.
     for pair in rings.entries.windows(2) {
         if let [one, next] = pair
             && one.history == next.history
@@ -257,10 +257,10 @@ fn follows(one: &Snapshot, next: &Snapshot) -> bool {
 }
 
 #[test]
-fn every_delta_leads_to_its_snapshot() {
+fn every_delta_vector_produces_its_target_snapshot() {
     let rings = Rings::all();
     for (base, delta, to) in deltas::pairs(&rings) {
-        // Through the bytes, as it travels.
+        // Round-trip the delta through its wire encoding.
         let delta = v1::Delta::decode(&delta.encode_to_vec()[..]).unwrap();
         let expect = expect(
             &base.snapshot.ring,
@@ -274,7 +274,7 @@ fn every_delta_leads_to_its_snapshot() {
 }
 
 #[test]
-fn every_refusal_is_refused_for_its_reason() {
+fn every_invalid_vector_is_rejected_with_its_expected_reason() {
     let rings = Rings::all();
     let mut reasons = BTreeMap::new();
     for case in Refusals::all(&rings).cases {
@@ -294,7 +294,7 @@ fn every_refusal_is_refused_for_its_reason() {
         *reasons.entry(case.why).or_insert(0) += 1;
     }
     println!("{reasons:?}");
-    // All of `DecodeError::kind` and `DeltaError::kind`.
+    // Every kind of `DecodeError` and `DeltaError` that routing can encounter.
     let words = [
         "base",
         "checksum",

@@ -1,4 +1,4 @@
-//! A sender's mistakes: the checksum fits, and what it fits is refused all the same.
+//! A sender's mistakes: snapshots with a valid checksum and invalid content.
 
 use annulus_proto::v1;
 use annulus_ring::{Handle, Replication, Slot, SlotChange, Step, Transition, TransitionId};
@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use crate::{
     common::small,
-    refusals::{Header, Judged, Named, Refusals, sealed, within},
+    refusals::{
+        CorruptionWithReason, Header, NamedCorruption, Refusals, corrupt_and_rehash, edit_section,
+    },
     rings::handles,
 };
 
@@ -14,7 +16,7 @@ type Member = v1::MemberSection;
 type Slots = v1::SlotSection;
 type Target = v1::TargetSection;
 
-/// Sections of `small: epoch 7` and of what is made of it.
+/// Section indexes in the snapshot `small: epoch 7` and its variants.
 const MEMBER: usize = 1;
 const SLOTS: usize = 4;
 const TARGET: usize = 5;
@@ -22,14 +24,14 @@ const TARGET: usize = 5;
 impl Refusals<'_> {
     pub fn headers(&mut self) {
         for format in [0, 2, u32::MAX] {
-            self.mistaken(
+            self.sender_mistake(
                 "format",
                 &format!("format {format} of the message"),
                 |bytes| {
                     bytes.format = format;
                 },
             );
-            self.bent(
+            self.corrupted(
                 "format",
                 0,
                 &format!("format {format} in the header"),
@@ -53,31 +55,31 @@ impl Refusals<'_> {
             ("no message: a wire type that does not exist", &[0x0f]),
         ];
         for (name, raw) in raw {
-            self.mistaken("malformed", &format!("header is {name}"), |bytes| {
+            self.sender_mistake("malformed", &format!("header is {name}"), |bytes| {
                 bytes.sections[0] = Bytes::copy_from_slice(raw);
             });
         }
-        self.mistaken("malformed", "header cut short", |bytes| {
+        self.sender_mistake("malformed", "header cut short", |bytes| {
             let half = bytes.sections[0].len() / 2;
             bytes.sections[0].truncate(half);
         });
-        self.mistaken("format", "header is empty", |bytes| {
+        self.sender_mistake("format", "header is empty", |bytes| {
             bytes.sections[0].clear()
         });
         for bytes in [0, 15, 17] {
             let name = format!("cluster id of {bytes} bytes");
-            self.bent("malformed", 0, &name, |header: &mut Header| {
+            self.corrupted("malformed", 0, &name, |header: &mut Header| {
                 header.cluster_id = vec![1; bytes].into();
             });
         }
         for bytes in [0, 31, 33] {
             let name = format!("predecessor of {bytes} bytes");
-            self.bent("malformed", 0, &name, |header: &mut Header| {
+            self.corrupted("malformed", 0, &name, |header: &mut Header| {
                 header.previous_checksum = vec![1; bytes].into();
             });
         }
         for hash in ["md6", "", "XXH3-64", "xxh3_64", "xxh3-64 ", "xxh64"] {
-            self.bent(
+            self.corrupted(
                 "unknown_hash",
                 0,
                 &format!("hash {hash:?}"),
@@ -87,7 +89,7 @@ impl Refusals<'_> {
             );
         }
         for layout in [0, 2, 3, 99] {
-            self.bent(
+            self.corrupted(
                 "unknown_layout",
                 0,
                 &format!("layout {layout}"),
@@ -96,7 +98,7 @@ impl Refusals<'_> {
                 },
             );
         }
-        let numbers: [Judged<Header>; 16] = [
+        let numbers: [CorruptionWithReason<Header>; 16] = [
             ("malformed", "rf 0", |header| header.rf = 0),
             ("malformed", "rf 8", |header| header.rf = 8),
             ("malformed", "rf 259", |header| header.rf = 259),
@@ -122,8 +124,8 @@ impl Refusals<'_> {
             ("sense", "w 4 of rf 3", |header| header.w = 4),
             ("sense", "r 4 of rf 3", |header| header.r = 4),
         ];
-        for (why, name, bend) in numbers {
-            self.bent(why, 0, name, bend);
+        for (why, name, corrupt) in numbers {
+            self.corrupted(why, 0, name, corrupt);
         }
     }
 
@@ -132,13 +134,13 @@ impl Refusals<'_> {
         let host = format!("{}:1", "h".repeat(254));
         for id in ["", "-a", "a b", "a/b", "\u{e9}", "a\0", ".a", &long] {
             let name = format!("node id {id:?}");
-            self.bent("malformed", MEMBER, &name, |member: &mut Member| {
+            self.corrupted("malformed", MEMBER, &name, |member: &mut Member| {
                 member.node_id = id.into()
             });
         }
         for zone in ["", "_z", "z 1", &long] {
             let name = format!("zone {zone:?}");
-            self.bent("malformed", MEMBER, &name, |member: &mut Member| {
+            self.corrupted("malformed", MEMBER, &name, |member: &mut Member| {
                 member.zone = zone.into()
             });
         }
@@ -158,11 +160,11 @@ impl Refusals<'_> {
         ];
         for end in ends {
             let name = format!("endpoint {end:?}");
-            self.bent("malformed", MEMBER, &name, |member: &mut Member| {
+            self.corrupted("malformed", MEMBER, &name, |member: &mut Member| {
                 member.endpoint = end.into()
             });
         }
-        let bends: [Judged<Member>; 7] = [
+        let corruptions: [CorruptionWithReason<Member>; 7] = [
             ("malformed", "handle 65536", |member| member.handle = 65_536),
             ("sense", "handle 65535, which pads lists", |member| {
                 member.handle = 65_535
@@ -181,18 +183,18 @@ impl Refusals<'_> {
                 member.state = -1
             }),
         ];
-        for (why, name, bend) in bends {
-            self.bent(why, MEMBER, name, bend);
+        for (why, name, corrupt) in corruptions {
+            self.corrupted(why, MEMBER, name, corrupt);
         }
-        self.mistaken("malformed", "a member that is no message", |bytes| {
+        self.sender_mistake("malformed", "a member that is no message", |bytes| {
             bytes.sections[MEMBER] = Bytes::from_static(&[0x0a, 0x7f, b'a']);
         });
         let mut switched = small();
         switched.layout.slots.set(Slot(0), &handles(&[0, 1]));
         switched.layout.slots.set(Slot(2), &handles(&[0, 1]));
         switched.transition.as_mut().unwrap().step = Step::Switched;
-        let bytes = sealed(&switched, |bytes| {
-            within(bytes, 3, &|member: &mut Member| member.state = 99);
+        let bytes = corrupt_and_rehash(&switched, |bytes| {
+            edit_section(bytes, 3, &|member: &mut Member| member.state = 99);
         });
         self.first(
             "unknown_state",
@@ -200,27 +202,27 @@ impl Refusals<'_> {
             bytes,
         );
 
-        self.nonsense("members out of order", |snapshot| {
+        self.invalid_snapshot("members out of order", |snapshot| {
             snapshot.members.swap(0, 1)
         });
-        self.nonsense("a member twice", |snapshot| {
+        self.invalid_snapshot("a member twice", |snapshot| {
             let twin = snapshot.members[1].clone();
             snapshot.members.insert(1, twin);
         });
-        self.nonsense("a node id twice, another handle", |snapshot| {
+        self.invalid_snapshot("a node id twice, another handle", |snapshot| {
             snapshot.members[1].node_id = snapshot.members[0].node_id.clone();
         });
-        self.nonsense("a handle of two members", |snapshot| {
+        self.invalid_snapshot("a handle of two members", |snapshot| {
             snapshot.members[1].handle = Handle(0)
         });
-        self.nonsense("lists and no members", |snapshot| snapshot.members.clear());
-        self.nonsense("a list names a handle that nobody has", |snapshot| {
+        self.invalid_snapshot("lists and no members", |snapshot| snapshot.members.clear());
+        self.invalid_snapshot("a list names a handle that nobody has", |snapshot| {
             snapshot.members[1].handle = Handle(9);
         });
     }
 
     pub fn lists(&mut self) {
-        let bends: [Named<Slots>; 10] = [
+        let corruptions: [NamedCorruption<Slots>; 10] = [
             ("slots from 1 on", |slots| slots.first = 1),
             ("3 slots of 4", |slots| slots.count = 3),
             ("5 slots of 4", |slots| slots.count = 5),
@@ -234,45 +236,45 @@ impl Refusals<'_> {
             ("a byte of handles too many", |slots| {
                 slots.handles = [&slots.handles[..], &[0]].concat().into();
             }),
-            // Slot 0 is 00 01 10: now 11 01 10.
+            // Slot 0's handles change from 00 01 10 to 11 01 10, and 11 means "missing".
             ("a missing handle before a present one", |slots| {
                 let mut bytes = slots.handles.to_vec();
                 bytes[0] |= 0xc0;
                 slots.handles = bytes.into();
             }),
         ];
-        for (name, bend) in bends {
-            self.bent("malformed", SLOTS, name, bend);
+        for (name, corrupt) in corruptions {
+            self.corrupted("malformed", SLOTS, name, corrupt);
         }
-        // 5 lists of 3 handles of 3 bits: 45 bits in 6 bytes.
+        // The handles do not fill their last byte, so it has padding bits.
         let mut odd = small();
         odd.layout.slots = annulus_ring::SlotTable::empty(1, 3);
         odd.transition = None;
-        let padded = sealed(&odd, |bytes| {
-            within(bytes, SLOTS, &|slots: &mut Slots| {
+        let padded = corrupt_and_rehash(&odd, |bytes| {
+            edit_section(bytes, SLOTS, &|slots: &mut Slots| {
                 let mut bytes = slots.handles.to_vec();
                 *bytes.last_mut().unwrap() |= 1;
                 slots.handles = bytes.into();
             });
         });
         self.first("malformed", "bits set behind the last handle", padded);
-        self.mistaken("malformed", "the slots are missing", |bytes| {
+        self.sender_mistake("malformed", "the slots are missing", |bytes| {
             bytes.sections.truncate(SLOTS);
         });
-        self.mistaken("malformed", "the slots come twice", |bytes| {
+        self.sender_mistake("malformed", "the slots come twice", |bytes| {
             bytes.sections.insert(SLOTS, bytes.sections[SLOTS].clone());
         });
         let many = &self.rings.named("slots: k 11, 2 members").snapshot.clone();
-        let swapped = sealed(many, |bytes| bytes.sections.swap(3, 4));
+        let swapped = corrupt_and_rehash(many, |bytes| bytes.sections.swap(3, 4));
         self.first("malformed", "slot sections swapped", swapped);
         self.cases.last_mut().expect("pushed just now").ring = many.ring.to_string();
-        self.nonsense("a list names a member twice", |snapshot| {
+        self.invalid_snapshot("a list names a member twice", |snapshot| {
             snapshot.layout.slots.set(Slot(1), &handles(&[1, 1]));
         });
     }
 
     pub fn targets(&mut self) {
-        let transition: [Judged<v1::TransitionHeader>; 9] = [
+        let transition: [CorruptionWithReason<v1::TransitionHeader>; 9] = [
             ("malformed", "step 0", |one| one.step = 0),
             ("malformed", "step 8, which is the end", |one| one.step = 8),
             ("malformed", "step 10", |one| one.step = 10),
@@ -297,12 +299,12 @@ impl Refusals<'_> {
                 one.replication = Some(v1::ReplicationHeader { rf: 8, w: 1, r: 1 });
             }),
         ];
-        for (why, name, bend) in transition {
-            self.bent(why, 0, name, |header: &mut Header| {
-                bend(header.transition.as_mut().unwrap());
+        for (why, name, corrupt) in transition {
+            self.corrupted(why, 0, name, |header: &mut Header| {
+                corrupt(header.transition.as_mut().unwrap());
             });
         }
-        let bends: [Named<Target>; 4] = [
+        let corruptions: [NamedCorruption<Target>; 4] = [
             ("target: two slots and one list", |target| {
                 target.slots.push(3)
             }),
@@ -314,16 +316,16 @@ impl Refusals<'_> {
                 target.handles = [&target.handles[..], &[0]].concat().into();
             }),
         ];
-        for (name, bend) in bends {
-            self.bent("malformed", TARGET, name, bend);
+        for (name, corrupt) in corruptions {
+            self.corrupted("malformed", TARGET, name, corrupt);
         }
-        self.mistaken("malformed", "the target is missing", |bytes| {
+        self.sender_mistake("malformed", "the target is missing", |bytes| {
             bytes.sections.truncate(TARGET);
         });
-        self.mistaken("malformed", "the target comes twice", |bytes| {
+        self.sender_mistake("malformed", "the target comes twice", |bytes| {
             bytes.sections.push(bytes.sections[TARGET].clone());
         });
-        self.bent(
+        self.corrupted(
             "malformed",
             0,
             "a target, and no transition",
@@ -331,7 +333,7 @@ impl Refusals<'_> {
                 header.transition = None;
             },
         );
-        self.bent(
+        self.corrupted(
             "sense",
             TARGET,
             "target: slot 4 of 4",
@@ -379,7 +381,7 @@ impl Refusals<'_> {
             }),
         ];
         for (name, transition) in cases {
-            self.nonsense(name, |snapshot| snapshot.transition.clone_from(&transition));
+            self.invalid_snapshot(name, |snapshot| snapshot.transition.clone_from(&transition));
         }
     }
 }

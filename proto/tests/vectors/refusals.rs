@@ -1,5 +1,5 @@
-//! What a receiver must refuse, and by which word: each damage once, and two at a time where the
-//! order of the checks decides.
+//! Snapshots that a receiver must reject, with the expected reason. Each fault appears alone, and in
+//! pairs to fix the order of the checks.
 
 use annulus_proto::{snapshot::encode, v1};
 use annulus_ring::{Checksum, ClusterId, Epoch, Generation, Slot, Snapshot};
@@ -14,14 +14,14 @@ use crate::{
 
 pub type Header = v1::SnapshotHeader;
 
-/// A change of one message.
-pub type Bend<M> = fn(&mut M);
-/// The name of a case, and what is wrong.
-pub type Named<M> = (&'static str, Bend<M>);
-/// The reason before them.
-pub type Judged<M> = (&'static str, &'static str, Bend<M>);
+/// A function that corrupts a message.
+pub type Corruption<M> = fn(&mut M);
+/// A case's name and its corruption.
+pub type NamedCorruption<M> = (&'static str, Corruption<M>);
+/// The expected rejection reason, the case's name and its corruption.
+pub type CorruptionWithReason<M> = (&'static str, &'static str, Corruption<M>);
 
-/// What the cases hold that hold anything: the snapshot before the one that is bent.
+/// The receiver's current snapshot, in the cases where it has one.
 const HELD: &str = "small: epoch 7";
 
 pub struct Refusal {
@@ -60,7 +60,7 @@ impl<'a> Refusals<'a> {
         refusals
     }
 
-    /// A client that asked for `orders` and holds nothing.
+    /// Adds a case for a client that watches `orders` and has no snapshot yet.
     pub fn first(&mut self, why: &'static str, name: &str, bytes: v1::SnapshotBytes) {
         self.cases.push(Refusal {
             name: name.to_owned(),
@@ -72,7 +72,7 @@ impl<'a> Refusals<'a> {
         });
     }
 
-    /// A client that holds [`HELD`].
+    /// Adds a case for a client whose current snapshot is [`HELD`].
     fn next(&mut self, why: &'static str, name: &str, bytes: v1::SnapshotBytes) {
         let cluster = self.rings.named(HELD).snapshot.cluster_id;
         self.first(why, name, bytes);
@@ -80,43 +80,45 @@ impl<'a> Refusals<'a> {
         (case.held, case.cluster) = (Some(HELD), Some(cluster));
     }
 
-    /// A sender's mistake: bent, and its checksum made to fit.
-    pub fn mistaken(
+    /// Adds a sender's mistake: a corrupted snapshot with a matching checksum.
+    pub fn sender_mistake(
         &mut self,
         why: &'static str,
         name: &str,
-        bend: impl Fn(&mut v1::SnapshotBytes),
+        corrupt: impl Fn(&mut v1::SnapshotBytes),
     ) {
-        self.first(why, name, sealed(&small(), bend));
+        self.first(why, name, corrupt_and_rehash(&small(), corrupt));
     }
 
-    /// As [`Self::mistaken`], in one section's message.
-    pub fn bent<M: Message + Default>(
+    /// Like [`Self::sender_mistake`], but edits the decoded message of one section.
+    pub fn corrupted<M: Message + Default>(
         &mut self,
         why: &'static str,
         section: usize,
         name: &str,
-        bend: impl Fn(&mut M),
+        corrupt: impl Fn(&mut M),
     ) {
-        self.mistaken(why, name, |bytes| within(bytes, section, &bend));
+        self.sender_mistake(why, name, |bytes| edit_section(bytes, section, &corrupt));
     }
 
-    /// A value that makes no sense, encoded like any other.
-    pub fn nonsense(&mut self, name: &str, bend: impl Fn(&mut Snapshot)) {
+    /// Adds a correctly encoded snapshot that fails validation.
+    pub fn invalid_snapshot(&mut self, name: &str, corrupt: impl Fn(&mut Snapshot)) {
         let mut snapshot = small();
-        bend(&mut snapshot);
+        corrupt(&mut snapshot);
         self.first("sense", name, encode(&snapshot).message());
     }
 
-    /// Bytes that are not those that were sent: the checksum says so, whatever else holds.
+    /// Corruption in transit, which the checksum must catch before any other check.
     fn damage(&mut self) {
         let good = encode(&small()).message();
-        let with = |bend: &dyn Fn(&mut v1::SnapshotBytes)| {
+        let with = |corrupt: &dyn Fn(&mut v1::SnapshotBytes)| {
             let mut bytes = good.clone();
-            bend(&mut bytes);
+            corrupt(&mut bytes);
             bytes
         };
-        let hollow = |count| sealed(&small(), |bytes| bytes.sections = vec![Bytes::new(); count]);
+        let hollow = |count| {
+            corrupt_and_rehash(&small(), |bytes| bytes.sections = vec![Bytes::new(); count])
+        };
         self.first("length", "no sections", hollow(0));
         self.first("length", "a section of no bytes", hollow(1));
         self.first("length", "three sections of no bytes", hollow(3));
@@ -125,9 +127,9 @@ impl<'a> Refusals<'a> {
             let last = good.sections[section].len() - 1;
             for (at, bit) in [(0, 0), (last / 2, 3), (last, 7)] {
                 let flipped = with(&|bytes| {
-                    let mut bent = bytes.sections[section].to_vec();
-                    bent[at] ^= 1 << bit;
-                    bytes.sections[section] = bent.into();
+                    let mut corrupted = bytes.sections[section].to_vec();
+                    corrupted[at] ^= 1 << bit;
+                    bytes.sections[section] = corrupted.into();
                 });
                 let name = format!("section {section}, bit {bit} of byte {at} flipped");
                 self.first("checksum", &name, flipped);
@@ -143,8 +145,8 @@ impl<'a> Refusals<'a> {
             });
             self.first("checksum", &format!("section {section} twice"), twice);
         }
-        type Bent<'a> = (&'a str, &'a dyn Fn(&mut v1::SnapshotBytes));
-        let bends: [Bent<'_>; 10] = [
+        type CorruptCase<'a> = (&'a str, &'a dyn Fn(&mut v1::SnapshotBytes));
+        let corruptions: [CorruptCase<'_>; 10] = [
             ("two sections swapped", &|bytes| bytes.sections.swap(1, 2)),
             ("an empty section more", &|bytes| {
                 bytes.sections.push(Bytes::new())
@@ -174,11 +176,10 @@ impl<'a> Refusals<'a> {
                 bytes.checksum = vec![0xa5; 32].into()
             }),
         ];
-        for (name, bend) in bends {
-            self.first("checksum", name, with(bend));
+        for (name, corrupt) in corruptions {
+            self.first("checksum", name, with(corrupt));
         }
-        // Other ways to hash the same bytes: a client that computes one of these takes a damage
-        // for a snapshot.
+        // Checksums from plausible but wrong formulas. A client that implements one would accept these.
         type Formula<'a> = (&'a str, &'a dyn Fn(&v1::SnapshotBytes) -> Vec<u8>);
         let formulas: [Formula<'_>; 4] = [
             ("hashed without the domain", &|bytes| {
@@ -201,7 +202,7 @@ impl<'a> Refusals<'a> {
         }
     }
 
-    /// From another cluster, of another ring, not newer, not the successor.
+    /// Snapshots of another cluster or ring, outdated ones, forks and wrong predecessors.
     fn foreign_and_old(&mut self) {
         let after = |change: &dyn Fn(&mut Snapshot)| {
             let mut snapshot = small();
@@ -264,16 +265,16 @@ impl<'a> Refusals<'a> {
             );
         }
         let mut stray = after(&|_| {});
-        within(&mut stray, 0, &|header: &mut Header| {
+        edit_section(&mut stray, 0, &|header: &mut Header| {
             header.previous_checksum.clear()
         });
         stray.checksum = checksum_of(&stray);
         self.next("malformed", "the next epoch names no predecessor", stray);
     }
 
-    /// Two faults at once: the first check names its own.
+    /// Two faults at once: the earlier check must determine the reason.
     fn order_of_checks(&mut self) {
-        let faults: [Judged<Header>; 10] = [
+        let faults: [CorruptionWithReason<Header>; 10] = [
             ("format", "format", |header| header.format = 2),
             ("malformed", "cluster id of 15 bytes", |header| {
                 header.cluster_id = vec![1; 15].into();
@@ -291,7 +292,7 @@ impl<'a> Refusals<'a> {
             ("malformed", "rf 8", |header| header.rf = 8),
             ("sense", "w 7 of rf 3", |header| header.w = 7),
         ];
-        // Two of one field, or one that hides the other, are no two faults.
+        // These pairs cannot be combined, because they edit the same field or one hides the other.
         let exclusive = [
             ("cluster id of 15 bytes", "cluster"),
             ("older epoch", "predecessor"),
@@ -303,7 +304,7 @@ impl<'a> Refusals<'a> {
                     continue;
                 }
                 let mut bytes = good.clone();
-                within(&mut bytes, 0, &|header: &mut Header| {
+                edit_section(&mut bytes, 0, &|header: &mut Header| {
                     other(header);
                     one(header);
                 });
@@ -316,7 +317,7 @@ impl<'a> Refusals<'a> {
         }
         let mut bytes = good;
         bytes.format = 2;
-        within(&mut bytes, 0, &|header: &mut Header| {
+        edit_section(&mut bytes, 0, &|header: &mut Header| {
             header.cluster_id.clear()
         });
         bytes.checksum = checksum_of(&bytes);
@@ -330,7 +331,7 @@ impl<'a> Refusals<'a> {
 
 const DOMAIN: &[u8] = b"annulus snapshot\0";
 
-/// The checksum by a rule that is almost the right one.
+/// Computes the checksum with a chosen domain prefix and byte order.
 fn formula(bytes: &v1::SnapshotBytes, domain: &[u8], big: bool) -> Vec<u8> {
     let four = |value: u32| {
         if big {
@@ -357,20 +358,23 @@ fn formula(bytes: &v1::SnapshotBytes, domain: &[u8], big: bool) -> Vec<u8> {
 }
 
 /// Changes the message in one section.
-pub fn within<M: Message + Default>(
+pub fn edit_section<M: Message + Default>(
     bytes: &mut v1::SnapshotBytes,
     section: usize,
-    bend: &dyn Fn(&mut M),
+    corrupt: &dyn Fn(&mut M),
 ) {
     let mut inner = M::decode(bytes.sections[section].clone()).unwrap();
-    bend(&mut inner);
+    corrupt(&mut inner);
     bytes.sections[section] = inner.encode_to_vec().into();
 }
 
-/// A snapshot's bytes, bent, with the checksum made to fit.
-pub fn sealed(snapshot: &Snapshot, bend: impl Fn(&mut v1::SnapshotBytes)) -> v1::SnapshotBytes {
+/// Encodes a snapshot, corrupts the bytes and recomputes the checksum.
+pub fn corrupt_and_rehash(
+    snapshot: &Snapshot,
+    corrupt: impl Fn(&mut v1::SnapshotBytes),
+) -> v1::SnapshotBytes {
     let mut bytes = encode(snapshot).message();
-    bend(&mut bytes);
+    corrupt(&mut bytes);
     bytes.checksum = checksum_of(&bytes);
     bytes
 }

@@ -1,4 +1,4 @@
-//! Rings to write down: several histories, epoch by epoch, and single ones at every edge.
+//! The snapshots in the vectors: several ring histories, epoch by epoch, and single edge cases.
 
 use annulus_proto::{
     snapshot::{Expect, encode, verify_and_decode},
@@ -19,16 +19,16 @@ use crate::common;
 
 const SEED: u64 = 0x0123_4567_89ab_cdef;
 
-/// A snapshot under the name by which the files speak of it.
+/// A snapshot with the name that the vector files use for it.
 pub struct Entry {
     pub name: String,
     pub bytes: v1::SnapshotBytes,
     pub snapshot: Snapshot,
-    /// Entries of one history follow each other, so that deltas lie between them.
+    /// The ring history that the entry belongs to. Deltas are generated between entries of one history.
     pub history: &'static str,
 }
 
-/// All of them.
+/// All snapshots in the vectors.
 pub struct Rings {
     pub entries: Vec<Entry>,
     history: &'static str,
@@ -72,7 +72,7 @@ impl Rings {
         });
     }
 
-    /// The next epoch of the history.
+    /// Appends the next epoch to the current history.
     fn publish(&mut self, name: &str, change: impl FnOnce(&mut Snapshot)) {
         let last = self.entries.last().expect("a history has begun");
         let mut next = last.snapshot.clone();
@@ -84,7 +84,7 @@ impl Rings {
         self.push(name, bytes, next);
     }
 
-    /// Steps 1 to 7 of what is under way, then its end.
+    /// Publishes the given steps of the running transition, then its end.
     fn walk_through(&mut self, name: &str, steps: &[Step]) {
         for step in steps {
             self.publish(&format!("{name}, step {}", step.number()), |next| {
@@ -101,7 +101,7 @@ impl Rings {
         });
     }
 
-    /// The ring of the fixtures and two epochs after it: what refusals are made of.
+    /// The fixture ring and its next two epochs. The rejection cases are derived from these.
     fn small(&mut self) {
         self.begin("small", "epoch 7", common::small());
         self.publish("epoch 8", |next| {
@@ -113,7 +113,7 @@ impl Rings {
         });
     }
 
-    /// From nobody to five members in every state.
+    /// A ring that grows from no members to one in every state, empties, and is restored from a backup.
     fn growth(&mut self) {
         self.begin("growth", "no members, epoch 1", empty("growth", 3, 3));
         self.publish("1 member", |next| {
@@ -178,7 +178,7 @@ impl Rings {
         });
     }
 
-    /// Twelve members: a join and a drain through every step, an abort, a way back.
+    /// Twelve members: a join and a drain through every step, an abort and a rollback.
     fn walk(&mut self) {
         let mut first = empty("walk", 8, 3);
         first.members = (0..12).map(in_zone(&[0, 1, 2])).collect();
@@ -235,7 +235,7 @@ impl Rings {
         });
     }
 
-    /// rf 3 to 5, and w alone.
+    /// Replication changes: rf 3 to 5, then only the quorums, then rf 2.
     fn replication(&mut self) {
         let mut first = empty("replication", 6, 3);
         first.members = (0..9).map(in_zone(&[0, 1, 2, 3, 4])).collect();
@@ -329,9 +329,9 @@ impl Rings {
         self.walk_through("1,500 slots", &[Step::Switched]);
     }
 
-    /// Every range split in two, then another hash: no transition, and no delta leads there.
+    /// Slot doubling, then a new hash. Neither uses a transition, and no delta can express them.
     fn converted(&mut self) {
-        self.begin("converted", "k 3", founded("converted", 3, 2, 4));
+        self.begin("converted", "k 3", bootstrapped("converted", 3, 2, 4));
         self.publish("k 4", |next| {
             next.layout.slots = next.layout.slots.split().unwrap();
         });
@@ -340,25 +340,25 @@ impl Rings {
         });
     }
 
-    /// Every hash, every rf, numbers of slots.
+    /// Every hash, every replication factor and several slot counts.
     fn shapes(&mut self) {
         for (hash, seed) in HashName::ALL
             .into_iter()
             .flat_map(|hash| [(hash, 0), (hash, SEED)])
         {
-            let mut ring = founded("hashes", 4, 2, 3);
+            let mut ring = bootstrapped("hashes", 4, 2, 3);
             (ring.layout.hash, ring.layout.seed) = (hash, seed);
             self.begin("hash", &format!("{hash}, seed {seed:x}"), ring);
         }
         for rf in 1..=7 {
-            let ring = founded("factors", 3, rf, 9);
+            let ring = bootstrapped("factors", 3, rf, 9);
             self.begin("factor", &format!("rf {rf}, 9 members"), ring);
         }
         for bits in [1, 2, 9, 10, 11, 12, 14] {
-            let ring = founded("slots", bits, 1, 2);
+            let ring = bootstrapped("slots", bits, 1, 2);
             self.begin("slots", &format!("k {bits}, 2 members"), ring);
         }
-        // Each width at which a list of handles is packed, and the handle that makes it wider.
+        // Every packed handle width, each with the highest handle that fits.
         for bits in 1..=16_u32 {
             let highest = ((1_u32 << bits) - 2) as u16;
             let mut ring = empty("widths", 1, 2);
@@ -373,9 +373,9 @@ impl Rings {
         }
     }
 
-    /// The largest numbers, the longest names, the order of names.
+    /// The largest numbers, the longest names and the sort order of names.
     fn edges(&mut self) {
-        let mut ring = founded("edges", 2, 3, 3);
+        let mut ring = bootstrapped("edges", 2, 3, 3);
         ring.generation = Generation(u64::MAX);
         ring.epoch = Epoch(u64::MAX);
         ring.created_at_ms = u64::MAX;
@@ -387,13 +387,13 @@ impl Rings {
         }
         self.begin("edge", "the largest numbers", ring);
 
-        let mut ring = founded("edges", 2, 3, 3);
+        let mut ring = bootstrapped("edges", 2, 3, 3);
         ring.epoch = Epoch((1 << 53) + 1);
         ring.layout.seed = (1 << 53) + 1;
         ring.previous_checksum = Checksum([7; 32]);
         self.begin("edge", "numbers that a double does not hold", ring);
 
-        let mut ring = founded("edges", 2, 3, 3);
+        let mut ring = bootstrapped("edges", 2, 3, 3);
         ring.generation = Generation(0);
         ring.cluster_id = ClusterId(0);
         ring.created_at_ms = 0;
@@ -447,38 +447,39 @@ impl Rings {
         );
     }
 
-    /// What this build does not know, and takes.
+    /// Snapshots from a future version, with unknown fields and values that this build must accept.
     fn future(&mut self) {
         let ring = || {
-            let mut ring = founded("future", 2, 2, 3);
+            let mut ring = bootstrapped("future", 2, 2, 3);
             for slot in ring.layout.slots.slots() {
                 ring.layout.slots.set(slot, &handles(&[1, 0]));
             }
             ring
         };
-        self.bent(
+        self.corrupted(
             "a field of the header and one of a member",
             &ring(),
             |bytes| {
-                // Field 1000 with bytes, field 900 with a number, as any parser passes over.
+                // Unknown fields, which any parser skips: field 1000 with bytes and field 900 with a
+                // number.
                 append(bytes, 0, &[0xc2, 0x3e, 3, 1, 2, 3]);
                 append(bytes, 1, &[0xa0, 0x38, 0xff, 0xff, 0x03]);
             },
         );
-        self.bent("a signature", &ring(), |bytes| {
+        self.corrupted("a signature", &ring(), |bytes| {
             let mut header = v1::SnapshotHeader::decode(bytes.sections[0].clone()).unwrap();
             header.signature = vec![0x5a; 64].into();
             bytes.sections[0] = header.encode_to_vec().into();
         });
-        let member = |bytes: &mut v1::SnapshotBytes, bend: fn(&mut v1::MemberSection)| {
+        let member = |bytes: &mut v1::SnapshotBytes, corrupt: fn(&mut v1::MemberSection)| {
             let mut member = v1::MemberSection::decode(bytes.sections[3].clone()).unwrap();
-            bend(&mut member);
+            corrupt(&mut member);
             bytes.sections[3] = member.encode_to_vec().into();
         };
-        self.bent("a state, listed nowhere", &ring(), |bytes| {
+        self.corrupted("a state, listed nowhere", &ring(), |bytes| {
             member(bytes, |member| member.state = 99);
         });
-        self.bent("an availability", &ring(), |bytes| {
+        self.corrupted("an availability", &ring(), |bytes| {
             member(bytes, |member| member.availability = 9);
         });
         let mut gaining = ring();
@@ -491,7 +492,7 @@ impl Rings {
             }],
             replication: None,
         });
-        self.bent(
+        self.corrupted(
             "a state, in a new list that is not read yet",
             &gaining,
             |bytes| {
@@ -500,10 +501,15 @@ impl Rings {
         );
     }
 
-    /// A ring of its own from bytes that the encoder of this build would not make.
-    fn bent(&mut self, name: &str, ring: &Snapshot, bend: impl FnOnce(&mut v1::SnapshotBytes)) {
+    /// Adds a snapshot whose bytes are edited into a form that this build's encoder never produces.
+    fn corrupted(
+        &mut self,
+        name: &str,
+        ring: &Snapshot,
+        corrupt: impl FnOnce(&mut v1::SnapshotBytes),
+    ) {
         let mut bytes = encode(ring).message();
-        bend(&mut bytes);
+        corrupt(&mut bytes);
         bytes.checksum = common::checksum_of(&bytes);
         let expect = Expect {
             cluster_id: None,
@@ -528,7 +534,7 @@ fn plain((id, handle): (&str, u16)) -> Member {
     common::member(id, handle)
 }
 
-/// Members `n000` and on, round the given zones.
+/// Builds members `n000`, `n001` and so on, assigned round-robin to the given zones.
 fn in_zone(zones: &[u16]) -> impl Fn(u16) -> Member {
     let zones = zones.to_vec();
     move |at| Member {
@@ -539,7 +545,7 @@ fn in_zone(zones: &[u16]) -> impl Fn(u16) -> Member {
     }
 }
 
-/// Epoch 1 of a ring of nobody.
+/// Epoch 1 of a ring without members.
 fn empty(ring: &str, bits: u8, rf: u8) -> Snapshot {
     let quorum = rf / 2 + 1;
     Snapshot {
@@ -566,14 +572,14 @@ fn empty(ring: &str, bits: u8, rf: u8) -> Snapshot {
     }
 }
 
-fn founded(ring: &str, bits: u8, rf: u8, members: u16) -> Snapshot {
+fn bootstrapped(ring: &str, bits: u8, rf: u8, members: u16) -> Snapshot {
     let mut ring = empty(ring, bits, rf);
     ring.members = (0..members).map(in_zone(&[0, 1, 2])).collect();
     fill(&mut ring);
     ring
 }
 
-/// The assigner's lists for those who are members.
+/// Assigns the slots to all current members.
 fn fill(snapshot: &mut Snapshot) {
     snapshot.layout.slots = assigned(snapshot, |_| true);
 }
@@ -589,7 +595,7 @@ fn assigned(snapshot: &Snapshot, counts: impl Fn(&Member) -> bool) -> SlotTable 
     assign(&snapshot.layout.slots, &candidates).unwrap()
 }
 
-/// Begins a transition to the lists of those who count.
+/// Starts a transition to the table for the members that `counts` accepts.
 fn announce(snapshot: &mut Snapshot, id: u64, counts: impl Fn(&Member) -> bool) {
     let table = assigned(snapshot, counts);
     snapshot.transition = Some(Transition {
@@ -600,7 +606,7 @@ fn announce(snapshot: &mut Snapshot, id: u64, counts: impl Fn(&Member) -> bool) 
     });
 }
 
-/// A member of any handle; common's makes ports of them.
+/// A member with any handle. `common::member` derives a port from the handle, so large ones overflow.
 fn wide(id: &str, handle: u16) -> Member {
     Member {
         handle: Handle(handle),

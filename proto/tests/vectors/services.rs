@@ -43,7 +43,7 @@ fn ring(hash: HashName, tags: bool) -> Snapshot {
     ring
 }
 
-/// Gives the first `count` members a service.
+/// Encodes the ring with a service address for each of its first `count` members.
 fn encoded(ring: &Snapshot, count: usize) -> v1::SnapshotBytes {
     let mut placement = Placement::default();
     for member in &ring.members[..count] {

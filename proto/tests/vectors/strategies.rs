@@ -83,7 +83,7 @@ fn table(snapshot: &Snapshot, strategy: Strategy) -> SlotTable {
         .unwrap()
 }
 
-/// A settled ring with one node per letter of `zones`. The weights repeat.
+/// A ring without a transition, with one node per character of `zones`. The weights repeat.
 fn ring(strategy: Strategy, rf: u8, zones: &str, weights: &[u32]) -> Published {
     let mut snapshot = small();
     snapshot.transition = None;
@@ -253,7 +253,7 @@ fn the_checksum_covers_tokens() {
 }
 
 #[test]
-fn an_unreadable_placement_still_routes() {
+fn a_snapshot_with_an_unknown_strategy_or_unsorted_tokens_still_routes() {
     let mut unsorted = ring(TOKENS, 3, "012", &[100]);
     unsorted.edit(1, |member: &mut v1::MemberSection| member.tokens.reverse());
     for (ring, kind) in [

@@ -85,8 +85,8 @@ impl NodeView {
         }
     }
 
-    fn not_here(&self, slot: Slot, stamp: Option<Stamp>) -> Refusal {
-        if let Some(refusal) = self.outsider(slot) {
+    fn wrong_node_refusal(&self, slot: Slot, stamp: Option<Stamp>) -> Refusal {
+        if let Some(refusal) = self.non_member_refusal(slot) {
             return refusal;
         }
         let (generation, epoch, list) = (self.generation(), self.epoch(), self.read_set(slot));
@@ -111,7 +111,7 @@ impl NodeView {
     }
 
     /// The refusal for every request if this node is not a member. `None` if it is.
-    fn outsider(&self, slot: Slot) -> Option<Refusal> {
+    fn non_member_refusal(&self, slot: Slot) -> Option<Refusal> {
         if self.own.is_some() {
             return None;
         }
@@ -144,7 +144,7 @@ impl NodeView {
         intent: Option<Intent>,
     ) -> Result<(), Refusal> {
         if !self.owns(slot) {
-            return Err(self.not_here(slot, stamp));
+            return Err(self.wrong_node_refusal(slot, stamp));
         }
         let epoch = self.epoch();
         if self.unheld.contains(&slot) {
@@ -181,7 +181,7 @@ impl NodeView {
         let sets = self.sets(slot);
         let read_set = sets.read_set();
         if self.own.is_none_or(|own| !read_set.contains(&own)) {
-            return Err(self.not_here(slot, Some(stamp)));
+            return Err(self.wrong_node_refusal(slot, Some(stamp)));
         }
         if self.unheld.contains(&slot) {
             return Err(Refusal::NoCopy {
@@ -199,7 +199,7 @@ impl NodeView {
     /// The [`Refusal`] for the first condition that fails.
     pub fn judge_reign(&self, slot: Slot, asked: Epoch, stamped: Epoch) -> Result<(), Refusal> {
         let (epoch, reign) = (self.epoch(), self.reign(slot));
-        if let Some(refusal) = self.outsider(slot) {
+        if let Some(refusal) = self.non_member_refusal(slot) {
             return Err(refusal);
         }
         // A seal rejects its term and all older ones, whatever epoch the request carries.

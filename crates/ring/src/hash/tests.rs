@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use super::*;
 
 #[test]
-fn xxh3_gives_the_values_of_its_reference() {
+fn xxh3_matches_its_reference_implementation() {
     // The first two values are from xxHash 0.8's cli/xsum_sanity_check.c. Its C code produced the rest.
     let hash = |seed, key: &[u8]| HashName::Xxh3_64.hash(seed, key);
     assert_eq!(hash(0, b""), 0x2d06_8005_38d3_94c2);
@@ -16,7 +16,7 @@ fn xxh3_gives_the_values_of_its_reference() {
 }
 
 #[test]
-fn siphash_gives_the_value_of_its_paper() {
+fn siphash_matches_the_vector_in_its_paper() {
     // The paper's appendix: key 00 to 0f, input 00 to 0e.
     let key: Vec<u8> = (0..16).collect();
     let input: Vec<u8> = (0..15).collect();
@@ -59,7 +59,7 @@ fn murmur3_gives_the_verification_value_of_smhasher() {
 }
 
 #[test]
-fn md5_gives_the_first_half_of_the_rfcs_digests() {
+fn md5_64_is_the_first_half_of_the_rfc_digests() {
     for (key, digest) in [
         ("", 0xd41d_8cd9_8f00_b204_u64),
         ("a", 0x0cc1_75b9_c0f1_b6a8),
@@ -76,7 +76,7 @@ fn md5_gives_the_first_half_of_the_rfcs_digests() {
 }
 
 #[test]
-fn fnv_gives_its_authors_values_and_the_named_one_mixes_them() {
+fn fnv1a_matches_published_values_with_and_without_mixing() {
     for (key, expected) in [
         ("", 0xcbf2_9ce4_8422_2325),
         ("a", 0xaf63_dc4c_8601_ec8c),
@@ -92,7 +92,7 @@ fn fnv_gives_its_authors_values_and_the_named_one_mixes_them() {
 }
 
 #[test]
-fn cyclic_codes_give_the_catalogues_check_values() {
+fn crc32_and_crc16_match_their_standard_check_values() {
     assert_eq!(HashName::Crc32Mix.hash(0, b"123456789"), mix64(0xcbf4_3926));
     assert_eq!(crc16_xmodem(b"123456789"), 0x31c3);
     assert_eq!(crc16_xmodem(b""), 0);
@@ -112,7 +112,7 @@ fn a_hash_tag_decides_the_slot_when_it_is_not_empty() {
 }
 
 #[test]
-fn a_seed_goes_before_the_key_where_a_function_has_none() {
+fn hashes_without_a_native_seed_prepend_it_to_the_key() {
     let seed = 0x0102_0304_0506_0708_u64;
     let mut prefixed = seed.to_le_bytes().to_vec();
     prefixed.extend(b"key");
@@ -125,7 +125,7 @@ fn a_seed_goes_before_the_key_where_a_function_has_none() {
 }
 
 #[test]
-fn every_name_is_read_back_and_others_are_told_the_nearest() {
+fn hash_names_round_trip_and_unknown_ones_get_a_suggestion() {
     for name in HashName::ALL {
         assert_eq!(name.as_str().parse(), Ok(name));
         let stored = serde_json::to_string(&name).unwrap();

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_is_a_power_of_two_and_gives_back_its_list() {
+    fn lookup_cells_have_a_power_of_two_size_and_return_their_replicas() {
         assert_eq!(size_of::<Cell<SHORT>>(), 8);
         assert_eq!(size_of::<Cell<LONG>>(), 16);
         let list: Vec<_> = (0..7).map(Handle).collect();

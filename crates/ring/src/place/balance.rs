@@ -15,7 +15,7 @@ use super::{
 pub const MAX_STEPS: u64 = 1 << 28;
 
 /// The move of one replica between two nodes.
-struct Handing {
+struct ReplicaMove {
     slot: usize,
     from: u16,
     to: u16,
@@ -107,7 +107,7 @@ fn chains(work: &mut Work<'_>, keep: Keep, mut budget: Budget, steps: &mut u64) 
         }
         // Apply the path from its end, so that the table is valid after each step. If a step has become
         // invalid, stop: the deficit has only moved up the path, and the next search handles it.
-        for Handing { slot, from, to } in chain.into_iter().rev() {
+        for ReplicaMove { slot, from, to } in chain.into_iter().rev() {
             let zone = work.nodes[usize::from(to)].zone;
             let rest = work.without(slot, from);
             if rest.contains(&to)
@@ -132,7 +132,7 @@ fn cheapest(
     keep: Keep,
     only_free: bool,
     steps: &mut u64,
-) -> Option<(Vec<Handing>, u64)> {
+) -> Option<(Vec<ReplicaMove>, u64)> {
     let mut search = Search::new(work);
     let mut layer: Vec<u16> = work
         .indexes()
@@ -237,11 +237,11 @@ impl<'a, 'b> Search<'a, 'b> {
         None
     }
 
-    fn trace(&self, target: u16) -> Vec<Handing> {
+    fn trace(&self, target: u16) -> Vec<ReplicaMove> {
         let mut chain = Vec::new();
         let mut to = target;
         while let Some((from, slot)) = self.reached[usize::from(to)] {
-            chain.push(Handing {
+            chain.push(ReplicaMove {
                 slot: slot as usize,
                 from,
                 to,

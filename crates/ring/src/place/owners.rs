@@ -98,7 +98,7 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
     let before: Vec<_> = choices.iter().map(|choice| choice.owner).collect();
     let uneven = unevenness(nodes, &owned);
     settle(nodes, &replicas, &mut owned, &mut choices);
-    undo_rounds(&before, &mut choices, nodes.len());
+    cancel_cycles(&before, &mut choices, nodes.len());
     // Propose handovers only if they improve the balance. Otherwise a caller that repeats until the
     // result is empty would keep sealing slots forever.
     if before.iter().all(Option::is_some) && unevenness(nodes, &owned) >= uneven {
@@ -116,7 +116,7 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
 /// Cancels handovers that form a cycle, such as one slot from a to b and another from b to a. They change
 /// no node's count, and if applied one at a time they could be proposed again forever. O(choices +
 /// nodes).
-fn undo_rounds(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
+fn cancel_cycles(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
     let mut leaves: Vec<Vec<usize>> = vec![Vec::new(); nodes];
     for (at, (choice, before)) in choices.iter().zip(before).enumerate() {
         if let Some(was) = before.filter(|was| choice.owner != Some(*was)) {
@@ -286,7 +286,7 @@ fn even_out(
     }
     let mut holds = held(member, choices);
     for node in part {
-        straight((*node).into(), member, choices, &mut holds, owned, quota);
+        hand_over_directly((*node).into(), member, choices, &mut holds, owned, quota);
     }
     for node in part.iter().map(|node| usize::from(*node)) {
         while owned[node] > quota[node] {
@@ -306,7 +306,7 @@ fn even_out(
 }
 
 /// Hands slots of a node above its quota directly to other replicas that are below theirs.
-fn straight(
+fn hand_over_directly(
     node: usize,
     member: &[bool],
     choices: &mut [Choice],

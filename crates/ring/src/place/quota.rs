@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_follow_weight() {
+    fn quotas_are_proportional_to_weight() {
         assert_eq!(quotas(&[(0, 1), (0, 1), (0, 2)], 1, 1_024), [256, 256, 512]);
         assert_eq!(
             quotas(&[(0, 4), (0, 4), (0, 1), (0, 1)], 1, 1_000),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_holds_a_range_twice() {
+    fn a_nodes_quota_never_exceeds_the_slot_count() {
         assert_eq!(
             quotas(&[(0, 1_000_000), (0, 1), (0, 1)], 2, 64),
             [64, 32, 32]
@@ -184,20 +184,20 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_holds_what_its_bounds_say_whatever_its_weight() {
+    fn zone_spread_takes_priority_over_weight() {
         let nodes = [(0, 1), (1, 1), (2, 10), (2, 10), (2, 10), (2, 10)];
         assert_eq!(quotas(&nodes, 3, 64), [64, 64, 16, 16, 16, 16]);
     }
 
     #[test]
-    fn zones_share_by_weight_where_there_are_more_than_replicas() {
+    fn zones_share_by_weight_when_they_outnumber_the_replicas() {
         let nodes = [(0, 1), (1, 1), (2, 1), (3, 3)];
         // The heavy zone is capped at one replica per slot, and the others share the rest.
         assert_eq!(quotas(&nodes, 2, 60), [20, 20, 20, 60]);
     }
 
     #[test]
-    fn rounding_keeps_what_is_held() {
+    fn quota_rounding_favors_the_current_assignment() {
         let nodes: Vec<_> = (0..3)
             .map(|at| Node {
                 handle: Handle(at),

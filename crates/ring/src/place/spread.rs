@@ -21,7 +21,7 @@ pub(super) struct Spread {
     /// The bounds of each zone.
     pub zones: Vec<Bounds>,
     /// Zones with a lower bound above 0. There are fewer than `length`, because the bounds fit one set.
-    musts: Vec<usize>,
+    required_zones: Vec<usize>,
 }
 
 /// How many replicas of one slot a zone must and may hold.
@@ -59,14 +59,14 @@ impl Spread {
             most: (*size).min(level),
         };
         let zones: Vec<_> = sizes.iter().map(bounds).collect();
-        let musts = (0..zones.len())
+        let required_zones = (0..zones.len())
             .filter(|zone| zones[*zone].least > 0)
             .collect();
         Self {
             rf,
             length,
             zones,
-            musts,
+            required_zones,
         }
     }
 
@@ -84,7 +84,7 @@ impl Spread {
                 .least
                 .saturating_sub(Self::count(nodes, row, *zone))
         };
-        self.musts.iter().map(missing).sum()
+        self.required_zones.iter().map(missing).sum()
     }
 
     /// Whether an incomplete row can take another node of `zone` and still meet all bounds.
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_as_even_over_zones_as_sizes_allow() {
+    fn replicas_spread_as_evenly_as_zone_sizes_allow() {
         assert_eq!(bounds(&[1, 1, 4], 3), [(0, 1), (0, 1), (0, 1)]);
         assert_eq!(bounds(&[1, 1, 4], 5), [(1, 1), (1, 1), (2, 3)]);
         assert_eq!(bounds(&[4, 4, 4], 4), [(1, 2), (1, 2), (1, 2)]);

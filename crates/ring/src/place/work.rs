@@ -101,7 +101,7 @@ impl<'a> Work<'a> {
     /// Removes replicas from rows that exceed a zone's limit.
     pub fn strip(&mut self) {
         for slot in 0..self.rows.len() {
-            while let Some(node) = self.superfluous(slot) {
+            while let Some(node) = self.excess_replica(slot) {
                 self.take(slot, node);
             }
         }
@@ -109,7 +109,7 @@ impl<'a> Work<'a> {
 
     /// Picks an unpinned replica to remove from an overrepresented zone. Prefers a non-owner, and then
     /// the node furthest above its quota.
-    fn superfluous(&self, slot: usize) -> Option<u16> {
+    fn excess_replica(&self, slot: usize) -> Option<u16> {
         let row = &self.rows[slot];
         let excess = |node: &&u16| {
             self.spread

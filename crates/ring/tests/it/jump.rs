@@ -20,10 +20,10 @@ fn paper(mut state: u64, buckets: u32) -> u32 {
     u32::try_from(at).unwrap()
 }
 
-/// Vectors that implementations of the paper share, and more by PyPI's jump-consistent-hash 3.6.0
+/// Vectors that implementations of the paper share, plus some from PyPI's jump-consistent-hash 3.6.0
 /// (C++).
 #[test]
-fn buckets_are_those_of_published_vectors() {
+fn jump_buckets_match_published_vectors() {
     for (hash, buckets, expected) in [
         (1, 1, 0),
         (42, 57, 43),
@@ -41,7 +41,7 @@ fn buckets_are_those_of_published_vectors() {
 }
 
 #[test]
-fn only_the_last_bucket_may_leave() {
+fn only_the_last_bucket_can_be_removed() {
     let mut jump = Jump::new(HashName::Xxh3_64, 0);
     assert_eq!(jump.owner(b"any"), None);
     for handle in [7, 3, 5].map(Handle) {
@@ -70,7 +70,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn every_bucket_is_the_papers(hash: u64, buckets in prop_oneof![1..=100_u32, 1..=u32::MAX]) {
+    fn jump_buckets_match_the_papers_floating_point_code(hash: u64, buckets in prop_oneof![1..=100_u32, 1..=u32::MAX]) {
         prop_assert_eq!(bucket(hash, buckets), Some(paper(hash, buckets)));
     }
 

@@ -74,10 +74,10 @@ fn every_key_goes_where_memcached_clients_send_it() {
     assert!(compared.into_iter().eq(expected));
 }
 
-/// 25 equal servers have 39 groups of points and not 40, as 1/25 in single precision is a little
-/// less; spymemcached gives equal ones 40 without reckoning.
+/// 25 equal servers get 39 groups of points instead of 40, because 1/25 rounds down in single precision.
+/// spymemcached always gives equal servers 40.
 #[test]
-fn the_weighted_rule_rounds_as_the_clients_do() {
+fn ketama_point_counts_round_as_in_memcached_clients() {
     let points = |client, count: u16| {
         let servers: Vec<_> = (0..count)
             .map(|at| server(at, &format!("s{at}"), 1))
@@ -94,7 +94,7 @@ fn the_weighted_rule_rounds_as_the_clients_do() {
 fn weights_names_and_handles_are_checked() {
     let new = |servers: &[KetamaServer]| Ketama::new(KetamaClient::Libmemcached, servers);
     let (a, b) = (server(0, "a", 1), server(1, "b", 0));
-    // Weight 0 owns nothing and is not counted: a has all 160 points.
+    // A server of weight 0 owns nothing and is not counted, so `a` gets all 160 points.
     assert_eq!(new(&[a.clone(), b.clone()]), new(std::slice::from_ref(&a)));
     assert_eq!(new(std::slice::from_ref(&a)).unwrap().points().len(), 160);
     assert_eq!(new(&[b]), Err(KetamaError::NoEligibleServer));
@@ -116,7 +116,7 @@ fn weights_names_and_handles_are_checked() {
     assert_eq!(server_name("h", 11_212), "h:11212");
 }
 
-/// A share below one group of four gives no point: the clients do so too.
+/// As in the clients, a server whose share is below one group of four points gets none.
 #[test]
 fn a_very_small_share_may_own_nothing() {
     let servers = [server(0, "a", 1), server(1, "b", 1_000)];

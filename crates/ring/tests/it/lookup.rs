@@ -1,6 +1,5 @@
-//! The compiled tables answer as a naive scan does, however they were made.
+//! Compiled and incrementally updated lookup tables agree with a naive scan.
 
-// Helpers of tests are no test functions to clippy.
 use std::sync::Arc;
 
 use crate::common::*;
@@ -10,7 +9,7 @@ use annulus_ring::{
 };
 use proptest::{prelude::*, sample::Index};
 
-/// One thing that differs from one epoch to the next.
+/// One change between consecutive epochs.
 #[derive(Clone, Debug)]
 enum Edit {
     List(Index, Index),
@@ -20,7 +19,7 @@ enum Edit {
     Join,
     Leave,
     Down(Index),
-    /// Another number of replicas: every slot changes.
+    /// A change of the replication factor, which affects every slot.
     Resize(Index, u8, u8),
     Reseed,
 }
@@ -40,7 +39,7 @@ fn edit() -> impl Strategy<Value = Edit> {
     ]
 }
 
-/// A list of members, of 1 to rf, that the index chooses.
+/// A replica set of 1 to rf members, selected by `index`.
 fn list_of(snapshot: &Snapshot, index: Index) -> List {
     list_up_to(snapshot, snapshot.layout.slots.rf(), index)
 }
@@ -126,17 +125,18 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_updated_table_equals_a_compiled_one(
+    fn an_incrementally_updated_lookup_equals_a_fresh_compile(
         nodes in 2..=9_u16,
         rf in 1..=5_u8,
         bits in 1..=8_u8,
         edits in prop::collection::vec(edit(), 1..10),
     ) {
         let specs = equal(2, nodes);
-        let mut lookup = lookup(founded(bits, rf, &specs), &specs);
+        let mut lookup = lookup(bootstrapped(bits, rf, &specs), &specs);
         for edit in edits {
             let next = Arc::new(edited(lookup.snapshot(), &edit));
-            // The last member cannot leave while it is listed: both ways refuse that alike.
+            // Removing a member that still holds slots is invalid, and both methods must report the same
+            // error.
             match (lookup.updated(Arc::clone(&next)), Lookup::compile(next)) {
                 (Ok(updated), Ok(compiled)) => {
                     prop_assert!(updated.same(&compiled), "{:?}", edit);
@@ -153,13 +153,13 @@ proptest! {
     }
 
     #[test]
-    fn a_batch_answers_as_one_key_after_the_other(
+    fn batch_lookup_equals_single_lookups(
         nodes in 1..=9_u16,
         keys in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..100),
         empty in any::<Index>(),
     ) {
         let specs = equal(3, nodes);
-        let mut table = founded(3, 3, &specs);
+        let mut table = bootstrapped(3, 3, &specs);
         table.set(Slot(empty.index(8) as u32), &[]);
         let lookup = lookup(table, &specs);
         let mut found = Vec::new();
@@ -172,7 +172,7 @@ proptest! {
     fn a_bucket_index_equals_a_naive_scan(
         tokens in prop::collection::btree_set(prop_oneof![
             4 => any::<u64>(),
-            // Neighbours, many to a bucket.
+            // Adjacent tokens, so that many share a bucket.
             2 => (0..64_u64).prop_map(|low| (7 << 60) + low),
             1 => prop::sample::select(vec![0, 1, u64::MAX - 1, u64::MAX]),
         ], 0..40),
@@ -206,7 +206,7 @@ proptest! {
 }
 
 #[test]
-fn the_index_of_a_layout_of_tokens_answers_as_its_table() {
+fn a_token_index_agrees_with_its_token_table() {
     use annulus_ring::tokens::{TokenNode, TokenTable, tokens};
     for (rf, nodes) in [(1, 1), (3, 9), (7, 12)] {
         let node = |spec: &Spec| {
@@ -243,9 +243,9 @@ fn the_index_of_a_layout_of_tokens_answers_as_its_table() {
 }
 
 #[test]
-fn a_member_that_is_gone_is_missed_where_nothing_changed() {
+fn an_update_rejects_a_removed_member_that_unchanged_slots_still_use() {
     let specs = equal(1, 3);
-    let before = lookup(founded(4, 2, &specs), &specs);
+    let before = lookup(bootstrapped(4, 2, &specs), &specs);
     let mut gone = (**before.snapshot()).clone();
     gone.members.pop();
     let refused = before.updated(Arc::new(gone)).map(drop).unwrap_err();
@@ -256,7 +256,7 @@ fn a_member_that_is_gone_is_missed_where_nothing_changed() {
 }
 
 #[test]
-fn an_index_of_bad_ranges_is_refused() {
+fn a_token_index_rejects_unsorted_tokens_and_oversized_replica_sets() {
     let a = [Handle(1)];
     let index =
         |tokens: &[u64]| TokenIndex::compile(tokens.iter().map(|token| (Token(*token), &a[..])));

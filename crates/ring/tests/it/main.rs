@@ -1,22 +1,21 @@
-//! Placement, layouts, lookup and vectors, against naive models and hand-made rings.
+//! Tests of placement, layouts, lookup and the test vectors, against naive models and hand-made rings.
 //!
-//! One binary, since each would link everything anew. A case of the design's list has its number
-//! in front of its name.
+//! They form one binary to save link time.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
-mod cases;
-mod cases_layouts;
-mod choices;
 mod common;
-mod evening;
+mod constraints;
 mod jump;
 mod ketama;
 mod lookup;
+mod primary_rebalancing;
 mod properties;
 mod ranges;
-mod rules;
+mod rendezvous;
 mod scale;
+mod slot_pitfalls;
 mod strategy;
+mod token_pitfalls;
 mod tokens;
 mod vectors;

@@ -1,6 +1,5 @@
-//! What holds for every ring.
+//! Property tests of the slots layout.
 
-// Helpers of tests are no test functions to clippy.
 use crate::common::*;
 use annulus_ring::{
     Handle, Lookup, Slot, SlotTable, TokenRange,
@@ -23,21 +22,21 @@ fn specs(most: u16) -> impl Strategy<Value = Vec<Spec>> {
     })
 }
 
-/// What happens to a ring's members.
+/// A change to a ring's membership.
 #[derive(Clone, Debug)]
-enum Act {
+enum Change {
     Join(u8, u32),
     Leave(Index),
     Weigh(Index, u32),
     EvenOwners,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = Change> {
     prop_oneof![
-        3 => (0..4_u8, 1..=4_u32).prop_map(|(zone, weight)| Act::Join(zone, weight)),
-        2 => any::<Index>().prop_map(Act::Leave),
-        1 => (any::<Index>(), 1..=8_u32).prop_map(|(node, weight)| Act::Weigh(node, weight)),
-        1 => Just(Act::EvenOwners),
+        3 => (0..4_u8, 1..=4_u32).prop_map(|(zone, weight)| Change::Join(zone, weight)),
+        2 => any::<Index>().prop_map(Change::Leave),
+        1 => (any::<Index>(), 1..=8_u32).prop_map(|(node, weight)| Change::Weigh(node, weight)),
+        1 => Just(Change::EvenOwners),
     ]
 }
 
@@ -47,7 +46,8 @@ fn lowest_free(specs: &[Spec]) -> u16 {
         .unwrap()
 }
 
-/// Lists are as long as they can be, distinct, of members with weight, and even over zones.
+/// Asserts that replica sets are as large as possible, have no duplicates and are spread evenly over
+/// zones.
 fn well_formed(table: &SlotTable, specs: &[Spec]) {
     let zones: std::collections::BTreeSet<_> = specs.iter().map(|spec| spec.1).collect();
     let size = |zone: u8| specs.iter().filter(|spec| spec.1 == zone).count();
@@ -85,7 +85,7 @@ fn well_formed(table: &SlotTable, specs: &[Spec]) {
     assert_eq!((found.short, found.unspread), (short, 0));
 }
 
-/// No replica could go straight to a node that has clearly less for its weight.
+/// Asserts that no replica could move directly to a clearly less loaded node of the same zone.
 fn balanced(table: &SlotTable, specs: &[Spec]) {
     let counts = replicas(table);
     let count = |spec: &Spec| u64::from(counts.get(&spec.0).copied().unwrap_or(0));
@@ -106,9 +106,9 @@ fn balanced(table: &SlotTable, specs: &[Spec]) {
     }
 }
 
-/// Whether some list has only one of its old members left, who then has to stay: that may keep
-/// a table from balance until the next change.
-fn bound(old: &SlotTable, new: &SlotTable) -> bool {
+/// Whether some replica set keeps only one of its old members. That member must stay, which may prevent
+/// full balance until the next change.
+fn keeps_only_one_replica(old: &SlotTable, new: &SlotTable) -> bool {
     let staying = |slot: Slot| {
         old.list(slot)
             .iter()
@@ -128,7 +128,7 @@ proptest! {
         bits in 1..=8_u8,
         keys in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..50),
     ) {
-        let table = founded(bits, rf, &specs);
+        let table = bootstrapped(bits, rf, &specs);
         let lookup: Lookup = lookup(table.clone(), &specs);
         for key in keys {
             let hash = xxhash_rust::xxh3::xxh3_64(&key);
@@ -155,12 +155,12 @@ proptest! {
     }
 
     #[test]
-    fn owners_that_stay_stay_first_and_are_followed_by_members(
+    fn reassignment_keeps_owners_or_promotes_an_existing_replica(
         before in specs(9),
         after in specs(9),
         rf in 1..=4_u8,
     ) {
-        let old = founded(6, rf, &before);
+        let old = bootstrapped(6, rf, &before);
         let new = assign(&old, &after);
         for slot in old.slots() {
             let (old, new) = (old.list(slot), new.list(slot));
@@ -175,13 +175,13 @@ proptest! {
     }
 
     #[test]
-    fn the_order_of_candidates_means_nothing(
+    fn candidate_order_does_not_affect_assignment(
         (specs, shuffled) in specs(12).prop_flat_map(|specs| {
             (Just(specs.clone()), Just(specs).prop_shuffle())
         }),
         joiner in any::<bool>(),
     ) {
-        let start = if joiner { founded(6, 3, &specs[..1]) } else { SlotTable::empty(6, 3) };
+        let start = if joiner { bootstrapped(6, 3, &specs[..1]) } else { SlotTable::empty(6, 3) };
         let table = assign(&start, &specs);
         prop_assert_eq!(&assign(&start, &shuffled), &table);
         prop_assert_eq!(
@@ -191,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn the_diff_applied_to_the_old_gives_the_new(
+    fn applying_a_slot_diff_gives_the_new_table(
         old in prop::collection::vec(prop::collection::vec(0..9_u16, 0..=3), 16),
         new in prop::collection::vec(prop::collection::vec(0..9_u16, 0..=3), 16),
     ) {
@@ -212,14 +212,14 @@ proptest! {
     }
 
     #[test]
-    fn even_owners_leaves_no_better_hand_over(
+    fn primary_rebalancing_leaves_no_handover_that_improves_balance(
         before in specs(8),
         after in specs(8),
         rf in 1..=4_u8,
         firsts in prop::collection::vec(any::<Index>(), 64),
     ) {
-        // Any owners: lists rotated at random.
-        let mut table = founded(6, rf, &before);
+        // Choose arbitrary owners by rotating each replica set at random.
+        let mut table = bootstrapped(6, rf, &before);
         for (slot, first) in table.slots().zip(firsts) {
             let mut list = table.list(slot).to_vec();
             let by = first.index(list.len());
@@ -257,7 +257,7 @@ proptest! {
     }
 }
 
-// These compare with the cheapest flow, which takes its time: fewer of them.
+// These tests compare with the slow min-cost flow, so they run fewer cases.
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
@@ -273,19 +273,19 @@ proptest! {
         bits in 3..=5_u8,
     ) {
         let mut specs = first;
-        let mut table = founded(bits, rf, &specs);
+        let mut table = bootstrapped(bits, rf, &specs);
         well_formed(&table, &specs);
         balanced(&table, &specs);
         for act in acts {
             match act {
-                Act::Join(zone, weight) => specs.push((lowest_free(&specs), zone, weight)),
-                Act::Leave(_) if specs.len() == 1 => {}
-                Act::Leave(index) => drop(specs.remove(index.index(specs.len()))),
-                Act::Weigh(index, weight) => {
+                Change::Join(zone, weight) => specs.push((lowest_free(&specs), zone, weight)),
+                Change::Leave(_) if specs.len() == 1 => {}
+                Change::Leave(index) => drop(specs.remove(index.index(specs.len()))),
+                Change::Weigh(index, weight) => {
                     let at = index.index(specs.len());
                     specs[at].2 = weight;
                 }
-                Act::EvenOwners => {
+                Change::EvenOwners => {
                     for (slot, successor) in even_owners(&table, &candidates(&specs)) {
                         let mut list = table.list(slot).to_vec();
                         let at = list.iter().position(|handle| *handle == successor).unwrap();
@@ -296,10 +296,10 @@ proptest! {
             }
             let next = assign(&table, &specs);
             well_formed(&next, &specs);
-            // MOVE-MINIMAL, and three replicas where a tenth is none.
+            // MOVE-MINIMAL: at most 10% more moves than the optimum, plus three for small tables.
             let (moves, least) = (moved(&table, &next), least(&table, &next, &specs));
             prop_assert!(10 * moves <= 11 * least + 30, "{} moves, {} were needed", moves, least);
-            if !bound(&table, &next) {
+            if !keeps_only_one_replica(&table, &next) {
                 balanced(&next, &specs);
                 prop_assert_eq!(&assign(&next, &specs), &next, "nothing left to move");
             }
@@ -308,7 +308,7 @@ proptest! {
     }
 
     #[test]
-    fn a_join_moves_only_to_the_joiner_and_hands_nothing_over(
+    fn a_join_moves_slots_only_to_the_new_node_and_keeps_owners(
         zones in 1..=4_u8,
         per_zone in 2..=5_u16,
         rf in 2..=3_u8,
@@ -316,18 +316,19 @@ proptest! {
         bits in 4..=7_u8,
     ) {
         let mut specs = equal(zones, per_zone);
-        let before = founded(bits, rf, &specs);
+        let before = bootstrapped(bits, rf, &specs);
         let joiner = specs.len() as u16;
         specs.push((joiner, zone.index(zones.into()) as u8, 1));
         let after = assign(&before, &specs);
         if zones <= rf || bits > 5 {
-            // In a table so small that rounding leaves no choice a hand-over may be needed.
+            // Very small tables are exempt, because rounding may force a handover.
             prop_assert_eq!(owners(&before), owners(&after));
         }
         let (moves, least) = (moved(&before, &after), least(&before, &after, &specs));
         prop_assert!(10 * moves <= 11 * least + 30, "{} moves, {} were needed", moves, least);
         if zones == rf {
-            // One replica in each zone: only the joiner's neighbours there give, and only to it.
+            // With one replica per zone, slots move only within the joining node's zone, and only to that
+            // node.
             prop_assert_eq!(moves, replicas(&after)[&joiner]);
             for change in diff(&before, &after) {
                 prop_assert!(change.to.contains(&Handle(joiner)), "slot {}", change.slot);
@@ -336,14 +337,14 @@ proptest! {
     }
 
     #[test]
-    fn a_leaving_member_takes_only_its_own_slots_along(
+    fn removing_a_member_moves_close_to_the_minimum_of_replicas(
         zones in 1..=3_u8,
         per_zone in 3..=5_u16,
         rf in 1..=3_u8,
         who in any::<Index>(),
     ) {
         let mut specs = equal(zones, per_zone);
-        let before = founded(6, rf, &specs);
+        let before = bootstrapped(6, rf, &specs);
         let leaver = specs.remove(who.index(specs.len())).0;
         let after = assign(&before, &specs);
         let (moves, least) = (moved(&before, &after), least(&before, &after, &specs));

@@ -1,4 +1,4 @@
-//! Ranges, sets of ranges and what lies between two tables, against membership of single hashes.
+//! Token ranges, range sets and table diffs, checked by testing individual hashes for membership.
 
 use annulus_ring::{
     Handle, RangeSet, RangeTable, Slot, SlotTable, Token, TokenRange,
@@ -6,7 +6,8 @@ use annulus_ring::{
 };
 use proptest::prelude::*;
 
-/// Points near each other and near both ends of the circle, so that ranges touch and overlap.
+/// Points clustered near each other and near both ends of the hash space, so that ranges touch and
+/// overlap.
 fn point() -> impl Strategy<Value = u64> {
     prop_oneof![
         8 => (0..12_u64).prop_map(|at| at.wrapping_sub(4)),
@@ -19,7 +20,7 @@ fn range() -> impl Strategy<Value = TokenRange> {
     (point(), point()).prop_map(|(start, end)| TokenRange::new(Token(start), Token(end)))
 }
 
-/// Every hash at which an answer may change, and its neighbours.
+/// The given range boundaries with their neighbors, plus the extremes of the hash space.
 fn probes(edges: impl IntoIterator<Item = Token>) -> Vec<u64> {
     edges
         .into_iter()
@@ -49,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn an_intersection_holds_what_both_hold(a in range(), b in range()) {
+    fn range_intersection_contains_exactly_the_hashes_in_both_ranges(a in range(), b in range()) {
         let both = a.intersect(b);
         for hash in probes(edges(&[a, b])) {
             let found = both.iter().filter(|range| range.contains(hash)).count();
@@ -64,7 +65,7 @@ proptest! {
     }
 
     #[test]
-    fn a_split_range_joins_again(a in range(), at in point()) {
+    fn splitting_and_joining_a_range_restores_it(a in range(), at in point()) {
         match a.split(Token(at)) {
             Some((before, after)) => {
                 prop_assert_eq!(before.len() + after.len(), a.len());
@@ -86,7 +87,7 @@ proptest! {
     }
 
     #[test]
-    fn sets_hold_what_their_ranges_hold(
+    fn range_set_operations_agree_with_per_hash_membership(
         a in prop::collection::vec(range(), 0..5),
         b in prop::collection::vec(range(), 0..5),
     ) {
@@ -103,7 +104,7 @@ proptest! {
             prop_assert_eq!(one.difference(&two).contains(hash), in_a && !in_b);
             prop_assert_eq!(one.complement().contains(hash), !in_a);
         }
-        // Equal sets are equal values, in the fewest ranges.
+        // A set has one canonical form, with the fewest ranges.
         let ranges = one.ranges();
         prop_assert_eq!(&ranges.iter().copied().collect::<RangeSet>(), &one);
         prop_assert_eq!(ranges.iter().map(|range| range.len()).sum::<u128>(), one.len());
@@ -116,9 +117,9 @@ proptest! {
         prop_assert_eq!(one.is_empty(), ranges.is_empty());
     }
 
-    /// Old list, new list, gainers and losers at every hash, as a look at both tables finds them.
+    /// At every hash, the diff must agree with direct lookups in both tables.
     #[test]
-    fn a_diff_says_what_differs_at_every_hash(old in table(), new in table()) {
+    fn diff_reports_the_changed_replicas_at_every_hash(old in table(), new in table()) {
         let changes = diff(&old, &new);
         let tokens = old.tokens().iter().chain(new.tokens()).copied();
         for hash in probes(tokens) {
@@ -146,7 +147,7 @@ proptest! {
             });
             prop_assert_eq!(change.owner_changes(), before.first() != after.first());
         }
-        // Clockwise by end, and no two neighbours could be one.
+        // Changes are sorted by end token, and no two adjacent ones could be merged.
         for pair in changes.windows(2) {
             prop_assert!(pair[0].range.end < pair[1].range.end);
         }
@@ -157,9 +158,9 @@ proptest! {
         }
     }
 
-    /// The diff applied to the old gives the new, and backwards.
+    /// Applying the diff to the old table gives the new one, and the reversed diff restores the old.
     #[test]
-    fn a_diff_applied_gives_the_other_table(old in table(), new in table()) {
+    fn applying_a_range_diff_gives_the_other_table(old in table(), new in table()) {
         let changes = diff(&old, &new);
         let made = apply(&old, 3, &changes).unwrap();
         prop_assert_eq!(diff(&made, &new), vec![]);
@@ -175,7 +176,7 @@ proptest! {
     }
 
     #[test]
-    fn joining_equal_neighbours_changes_no_answer(table in table()) {
+    fn merging_equal_adjacent_ranges_changes_no_lookup(table in table()) {
         let joined = table.joined();
         prop_assert!(diff(&table, &joined).is_empty());
         for at in 1..joined.len() {
@@ -184,9 +185,9 @@ proptest! {
     }
 }
 
-/// A slot table that doubles its k keeps every list, whatever layout it is compared with.
+/// A slot table converts to ranges, so it can be compared with a token table.
 #[test]
-fn slots_and_tokens_are_compared_by_ranges() {
+fn a_slot_table_can_be_diffed_against_a_token_table() {
     let mut slots = SlotTable::empty(1, 2);
     slots.set(Slot(0), &[Handle(0), Handle(1)]);
     slots.set(Slot(1), &[Handle(1), Handle(0)]);
@@ -205,7 +206,7 @@ fn slots_and_tokens_are_compared_by_ranges() {
 }
 
 #[test]
-fn changes_that_do_not_fit_are_refused() {
+fn overlapping_or_mismatched_range_changes_are_rejected() {
     let list = |handle: u16| [Handle(handle)];
     let old = RangeTable::new(1, [(Token(10), list(0)), (Token(20), list(1))]).unwrap();
     let new = RangeTable::new(1, [(Token(10), list(2)), (Token(20), list(3))]).unwrap();

@@ -1,12 +1,11 @@
-//! The assigner on a ring of the size it is meant for.
+//! The assigner on rings of realistic size.
 
-// Helpers of tests are no test functions to clippy.
 use crate::common::*;
 
 #[test]
-fn a_ring_of_120_nodes_is_balanced_and_grows_by_the_least() {
+fn a_ring_of_120_nodes_is_balanced_and_a_join_moves_the_minimum() {
     let specs = equal(3, 40);
-    let before = founded(14, 3, &specs);
+    let before = bootstrapped(14, 3, &specs);
     let fair = (1 << 14) * 3 / 120;
     assert!(
         replicas(&before)
@@ -32,10 +31,10 @@ fn a_ring_of_120_nodes_is_balanced_and_grows_by_the_least() {
 }
 
 #[test]
-fn replicas_of_one_node_are_scattered_over_all_others() {
-    // Were they not, a lost node's load would fall on a few, and a joiner might find only
-    // owners where it needs others.
-    let table = founded(10, 2, &equal(1, 8));
+fn each_node_shares_slots_with_every_other_node() {
+    // Otherwise a failed node's load would fall on only a few nodes, and a joining node might find only
+    // owners to replace.
+    let table = bootstrapped(10, 2, &equal(1, 8));
     let mut pairs = std::collections::BTreeMap::new();
     for slot in table.slots() {
         *pairs

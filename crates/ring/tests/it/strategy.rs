@@ -92,7 +92,7 @@ fn tables_match_a_naive_ranking() {
 }
 
 #[test]
-fn the_named_token_belongs_to_the_owner() {
+fn the_token_reported_for_a_slot_belongs_to_its_owner() {
     for_each_cluster(|seed, rf, nodes| {
         let mut placement = Placement::default();
         for node in nodes {
@@ -126,7 +126,7 @@ fn join_order_and_handles_do_not_matter() {
     });
 }
 
-/// Read backwards, this also covers a drain and a lower weight.
+/// In reverse, this also covers a drain and a lower weight.
 #[test]
 fn a_join_or_a_higher_weight_moves_slots_only_to_that_node() {
     for_each_cluster(|seed, rf, nodes| {
@@ -170,7 +170,7 @@ fn token_counts_follow_the_weight() {
 }
 
 #[test]
-fn limits_are_exact() {
+fn strategy_size_limits_are_enforced_at_their_exact_values() {
     let refusal = |strategy: Strategy, nodes: &[Node]| strategy.table(0, 20, 1, nodes).unwrap_err();
     let weights = |count| equal(count).into_iter().map(|node| node.weight);
     for count in [0, MAX_TOKEN_COUNT + 1, u32::MAX] {

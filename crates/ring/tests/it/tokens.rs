@@ -1,4 +1,4 @@
-//! The `tokens` layout against the walk as it is told, and its edges.
+//! The `tokens` layout against a naive walk, and its edge cases.
 
 use std::num::NonZeroU32;
 
@@ -31,7 +31,7 @@ fn handles(list: &[Handle]) -> Vec<u16> {
     list.iter().map(|handle| handle.0).collect()
 }
 
-/// The walk as design section 2 tells it, for one hash, anew each time.
+/// The reference model: a naive clockwise walk for one hash.
 fn walk(rf: usize, nodes: &[TokenNode], hash: u64) -> Vec<Handle> {
     let eligible: Vec<_> = nodes.iter().filter(|node| node.weight.get() > 0).collect();
     let zones: std::collections::BTreeSet<_> = eligible.iter().map(|node| &node.zone).collect();
@@ -62,7 +62,7 @@ fn walk(rf: usize, nodes: &[TokenNode], hash: u64) -> Vec<Handle> {
     list.iter().map(|node| node.handle).collect()
 }
 
-/// Tokens of which many are equal, neighbours, or at the ends of the circle.
+/// Tokens that are often equal, adjacent, or at the ends of the hash space.
 fn any_token() -> impl Strategy<Value = u64> {
     prop_oneof![
         0..6_u64,
@@ -85,9 +85,9 @@ fn ring() -> impl Strategy<Value = Vec<TokenNode>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Weights, zones, ties, wrap: every range and every edge of it answers as the told walk does.
+    /// Covers weights, zones, equal tokens and wraparound, at both sides of every range boundary.
     #[test]
-    fn every_list_is_the_walks(nodes in ring(), rf in 1..=7_u8, extra: u64) {
+    fn token_replica_sets_match_a_naive_clockwise_walk(nodes in ring(), rf in 1..=7_u8, extra: u64) {
         match TokenTable::place(rf, &nodes) {
             Err(error) => {
                 prop_assert_eq!(error, TokensError::NoEligibleNode);
@@ -105,9 +105,9 @@ proptest! {
         }
     }
 
-    /// PLACE-PURE: the order of the nodes has no part in it.
+    /// The invariant PLACE-PURE.
     #[test]
-    fn the_order_of_nodes_has_no_part(nodes in ring(), rf in 1..=4_u8, turn: usize) {
+    fn node_order_does_not_affect_the_token_table(nodes in ring(), rf in 1..=4_u8, turn: usize) {
         let mut turned = nodes.clone();
         turned.reverse();
         let length = turned.len();
@@ -115,9 +115,9 @@ proptest! {
         prop_assert_eq!(TokenTable::place(rf, &turned), TokenTable::place(rf, &nodes));
     }
 
-    /// What is reported is what a look at every list finds.
+    /// The reported shortfall must match a count over all replica sets.
     #[test]
-    fn shortfalls_are_reported(nodes in ring(), rf in 1..=7_u8) {
+    fn missing_replicas_and_zones_are_reported(nodes in ring(), rf in 1..=7_u8) {
         prop_assume!(nodes.iter().any(|node| node.weight.get() > 0));
         let table = TokenTable::place(rf, &nodes).unwrap();
         let zones_of = |list: &[Handle]| {
@@ -141,10 +141,10 @@ proptest! {
         prop_assert_eq!((found.short, found.unspread), (short, unspread));
     }
 
-    /// MOVE-MINIMAL: with at least as many zones as replicas, or all in one zone, a join changes
-    /// no list but by putting the new node in.
+    /// MOVE-MINIMAL: with at least rf zones, or a single zone, a join only adds the new node to replica
+    /// sets.
     #[test]
-    fn only_the_new_node_gains(nodes in ring(), rf in 1..=5_u8, one_zone: bool) {
+    fn a_join_gives_ranges_only_to_the_new_node(nodes in ring(), rf in 1..=5_u8, one_zone: bool) {
         let mut nodes = nodes;
         if one_zone {
             nodes.iter_mut().for_each(|node| node.zone = Zone::new("z0").unwrap());
@@ -162,14 +162,14 @@ proptest! {
             prop_assert_eq!(change.gainers().into_vec(), [new.handle]);
             prop_assert!(change.losers().len() <= 1);
         }
-        // And when it leaves, the map is the one before.
+        // When the node leaves again, the original table returns.
         prop_assert_eq!(TokenTable::place(rf, &gone).unwrap(), before);
     }
 }
 
-/// Hand-made tokens 0, 1 and the largest: every hash belongs to the first token at or after it.
+/// With tokens 0, 1 and `u64::MAX`, every hash belongs to the first token at or after it.
 #[test]
-fn tokens_at_the_edges_of_the_circle() {
+fn tokens_at_both_ends_of_the_hash_space_route_correctly() {
     let nodes = [
         node(0, 0, 1, &[0]),
         node(1, 0, 1, &[1]),
@@ -205,10 +205,10 @@ fn one_token_holds_the_whole_circle() {
     }
 }
 
-/// Equal tokens belong to the first id, whatever the handles; the later ones close no range but
-/// stand behind it in lists.
+/// Among equal tokens, the lowest node ID owns the range, regardless of handles. The other nodes follow
+/// it in the replica set.
 #[test]
-fn equal_tokens_go_by_node_id() {
+fn equal_tokens_are_ordered_by_node_id() {
     let (mut a, mut b) = (node(9, 0, 1, &[5, 5]), node(2, 0, 1, &[5, 9]));
     a.node_id = NodeId::new("a").unwrap();
     b.node_id = NodeId::new("b").unwrap();
@@ -221,9 +221,9 @@ fn equal_tokens_go_by_node_id() {
     }
 }
 
-/// Zones of 1, 1 and 4 nodes; more replicas than zones, and than nodes.
+/// Zones of 1, 1 and 4 nodes, with rf above the number of zones and even of nodes.
 #[test]
-fn uneven_zones_and_large_factors() {
+fn replica_sets_fill_up_when_rf_exceeds_the_number_of_zones() {
     let sizes = [(0, 1), (1, 2), (2, 3), (3, 3), (4, 3), (5, 3)];
     let nodes: Vec<_> = sizes.map(|(at, zone)| hashed(at, zone, 1, 64)).to_vec();
     let at_rf = |rf| {
@@ -233,19 +233,18 @@ fn uneven_zones_and_large_factors() {
         (length, found.short > 0, found.unspread > 0)
     };
     assert_eq!(at_rf(3), (3, false, false));
-    // A cap of two fills four places with one, one and two; of five only with three.
+    // With rf 4, the zones provide 1, 1 and 2 replicas. With rf 5, the zone cap must rise to 3.
     assert_eq!(at_rf(4), (4, false, false));
     assert_eq!(at_rf(5), (5, false, false));
     assert_eq!(at_rf(6), (6, false, false));
     assert_eq!(at_rf(7), (6, true, false));
-    // rf 4 over three zones of two: two of each of the first two zones fill some lists.
+    // With rf 4 and three zones of two nodes, some replica sets take two nodes from each of two zones.
     let nodes: Vec<_> = (0..6).map(|at| hashed(at, at as u8 / 2, 1, 64)).collect();
     let table = TokenTable::place(4, &nodes).unwrap();
     assert!(table.shortfall().unspread > 0 && table.shortfall().short == 0);
 }
 
-/// 3,000 nodes, and one zone has a single node of a single token, from which
-/// a walk told anew at each token would go all the way round.
+/// One zone has a single node with a single token, so a naive walk from each token would be quadratic.
 #[test]
 fn three_thousand_nodes_are_placed() {
     let mut nodes: Vec<_> = (0..3_000)
@@ -269,7 +268,7 @@ fn three_thousand_nodes_are_placed() {
 }
 
 #[test]
-fn what_makes_no_table_is_named() {
+fn a_token_table_rejects_invalid_nodes_with_a_specific_error() {
     let place = |nodes: &[TokenNode]| TokenTable::place(3, nodes).map(drop);
     assert_eq!(place(&[]), Err(TokensError::NoEligibleNode));
     assert_eq!(
@@ -312,9 +311,9 @@ fn a_token_is_hashed_from_length_id_and_index() {
     );
 }
 
-/// A hand-over changes the order of one list; the walk's own order ends the override.
+/// A handover reorders one replica set, and restoring the walk's order removes the override.
 #[test]
-fn a_hand_over_is_kept_as_an_override() {
+fn a_handover_overrides_the_replica_order_of_one_range() {
     let nodes: Vec<_> = (0..6).map(|at| hashed(at, at as u8 % 3, 1, 8)).collect();
     let mut table = TokenTable::place(3, &nodes).unwrap();
     let untouched = table.clone();
@@ -346,7 +345,7 @@ fn a_hand_over_is_kept_as_an_override() {
         })
     );
 
-    // The same members placed anew keep it; without one of them its list is another.
+    // A rebuilt table keeps the override, unless one of its replicas has left.
     let mut again = TokenTable::place(3, &nodes).unwrap();
     assert_eq!(again.keep_overrides(&table), 0);
     assert_eq!(again, table);
@@ -362,9 +361,9 @@ fn a_hand_over_is_kept_as_an_override() {
     assert_eq!(table, untouched);
 }
 
-/// A range table may be made by hand, and says what is wrong with it.
+/// `RangeTable::new` rejects unsorted tokens and invalid replica sets.
 #[test]
-fn range_tables_are_checked() {
+fn invalid_range_tables_are_rejected() {
     let list = |handles: &[u16]| handles.iter().copied().map(Handle).collect::<Vec<_>>();
     let make = |ranges: &[(u64, &[u16])]| {
         let ranges = ranges

@@ -1,11 +1,11 @@
-//! The language-neutral vectors in `proto/vectors/`: made anew in memory and compared byte for byte.
+//! Regenerates the language-neutral vectors in `proto/vectors/` and compares them byte for byte.
 //!
-//! `cargo x vectors` writes them. A changed byte is a changed protocol: keys would move, or
-//! clients in other languages would disagree.
+//! `cargo x vectors` writes the files. Any difference is a protocol change: keys would move, or clients
+//! in other languages would disagree.
 
 use std::{collections::BTreeMap, fmt::Write as _, num::NonZeroU32, path::PathBuf};
 
-use crate::common::{Spec, assign, founded};
+use crate::common::{Spec, assign, bootstrapped};
 use annulus_ring::{
     Bound, Handle, HashName, NodeId, RangeTable, Rendezvous, SlotTable, Token, TokenNode,
     TokenTable, Weight, Zone, bounded,
@@ -19,7 +19,8 @@ use serde::Serialize;
 
 const SEED: u64 = 0x0123_4567_89ab_cdef;
 
-/// Every number that may pass 2^53 is written as 16 hexadecimal digits.
+/// Numbers that may exceed 2^53 are written as 16 hex digits, so that every JSON parser reads them
+/// exactly.
 fn hex(value: u64) -> String {
     format!("{value:016x}")
 }
@@ -35,7 +36,7 @@ fn numbers(list: &[Handle]) -> Vec<u16> {
     list.iter().map(|handle| handle.0).collect()
 }
 
-/// A file: what it holds in a sentence, then one case per line.
+/// A vector file: a one-sentence description, then one case per line.
 #[derive(Default)]
 struct File {
     lines: Vec<String>,
@@ -55,7 +56,7 @@ impl File {
 
 // -- hashes -----------------------------------------------------------------------------------
 
-/// Keys that languages like to bend, and every length at which a hash changes its way.
+/// Keys that some languages mishandle, and every length at which a hash switches to another code path.
 fn keys() -> Vec<Vec<u8>> {
     let odd: [&[u8]; 14] = [
         b"",
@@ -85,7 +86,7 @@ struct HashCase {
     hash: HashName,
     seed: String,
     key: String,
-    /// The key is these bytes so many times over.
+    /// The number of times that `key` is repeated to form the input.
     times: u32,
     value: String,
 }
@@ -190,7 +191,7 @@ fn member(name: &str, handle: u16, zone: &str, weight: u32, tokens: &[u64]) -> T
     }
 }
 
-/// Nodes (zone, weight) with 4 hashed tokens per weight.
+/// Builds nodes from (zone, weight) pairs, with 4 hashed tokens per unit of weight.
 fn hashed(specs: &[(u8, u32)]) -> Vec<TokenNode> {
     let four = NonZeroU32::new(4).unwrap();
     (0..)
@@ -297,15 +298,15 @@ fn lookups() -> String {
     let mut file = File::default();
     for (name, nodes) in rings() {
         let table = TokenTable::place(3, &nodes).unwrap();
-        look(&mut file, name, table.ranges());
+        add_lookup_cases(&mut file, name, table.ranges());
     }
-    let slots = RangeTable::from(&founded(3, 2, &[(0, 1, 1), (1, 2, 1), (2, 1, 1)]));
-    look(&mut file, "eight slots", &slots);
-    look(&mut file, "no node", &RangeTable::empty(3));
+    let slots = RangeTable::from(&bootstrapped(3, 2, &[(0, 1, 1), (1, 2, 1), (2, 1, 1)]));
+    add_lookup_cases(&mut file, "eight slots", &slots);
+    add_lookup_cases(&mut file, "no node", &RangeTable::empty(3));
     file.text("list = who holds hash, in the ring of that name in walks.json at this rf (eight slots: in slots.json), at every edge of every range")
 }
 
-fn look(file: &mut File, name: &'static str, table: &RangeTable) {
+fn add_lookup_cases(file: &mut File, name: &'static str, table: &RangeTable) {
     let edges = table
         .tokens()
         .iter()
@@ -354,9 +355,9 @@ fn slots() -> String {
         });
     };
     let small = [(0, 1, 1), (1, 2, 1), (2, 1, 1)];
-    case("eight slots", &small, &founded(3, 2, &small));
+    case("eight slots", &small, &bootstrapped(3, 2, &small));
     let mut specs: Vec<Spec> = (0..6).map(|at| (at, (at % 3) as u8, 1)).collect();
-    let before = founded(6, 3, &specs);
+    let before = bootstrapped(6, 3, &specs);
     case("six nodes in three zones", &specs, &before);
     specs.push((6, 0, 1));
     let joined = assign(&before, &specs);
@@ -385,7 +386,7 @@ fn slots() -> String {
     case(
         "zones of 1, 1 and 4, weights 4 4 1 1",
         &uneven,
-        &founded(6, 3, &uneven),
+        &bootstrapped(6, 3, &uneven),
     );
     file.text("lists = what the assigner of this version gives each slot, from an empty table or from the case before; clients read lists from snapshots and need not compute them")
 }
@@ -426,7 +427,7 @@ fn diffs() -> String {
     );
     list.rotate_left(1);
     turned.reorder(token, &list).unwrap();
-    let slots = RangeTable::from(&founded(
+    let slots = RangeTable::from(&bootstrapped(
         3,
         3,
         &[(0, 1, 1), (1, 2, 1), (2, 3, 1), (3, 1, 1)],
@@ -603,7 +604,7 @@ struct KetamaCase {
     /// (name, handle, weight).
     servers: Vec<(String, u16, u32)>,
     point_count: usize,
-    /// The first of them: (point, handle).
+    /// The first 200 points, as (point, handle).
     points: Vec<(String, u16)>,
     /// (key in hex, its hash, handle).
     keys: Vec<(String, String, u16)>,
@@ -752,9 +753,8 @@ fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../proto/vectors")
 }
 
-/// The files are what this build makes, to the bit; C07 rests on them.
 #[test]
-fn c07_vectors_are_what_this_build_makes() {
+fn stored_test_vectors_match_this_build() {
     for (name, made) in all() {
         let path = folder().join(name);
         if std::env::var_os("UPDATE_VECTORS").is_some() {
@@ -779,7 +779,7 @@ fn c07_vectors_are_what_this_build_makes() {
     }
 }
 
-/// Those of snapshots, which the tests of `annulus-proto` make and compare.
+/// The snapshot vectors, which the tests of `annulus-proto` generate and compare.
 const MADE_BY_PROTO: [&str; 5] = [
     "services.json",
     "snapshots.json",
@@ -788,7 +788,7 @@ const MADE_BY_PROTO: [&str; 5] = [
     "refusals.json",
 ];
 
-/// No file is there that nothing checks, and they stay small enough to be carried along.
+/// Every JSON file has a generator, and the folder stays small enough for clients to bundle.
 #[test]
 fn every_vector_file_is_checked() {
     let known = all();
@@ -807,9 +807,9 @@ fn every_vector_file_is_checked() {
     assert!(bytes < 2_000_000, "{bytes} bytes");
 }
 
-/// C10: a parser that reads numbers as doubles changes nothing. Whatever may pass 2^53 is text.
+/// Numbers that may exceed 2^53 must be strings, because some JSON parsers read numbers as doubles.
 #[test]
-fn c10_vectors_survive_a_parser_of_doubles() {
+fn json_numbers_in_test_vectors_fit_in_a_double() {
     fn through_doubles(value: &serde_json::Value) {
         match value {
             serde_json::Value::Number(number) => {
@@ -824,7 +824,7 @@ fn c10_vectors_survive_a_parser_of_doubles() {
     for text in all().values() {
         through_doubles(&serde_json::from_str(text).unwrap());
     }
-    // The text is read back to the same token.
+    // The hex string parses back to the same token.
     for token in [0, 1, (1 << 53) + 1, u64::MAX] {
         assert_eq!(u64::from_str_radix(&hex(token), 16), Ok(token));
     }

@@ -1,5 +1,5 @@
 //! Small rings to test with.
-// Each test binary uses some of it.
+// Not every helper is used.
 #![allow(dead_code)]
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -25,7 +25,7 @@ pub fn candidates(specs: &[Spec]) -> Vec<Candidate> {
     specs.iter().copied().map(candidate).collect()
 }
 
-/// `per_zone` equal nodes in each of `zones` zones, numbered round the zones.
+/// `per_zone` equal nodes in each of `zones` zones. Handles go round-robin over the zones.
 pub fn equal(zones: u8, per_zone: u16) -> Vec<Spec> {
     (0..per_zone * u16::from(zones))
         .map(|at| (at, (at % u16::from(zones)) as u8, 1))
@@ -37,7 +37,7 @@ pub fn assign(current: &SlotTable, specs: &[Spec]) -> SlotTable {
     annulus_ring::place::assign(current, &candidates(specs)).unwrap()
 }
 
-pub fn founded(bits: u8, rf: u8, specs: &[Spec]) -> SlotTable {
+pub fn bootstrapped(bits: u8, rf: u8, specs: &[Spec]) -> SlotTable {
     assign(&SlotTable::empty(bits, rf), specs)
 }
 
@@ -53,7 +53,7 @@ pub fn replicas(table: &SlotTable) -> BTreeMap<u16, u32> {
     counts
 }
 
-/// Owned ranges per handle.
+/// Owned slots per handle.
 pub fn owners(table: &SlotTable) -> BTreeMap<u16, u32> {
     let mut counts = BTreeMap::new();
     for slot in table.slots() {
@@ -75,9 +75,9 @@ pub fn moved(old: &SlotTable, new: &SlotTable) -> u32 {
     gains.sum()
 }
 
-/// The fewest replicas that must be copied to get from `old` to any table that is as even over
-/// zones as `new` and in which every member holds as many ranges as in `new`: a cheapest flow
-/// node -> (slot, zone) -> slot, found by Bellman and Ford. Slow, and nothing like the assigner.
+/// The fewest replica copies that turn `old` into any table with the zone spread and per-member counts of
+/// `new`. It solves a min-cost flow, node -> (slot, zone) -> slot, with Bellman-Ford. This is slow, but
+/// independent of the assigner.
 pub fn least(old: &SlotTable, new: &SlotTable, specs: &[Spec]) -> u32 {
     let zones: Vec<u8> = specs
         .iter()
@@ -123,7 +123,7 @@ pub fn least(old: &SlotTable, new: &SlotTable, specs: &[Spec]) -> u32 {
                 all.iter().map(count).min().unwrap(),
                 all.iter().map(count).max().unwrap(),
             );
-            // What must be there is worth more than any number of moves.
+            // A large negative cost forces the flow to meet each zone's lower bound.
             edge(cell(slot, at), slot_at(slot), least, -1_000_000);
             edge(cell(slot, at), slot_at(slot), most - least, 0);
         }
@@ -162,7 +162,7 @@ pub fn least(old: &SlotTable, new: &SlotTable, specs: &[Spec]) -> u32 {
     cost.rem_euclid(1_000_000) as u32
 }
 
-/// Zones of a list, each as often as it has members there.
+/// The zone of each replica in `list`, sorted.
 pub fn zones_of(list: &[Handle], specs: &[Spec]) -> Vec<u8> {
     let zone = |handle: &Handle| specs.iter().find(|spec| spec.0 == handle.0).unwrap().1;
     let mut zones: Vec<_> = list.iter().map(zone).collect();
@@ -215,7 +215,7 @@ pub fn lookup(table: SlotTable, specs: &[Spec]) -> Lookup {
     Lookup::compile(Arc::new(snapshot(table, specs))).unwrap()
 }
 
-/// A list, by numbers.
+/// A slot's replica set as plain numbers.
 pub fn list(table: &SlotTable, slot: u32) -> Vec<u16> {
     table
         .list(Slot(slot))

@@ -1,6 +1,5 @@
-//! Pins, hard zone spread, every replication factor, growth of k, and the work of planning.
+//! Pins, hard zone spread, replication factors, slot doubling and the cost of planning.
 
-// Helpers of tests are no test functions to clippy.
 use crate::common::*;
 use annulus_ring::{
     Handle, Slot, SlotTable,
@@ -37,11 +36,11 @@ proptest! {
         grown in any::<bool>(),
     ) {
         let mut specs = equal(zones, per_zone);
-        let before = founded(6, rf, &specs);
+        let before = bootstrapped(6, rf, &specs);
         if grown {
             specs.push((specs.len() as u16, 0, 1));
         }
-        // One pin a slot always has room.
+        // A single pin per slot can always be satisfied.
         let mut pins: Vec<_> = pins.iter().map(|(slot, node)| pin(*slot, specs[node.index(specs.len())].0)).collect();
         pins.sort_unstable();
         pins.dedup_by_key(|pin| pin.slot);
@@ -53,7 +52,7 @@ proptest! {
         let short = shortfall(&after.table, &candidates(&specs));
         prop_assert_eq!((short.unspread, short.short > 0), (0, specs.len() < usize::from(rf)));
         prop_assert!(after.steps < MAX_STEPS);
-        // Nothing left to do, and without pins these are the rules of `assign`.
+        // A second run changes nothing, and without pins the result equals that of `assign`.
         prop_assert_eq!(&assign_with(&after.table, &candidates(&specs), &rules).unwrap().table, &after.table);
         if pins.is_empty() {
             prop_assert_eq!(&after.table, &assign(&before, &specs));
@@ -61,15 +60,15 @@ proptest! {
     }
 
     #[test]
-    fn a_hard_spread_never_doubles_a_zone(
+    fn hard_zone_spread_never_puts_two_replicas_in_one_zone(
         sizes in prop::collection::vec(1..=4_u16, 1..=5),
         rf in 1..=7_u8,
     ) {
         let zones = (0..).zip(&sizes).flat_map(|(zone, size)| vec![zone; usize::from(*size)]);
         let specs: Vec<Spec> = (0..).zip(zones).map(|(at, zone)| (at, zone, 1)).collect();
         let rules = Rules { spread: ZoneSpread::Hard, ..Rules::default() };
-        // From nothing, and from a table that has doubled zones.
-        for before in [SlotTable::empty(5, rf), founded(5, rf, &specs)] {
+        // Start both from an empty table and from one that may have two replicas in a zone.
+        for before in [SlotTable::empty(5, rf), bootstrapped(5, rf, &specs)] {
             let table = assign_with(&before, &candidates(&specs), &rules).unwrap().table;
             for slot in table.slots() {
                 let mut found = zones_of(table.list(slot), &specs);
@@ -81,14 +80,14 @@ proptest! {
     }
 
     #[test]
-    fn k_grows_by_splitting_and_moves_nothing(
+    fn doubling_the_slots_keeps_every_keys_replicas(
         nodes in 1..=9_u16,
         rf in 1..=7_u8,
         bits in 1..=6_u8,
         hashes in prop::collection::vec(any::<u64>(), 20),
     ) {
         let specs = equal(3, nodes);
-        let table = founded(bits, rf, &specs);
+        let table = bootstrapped(bits, rf, &specs);
         let split = table.split().unwrap();
         for hash in hashes.into_iter().chain([0, u64::MAX]) {
             prop_assert_eq!(split.list(Slot::of(hash, bits + 1)), table.list(Slot::of(hash, bits)));
@@ -97,9 +96,9 @@ proptest! {
 }
 
 #[test]
-fn a_pin_that_cannot_be_is_refused() {
+fn an_unsatisfiable_pin_is_rejected() {
     let specs = equal(3, 2);
-    let table = founded(4, 3, &specs);
+    let table = bootstrapped(4, 3, &specs);
     let refused = |pins: &[Pin]| {
         let mut drained = specs.clone();
         drained.push((6, 0, 0));
@@ -122,7 +121,7 @@ fn a_pin_that_cannot_be_is_refused() {
             "{expected}"
         );
     }
-    // Three zones, three pins.
+    // One pin in each of the three zones is allowed.
     let all = [pin(0, 0), pin(0, 1), pin(0, 5)];
     let table = assign_with(&table, &candidates(&specs), &pinned(&all))
         .unwrap()
@@ -133,23 +132,23 @@ fn a_pin_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn a_table_of_most_slots_does_not_split() {
+fn a_table_with_the_maximum_slot_count_cannot_double() {
     assert_eq!(SlotTable::empty(20, 1).split(), None);
 }
 
-/// Work is counted, not timed: a plan that took minutes would look at millions of rows.
+/// Counts steps instead of measuring time. A plan that took minutes would examine millions of rows.
 #[test]
-fn c39_planning_a_large_ring_takes_little_work() {
+fn planning_a_large_ring_takes_a_linear_number_of_steps() {
     let mut specs = equal(3, 100);
-    let before = founded(14, 3, &specs);
+    let before = bootstrapped(14, 3, &specs);
     let mut plan = |change: &dyn Fn(&mut Vec<Spec>)| {
         change(&mut specs);
         assign_with(&before, &candidates(&specs), &Rules::default())
             .unwrap()
             .steps
     };
-    // A join and a drain move straight from those above to those below; each replica is looked
-    // at once, to see that nothing is to be had for free.
+    // A join or a drain needs only direct moves. The search for free corrections visits each replica at
+    // most once.
     let replicas = 3 << 14;
     for change in [
         plan(&|specs| specs.push((300, 0, 1))),
@@ -159,7 +158,7 @@ fn c39_planning_a_large_ring_takes_little_work() {
     ] {
         assert!(change <= replicas, "{change} rows");
     }
-    // Everything at once.
+    // Change every weight and remove 20 nodes at once.
     let steps = plan(&|specs| {
         for (at, spec) in specs.iter_mut().enumerate() {
             spec.2 = 1 + at as u32 % 5;
@@ -170,15 +169,15 @@ fn c39_planning_a_large_ring_takes_little_work() {
 }
 
 #[test]
-fn a_pinned_owner_is_first_wherever_it_holds_the_range_and_the_rest_stays_even() {
+fn a_pinned_owner_gets_its_slots_and_other_owners_stay_balanced() {
     let specs = equal(3, 2);
-    let before = founded(5, 3, &specs);
+    let before = bootstrapped(5, 3, &specs);
     let owners: Vec<Pin> = (0..8).map(|slot| pin(slot, 4)).collect();
     let rules = Rules {
         owners: owners.clone(),
         ..Rules::default()
     };
-    // Brought into every list, first only where an owner left: nobody else may hand over.
+    // The pinned node joins every replica set, but becomes the owner only where the old owner left.
     let mut table = assign_with(&before, &candidates(&specs), &rules)
         .unwrap()
         .table;
@@ -217,7 +216,7 @@ fn a_pinned_owner_is_first_wherever_it_holds_the_range_and_the_rest_stays_even()
     let (least, most) = (others.iter().min().unwrap(), others.iter().max().unwrap());
     assert!(most - least <= 1, "{owned:?}");
 
-    // When the owner leaves, the pinned member follows it at once.
+    // When the owner leaves, the pinned member succeeds it immediately.
     let first: Vec<Pin> = vec![pin(0, table.list(Slot(0))[2].0)];
     let leaver = usize::from(table.list(Slot(0))[0].0);
     let mut left = specs.clone();
@@ -233,7 +232,7 @@ fn a_pinned_owner_is_first_wherever_it_holds_the_range_and_the_rest_stays_even()
 }
 
 #[test]
-fn two_owners_of_one_slot_are_refused() {
+fn pinning_two_owners_to_one_slot_is_rejected() {
     let specs = equal(3, 2);
     let rules = Rules {
         owners: vec![pin(3, 0), pin(3, 1)],
@@ -256,14 +255,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn another_replication_factor_adds_or_takes_and_moves_nothing_else(
+    fn changing_rf_adds_or_drops_replicas_with_few_other_moves(
         zones in 1..=4_u8,
         per_zone in 2..=4_u16,
         from in 2..=7_u8,
         to in 2..=7_u8,
     ) {
         let specs = equal(zones, per_zone);
-        let before = founded(6, from, &specs);
+        let before = bootstrapped(6, from, &specs);
         let rules = Rules { rf: Some(to), ..Rules::default() };
         let after = assign_with(&before, &candidates(&specs), &rules).unwrap().table;
         prop_assert_eq!(after.rf(), to);
@@ -278,23 +277,23 @@ proptest! {
             gained += new.iter().filter(|one| !old.contains(one)).count();
             lost += old.iter().filter(|one| !new.contains(one)).count();
         }
-        // Lists grow or shrink; besides, replicas change hands for balance. That is more than it
-        // need be: whom a list gives up is chosen slot by slot, and 27 of 64 moved from rf 5 to 4
-        // over four zones of four, where a flow over all slots would move none.
-        let (more, fewer) = (places_missing(length, &before), places_beyond(length, &before));
+        // Besides growing or shrinking the replica sets, the assigner moves some replicas for balance.
+        // This is not optimal, because it picks the replica to drop slot by slot: from rf 5 to 4 on four
+        // zones of four nodes, 27 of 64 slots moved, where a global flow would move none.
+        let (more, fewer) = (replicas_to_add(length, &before), replicas_to_drop(length, &before));
         let slack = specs.len().max((more + fewer) / 2);
         prop_assert!(gained <= more + slack && lost <= fewer + slack, "{} {}", gained, lost);
     }
 }
 
-/// Places that lists of this length have beyond those of the table.
-fn places_missing(length: usize, before: &SlotTable) -> usize {
+/// How many replicas must be added to bring every replica set up to `length`.
+fn replicas_to_add(length: usize, before: &SlotTable) -> usize {
     let missing = |slot| length.saturating_sub(before.list(slot).len());
     before.slots().map(missing).sum()
 }
 
-/// Places that the table has beyond lists of this length.
-fn places_beyond(length: usize, before: &SlotTable) -> usize {
+/// How many replicas must be dropped to bring every replica set down to `length`.
+fn replicas_to_drop(length: usize, before: &SlotTable) -> usize {
     let over = |slot: Slot| before.list(slot).len().saturating_sub(length);
     before.slots().map(over).sum()
 }

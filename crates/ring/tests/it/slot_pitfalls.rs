@@ -1,6 +1,5 @@
-//! Cases from the field, as far as the library alone can show them.
+//! Well-known consistent-hashing pitfalls, for the slots layout.
 
-// Helpers of tests are no test functions to clippy.
 use std::sync::Arc;
 
 use crate::common::*;
@@ -12,23 +11,23 @@ use annulus_ring::{
     placement::{diff, movement},
 };
 
-/// C01: order of insertion changes the map. Ten nodes of mixed weights in three zones.
+/// Ten nodes of mixed weights in three zones give the same table in any order.
 #[test]
-fn c01_the_map_is_a_function_of_the_set_of_nodes() {
+fn node_order_does_not_affect_the_slot_table() {
     let specs: Vec<Spec> = (0..10)
         .map(|at| (at, (at % 3) as u8, 1 + u32::from(at) % 4))
         .collect();
-    let expected = founded(10, 3, &specs);
+    let expected = bootstrapped(10, 3, &specs);
     let mut order = specs.clone();
     order.reverse();
-    assert_eq!(founded(10, 3, &order), expected);
+    assert_eq!(bootstrapped(10, 3, &order), expected);
     for shuffle in 1..=20 {
-        // A fixed walk through the orders: steps of a length that shares no factor with 10.
+        // A deterministic shuffle.
         order.swap(shuffle * 7 % 10, shuffle * 3 % 10);
         order.rotate_left(shuffle % 10);
-        assert_eq!(founded(10, 3, &order), expected, "shuffle {shuffle}");
+        assert_eq!(bootstrapped(10, 3, &order), expected, "shuffle {shuffle}");
     }
-    // Within one history, each step is a function of the table and the set.
+    // A later change also depends only on the current table and the set of nodes.
     let fewer: Vec<Spec> = specs.iter().copied().filter(|spec| spec.0 != 4).collect();
     let without = assign(&expected, &fewer);
     order.retain(|spec| spec.0 != 4);
@@ -36,15 +35,15 @@ fn c01_the_map_is_a_function_of_the_set_of_nodes() {
     assert_eq!(assign(&without, &specs), assign(&without, &specs));
 }
 
-/// C01: lookups of two processes that got their members in other orders.
+/// Two processes that list the members in opposite orders must route alike.
 #[test]
-fn c01_lookups_agree_for_ten_thousand_keys() {
+fn member_order_does_not_affect_key_lookups() {
     let specs = equal(3, 3);
     let mut reversed = specs.clone();
     reversed.reverse();
     let (one, other) = (
-        lookup(founded(10, 3, &specs), &specs),
-        lookup(founded(10, 3, &reversed), &reversed),
+        lookup(bootstrapped(10, 3, &specs), &specs),
+        lookup(bootstrapped(10, 3, &reversed), &reversed),
     );
     for key in 0..10_000_u32 {
         let key = key.to_le_bytes();
@@ -55,11 +54,11 @@ fn c01_lookups_agree_for_ten_thousand_keys() {
     }
 }
 
-/// C03: weight zero owns nothing, and all weights zero is a typed error.
+/// A node of weight 0 holds nothing, and all weights 0 is an error.
 #[test]
-fn c03_weight_zero_owns_nothing() {
+fn a_node_of_weight_zero_holds_no_slots() {
     let specs = [(0, 0, 1), (1, 1, 1), (2, 2, 1), (3, 0, 0)];
-    let table = founded(8, 3, &specs);
+    let table = bootstrapped(8, 3, &specs);
     assert_eq!(replicas(&table).get(&3), None);
 
     let nobody = [(0, 0, 0), (1, 1, 0), (2, 2, 0)];
@@ -69,30 +68,28 @@ fn c03_weight_zero_owns_nothing() {
     assert!(Weight::new(MAX_WEIGHT).is_some() && Weight::new(MAX_WEIGHT + 1).is_none());
 }
 
-/// C03: a node whose weight became 0 gives everything away.
 #[test]
-fn c03_a_weight_that_becomes_zero_gives_everything_away() {
-    let table = founded(8, 2, &[(0, 0, 1), (1, 0, 1), (2, 0, 1)]);
+fn lowering_a_weight_to_zero_moves_all_its_slots_away() {
+    let table = bootstrapped(8, 2, &[(0, 0, 1), (1, 0, 1), (2, 0, 1)]);
     let table = assign(&table, &[(0, 0, 1), (1, 0, 1), (2, 0, 0)]);
     assert_eq!(replicas(&table).get(&2), None);
     assert_eq!(replicas(&table)[&0], 256);
 }
 
-/// C03: weights 1 and 1,000,000 side by side. The small node may hold nothing, as documented.
+/// With weights 1 and 1,000,000, the small node may hold nothing.
 #[test]
-fn c03_extreme_weights_are_exact() {
-    let table = founded(14, 1, &[(0, 0, 1), (1, 0, 1_000_000)]);
+fn weights_of_one_and_a_million_give_proportional_shares() {
+    let table = bootstrapped(14, 1, &[(0, 0, 1), (1, 0, 1_000_000)]);
     assert_eq!(replicas(&table).values().sum::<u32>(), 1 << 14);
     assert!(replicas(&table)[&1] >= (1 << 14) - 1);
-    // As one of two replicas it is needed for every range, whatever its weight.
-    let table = founded(8, 2, &[(0, 0, 1), (1, 0, 1_000_000)]);
+    // With rf 2 and only two nodes, the small node holds every slot regardless of its weight.
+    let table = bootstrapped(8, 2, &[(0, 0, 1), (1, 0, 1_000_000)]);
     assert_eq!(replicas(&table)[&0], 256);
     assert!(owners(&table)[&1] >= 255);
 }
 
-/// C03: handles that two nodes share, or that pad lists.
 #[test]
-fn c03_handles_are_unique() {
+fn duplicate_or_reserved_handles_are_rejected() {
     let table = SlotTable::empty(4, 2);
     let twice = candidates(&[(1, 0, 1), (1, 1, 1)]);
     assert_eq!(
@@ -107,9 +104,9 @@ fn c03_handles_are_unique() {
     assert!(place::even_owners(&table, &twice).is_empty());
 }
 
-/// C04: nobody there, or nobody eligible: a typed error for every key.
+/// A ring without members, or with only zero weights, returns an error instead of a route.
 #[test]
-fn c04_an_empty_ring_answers_no_owner() {
+fn lookup_in_an_empty_ring_returns_no_owner() {
     for specs in [&[][..], &[(0, 0, 0), (1, 1, 0)]] {
         let lookup = lookup(SlotTable::empty(4, 3), specs);
         let error = lookup.route(b"any").unwrap_err();
@@ -119,11 +116,10 @@ fn c04_an_empty_ring_answers_no_owner() {
     }
 }
 
-/// C04: one node has every key.
 #[test]
-fn c04_one_node_has_every_key() {
+fn a_single_node_owns_every_key() {
     let specs = [(0, 0, 1)];
-    let lookup = lookup(founded(6, 3, &specs), &specs);
+    let lookup = lookup(bootstrapped(6, 3, &specs), &specs);
     for key in [&b""[..], b"a", b"\0", &[0xff; 1_000]] {
         let route = lookup.route(key).unwrap();
         assert_eq!(route.handles(), [Handle(0)]);
@@ -131,9 +127,9 @@ fn c04_one_node_has_every_key() {
     }
 }
 
-/// C04: tokens 0, T and the largest; hashes at every edge.
+/// Uses tokens at 0, at 2^40 and at `u64::MAX`, and hashes on both sides of each.
 #[test]
-fn c04_a_token_closes_its_range_at_every_edge() {
+fn a_range_includes_its_end_token_and_excludes_its_start() {
     let (t, max) = (1 << 40, u64::MAX);
     let ranges = [(max, 0), (0, t), (t, max)].map(|(a, b)| TokenRange::new(Token(a), Token(b)));
     for (hash, expected) in [
@@ -148,7 +144,7 @@ fn c04_a_token_closes_its_range_at_every_edge() {
         let inside: Vec<_> = (0..3).filter(|at| ranges[*at].contains(hash)).collect();
         assert_eq!(inside, [expected], "hash {hash}");
     }
-    // What agents are handed follows the same rule: past the last slot comes the first.
+    // Slot ranges follow the same rule at both ends of the hash space.
     for bits in [1, 14, 20] {
         let last = Slot((1 << bits) - 1);
         assert_eq!((Slot::of(0, bits), Slot::of(max, bits)), (Slot(0), last));
@@ -157,21 +153,20 @@ fn c04_a_token_closes_its_range_at_every_edge() {
     }
 }
 
-/// C04: removing an unknown node changes nothing; removing the last is an error.
+/// Unchanged members leave the table unchanged, and removing the last node is an error.
 #[test]
-fn c04_removing_the_last_or_an_unknown_node() {
+fn every_node_but_the_last_can_be_removed() {
     let specs = [(0, 0, 1), (1, 1, 1)];
-    let table = founded(4, 2, &specs);
+    let table = bootstrapped(4, 2, &specs);
     assert_eq!(assign(&table, &specs), table);
     let one = assign(&table, &specs[..1]);
     assert!(one.slots().all(|slot| one.list(slot) == [Handle(0)]));
     assert_eq!(place::assign(&one, &[]), Err(AssignError::NoEligibleNode));
 }
 
-/// C06: zones of 1, 1 and 4 nodes, also when the four weigh ten times as much: one replica in
-/// each zone.
+/// Zones of 1, 1 and 4 nodes get one replica each, even if the four nodes weigh ten times as much.
 #[test]
-fn c06_uneven_zones_get_one_replica_each() {
+fn uneven_zones_get_one_replica_each() {
     for weight in [1, 10] {
         let specs = [
             (0, 1, 1),
@@ -181,13 +176,13 @@ fn c06_uneven_zones_get_one_replica_each() {
             (4, 3, weight),
             (5, 3, weight),
         ];
-        let table = founded(10, 3, &specs);
+        let table = bootstrapped(10, 3, &specs);
         let lookup = lookup(table.clone(), &specs);
         for key in 0..10_000_u32 {
             let route = lookup.route(&key.to_le_bytes()).unwrap();
             assert_eq!(zones_of(route.handles(), &specs), [1, 2, 3]);
         }
-        // The two small zones carry everything; the third is shared evenly.
+        // Each single-node zone holds every slot, and the third zone's nodes share evenly.
         let counts = replicas(&table);
         assert_eq!((counts[&0], counts[&1]), (1_024, 1_024));
         assert!((2..6).all(|node| counts[&node] == 256));
@@ -198,13 +193,13 @@ fn c06_uneven_zones_get_one_replica_each() {
     }
 }
 
-/// C06: three nodes in one zone: lists are full and nobody claims a spread of three.
+/// Three nodes in one zone have full replica sets.
 #[test]
-fn c06_one_zone_is_reported_once_there_are_more() {
+fn single_zone_replicas_are_reported_only_once_a_second_zone_exists() {
     let specs = [(0, 1, 1), (1, 1, 1), (2, 1, 1)];
-    let table = founded(6, 3, &specs);
+    let table = bootstrapped(6, 3, &specs);
     assert_eq!(shortfall(&table, &candidates(&specs)).short, 0);
-    // As good as it can be with one zone; with a second one it is not.
+    // One zone is the best possible spread until a second zone exists.
     assert_eq!(shortfall(&table, &candidates(&specs)).unspread, 0);
     let more = [(0, 1, 1), (1, 1, 1), (2, 1, 1), (3, 2, 1)];
     assert_eq!(shortfall(&table, &candidates(&more)).unspread, 64);
@@ -213,22 +208,25 @@ fn c06_one_zone_is_reported_once_there_are_more() {
         0
     );
     let two = [(0, 1, 1), (1, 1, 1)];
-    assert_eq!(shortfall(&founded(6, 3, &two), &candidates(&two)).short, 64);
+    assert_eq!(
+        shortfall(&bootstrapped(6, 3, &two), &candidates(&two)).short,
+        64
+    );
 }
 
-/// C06: an empty zone name is refused; `Z1` and `z1` are two zones.
+/// An empty zone name is rejected, and `Z1` and `z1` are different zones.
 #[test]
-fn c06_zone_names_follow_one_rule() {
+fn zone_names_are_nonempty_and_case_sensitive() {
     assert_eq!(Zone::new(""), Err(NameError::Empty { what: "zone" }));
     assert_ne!(Zone::new("Z1"), Zone::new("z1"));
 }
 
-/// C08, 1: of ten equal nodes, one more takes an eleventh, from all alike, and nobody else
-/// gains; when owners are evened out, only to it.
+/// An eleventh equal node takes 1/11 of the replicas, and no other node gains any. Primary rebalancing
+/// then hands slots only to the new node.
 #[test]
-fn c08_a_join_moves_an_eleventh() {
+fn an_eleventh_node_takes_an_eleventh_of_the_replicas() {
     let mut specs: Vec<Spec> = (0..10).map(|at| (at, 0, 1)).collect();
-    let before = founded(12, 3, &specs);
+    let before = bootstrapped(12, 3, &specs);
     specs.push((10, 0, 1));
     let after = assign(&before, &specs);
     for change in diff(&before, &after) {
@@ -253,11 +251,10 @@ fn c08_a_join_moves_an_eleventh() {
     );
 }
 
-/// C08, 2: only the leaving node's ranges change.
 #[test]
-fn c08_a_leave_moves_only_its_own_ranges() {
+fn removing_a_node_moves_only_its_own_slots() {
     let mut specs: Vec<Spec> = (0..10).map(|at| (at, 0, 1)).collect();
-    let before = founded(12, 3, &specs);
+    let before = bootstrapped(12, 3, &specs);
     specs.remove(3);
     let after = assign(&before, &specs);
     assert_eq!(moved(&before, &after), replicas(&before)[&3]);
@@ -270,13 +267,12 @@ fn c08_a_leave_moves_only_its_own_ranges() {
     }
 }
 
-/// C08, 3 and 4: a doubled weight only gains; halved again it only gives back. The map then
-/// balances as before, but need not be the very one before: the slots layout moves least from
-/// where it is (a map that follows from names alone is what the tokens layout is for).
+/// A node whose weight doubles only gains slots, and only loses slots when it is halved again. The table
+/// is then balanced but may differ from the original, because the slots layout minimizes movement.
 #[test]
-fn c08_a_weight_moves_only_its_node() {
+fn a_weight_change_moves_slots_only_to_or_from_that_node() {
     let specs: Vec<Spec> = (0..10).map(|at| (at, 0, 1)).collect();
-    let before = founded(12, 3, &specs);
+    let before = bootstrapped(12, 3, &specs);
     let mut heavy = specs.clone();
     heavy[5].2 = 2;
     let doubled = assign(&before, &heavy);
@@ -297,22 +293,21 @@ fn c08_a_weight_moves_only_its_node() {
     );
 }
 
-/// C08, 5: a drain that is aborted leaves the map as it was, since nothing but the target is
-/// dropped; and a table that fits its members stays as it is.
+/// The assigner leaves a balanced table unchanged, so an aborted drain causes no later movement.
 #[test]
-fn c08_a_table_that_fits_is_left_alone() {
+fn reassigning_a_balanced_table_changes_nothing() {
     let specs: Vec<Spec> = (0..10)
         .map(|at| (at, (at % 4) as u8, 1 + u32::from(at % 3)))
         .collect();
-    let table = founded(12, 3, &specs);
+    let table = bootstrapped(12, 3, &specs);
     assert_eq!(assign(&table, &specs), table);
 }
 
-/// C08, 6: balance at the default size.
+/// Uses the default slot count, 2^14.
 #[test]
-fn c08_balance_is_within_a_slot_of_fair() {
+fn every_node_is_within_one_slot_of_its_fair_share() {
     let specs = equal(1, 10);
-    let table = founded(14, 3, &specs);
+    let table = bootstrapped(14, 3, &specs);
     assert!(
         replicas(&table)
             .values()
@@ -324,80 +319,82 @@ fn c08_balance_is_within_a_slot_of_fair() {
             .all(|count| count.abs_diff((1 << 14) / 10) <= 1)
     );
     let weights = [(0, 0, 4), (1, 0, 4), (2, 0, 1), (3, 0, 1)];
-    let counts = owners(&founded(14, 1, &weights));
+    let counts = owners(&bootstrapped(14, 1, &weights));
     assert!(
         counts[&0].abs_diff(6_554) <= 1 && counts[&3].abs_diff(1_638) <= 1,
         "{counts:?}"
     );
 }
 
-/// C46, as far as a value can show it: what `check` refuses, and that nothing is compiled then.
+/// `Lookup::compile` must reject every snapshot that `Snapshot::check` rejects.
 #[test]
-fn c46_a_snapshot_without_sense_is_refused() {
+fn an_invalid_snapshot_is_rejected() {
     let specs = [(0, 0, 1), (1, 1, 1), (2, 2, 1)];
-    let good = snapshot(founded(4, 3, &specs), &specs);
+    let good = snapshot(bootstrapped(4, 3, &specs), &specs);
     assert_eq!(good.check(), Ok(()));
-    type Bend = fn(&mut annulus_ring::Snapshot);
-    let bent = |bend: Bend| {
+    type Corruption = fn(&mut annulus_ring::Snapshot);
+    let error_after = |corrupt: Corruption| {
         let mut snapshot = good.clone();
-        bend(&mut snapshot);
+        corrupt(&mut snapshot);
         Lookup::compile(Arc::new(snapshot)).map(drop).unwrap_err()
     };
     use SnapshotError as E;
-    assert!(matches!(bent(|s| s.format = 2), E::Format { found: 2 }));
-    assert!(matches!(bent(|s| s.epoch.0 = 0), E::EpochZero));
     assert!(matches!(
-        bent(|s| s.members[1] = s.members[0].clone()),
+        error_after(|s| s.format = 2),
+        E::Format { found: 2 }
+    ));
+    assert!(matches!(error_after(|s| s.epoch.0 = 0), E::EpochZero));
+    assert!(matches!(
+        error_after(|s| s.members[1] = s.members[0].clone()),
         E::MemberOrder { .. }
     ));
     assert!(matches!(
-        bent(|s| s.members.swap(0, 2)),
+        error_after(|s| s.members.swap(0, 2)),
         E::MemberOrder { .. }
     ));
     assert!(matches!(
-        bent(|s| s.members[1].handle = Handle(0)),
+        error_after(|s| s.members[1].handle = Handle(0)),
         E::MemberHandle { .. }
     ));
     assert!(matches!(
-        bent(|s| s.members[1].handle = Handle::NONE),
+        error_after(|s| s.members[1].handle = Handle::NONE),
         E::MemberHandle { .. }
     ));
     assert!(matches!(
-        bent(|s| drop(s.members.pop())),
+        error_after(|s| drop(s.members.pop())),
         E::UnknownHandle { handle: 2, .. }
     ));
     assert!(matches!(
-        bent(|s| s.members.clear()),
+        error_after(|s| s.members.clear()),
         E::UnknownHandle { .. }
     ));
     assert!(matches!(
-        bent(|s| s.layout.slots.set(Slot(3), &[Handle(1), Handle(1)])),
+        error_after(|s| s.layout.slots.set(Slot(3), &[Handle(1), Handle(1)])),
         E::Twice {
             slot: Slot(3),
             handle: 1
         }
     ));
     assert!(matches!(
-        bent(|s| s.layout.replication.rf = 2),
+        error_after(|s| s.layout.replication.rf = 2),
         E::TableRf { .. } | E::Replication(_)
     ));
     assert!(matches!(
-        bent(|s| s.layout.replication.w = 4),
+        error_after(|s| s.layout.replication.w = 4),
         E::Replication(_)
     ));
-    // Quorums that may lose a write are the operator's to accept.
+    // Quorums that may lose a write are valid, because an operator can accept them.
     let mut accepted = good.clone();
     (accepted.layout.replication.w, accepted.layout.replication.r) = (1, 1);
     assert_eq!(accepted.check(), Ok(()));
 }
 
-/// C46: the same for what a transition carries.
 #[test]
-fn c46_a_transition_without_sense_is_refused() {
+fn a_snapshot_with_an_invalid_transition_is_rejected() {
     use SnapshotError as E;
     let specs = [(0, 0, 1), (1, 1, 1), (2, 2, 1)];
     let with = |changes: &[(u32, &[u16])]| {
-        let mut snapshot = snapshot(founded(4, 2, &specs), &specs);
+        let mut snapshot = snapshot(bootstrapped(4, 2, &specs), &specs);
         let change = |(slot, to): &(u32, &[u16])| annulus_ring::SlotChange {
             slot: Slot(*slot),
             to: to.iter().copied().map(Handle).collect(),

@@ -1,4 +1,4 @@
-//! Rendezvous and bounded load: shares, zones, least movement, and the logarithm beneath.
+//! Rendezvous hashing and bounded load: shares, zones, minimal movement and the fixed-point logarithm.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ fn rendezvous(rf: u8, specs: &[Spec]) -> Rendezvous {
     Rendezvous::new(HashName::Xxh3_64, 0, rf, &nodes(specs)).unwrap()
 }
 
-/// All nodes sorted by their cost, then taken under the zone rule, anew for each key.
-fn told(rf: usize, specs: &[Spec], key: u64) -> Vec<u16> {
+/// The reference model: sorts all nodes by cost for this key, then takes them under the zone rule.
+fn naive_ranking(rf: usize, specs: &[Spec], key: u64) -> Vec<u16> {
     let nodes = nodes(specs);
     let mut bids: Vec<_> = nodes
         .iter()
@@ -73,20 +73,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn every_choice_is_the_told_one(specs in specs(), rf in 1..=7_u8, key: u64) {
+    fn rendezvous_matches_a_naive_ranking(specs in specs(), rf in 1..=7_u8, key: u64) {
         prop_assume!(specs.iter().any(|spec| spec.2 > 0));
         let choice = rendezvous(rf, &specs).choose_hash(key);
         let found: Vec<_> = choice.list.iter().map(|handle| handle.0).collect();
-        prop_assert_eq!(&found, &told(rf.into(), &specs, key));
+        prop_assert_eq!(&found, &naive_ranking(rf.into(), &specs, key));
         prop_assert_eq!(usize::from(choice.shortage.replicas), usize::from(rf) - found.len());
         let mut turned = specs.clone();
         turned.reverse();
         prop_assert_eq!(rendezvous(rf, &turned).choose_hash(key), choice);
     }
 
-    /// A heavier node only gains.
     #[test]
-    fn more_weight_only_gains(specs in specs(), key: u64, more in 1..100_u32) {
+    fn raising_a_weight_moves_keys_only_to_that_node(specs in specs(), key: u64, more in 1..100_u32) {
         prop_assume!(specs[0].2 > 0 && specs[0].2 < 900_000);
         let mut heavier = specs.clone();
         heavier[0].2 += more;
@@ -95,27 +94,27 @@ proptest! {
         prop_assert!(before == after || after[0] == Handle(0));
     }
 
-    /// Where the logarithm is wrong, shares are: it rises, and stays within what its module says.
+    /// An inaccurate logarithm would skew the shares, so check its documented error bound.
     #[test]
-    fn the_logarithm_is_monotone_and_near(x in 1..u64::MAX, shift in 0..64_u32) {
+    fn log2_is_monotone_and_within_its_error_bound(x in 1..u64::MAX, shift in 0..64_u32) {
         let x = (x >> shift).max(1);
         prop_assert!(log::log2(x) <= log::log2(x + 1));
         let unit = (1_u64 << log::FRACTION_BITS) as f64;
         let apart = (x as f64).log2() - log::log2(x) as f64 / unit;
-        // 2^-44 is what double precision itself may be wrong by.
+        // The lower bound allows for the rounding error of `f64` itself, about 2^-44.
         prop_assert!((-6e-14..4.4e-8).contains(&apart), "{}", apart);
     }
 
-    /// Costs of the largest hashes, which decide most choices, are right in proportion.
+    /// The largest hashes have the smallest costs and win most choices, so their relative error matters.
     #[test]
-    fn a_small_cost_is_right_in_proportion(below in 1_u64 << 24..1 << 62) {
+    fn small_rendezvous_costs_have_a_small_relative_error(below in 1_u64 << 24..1 << 62) {
         let exact = -(-(below as f64) / 18_446_744_073_709_551_616.0).ln_1p() / 2_f64.ln();
         let found = log::cost(0_u64.wrapping_sub(below)) as f64 / (1_u64 << log::FRACTION_BITS) as f64;
         prop_assert!((found / exact - 1.0).abs() < 1.0 / 4_096.0, "{} of {}", found, exact);
     }
 
     #[test]
-    fn a_bound_leaves_room_for_all(
+    fn bounded_load_capacities_cover_the_total_load(
         numerator in 1..1_000_u32, denominator in 1..1_000_u32, total in 1..1_000_000_u64, nodes in 1..1_000_u64,
     ) {
         match Bound::new(numerator, denominator) {
@@ -123,7 +122,7 @@ proptest! {
             Some(bound) => {
                 let capacity = bound.capacity(total, nodes);
                 prop_assert!(capacity * nodes >= total);
-                // The least integer that is not below c x total / nodes.
+                // The capacity is ceil(c x total / nodes).
                 let (parts, whole) = (total * u64::from(numerator), nodes * u64::from(denominator));
                 prop_assert!(capacity * whole >= parts && (capacity - 1) * whole < parts);
                 prop_assert_eq!(bound.share(total, 1, nodes), capacity);
@@ -132,7 +131,7 @@ proptest! {
     }
 }
 
-/// The ends of the scale, and every entry of the table.
+/// Also checks the extreme inputs and every table entry.
 #[test]
 fn the_logarithm_is_exact_at_powers_of_two() {
     for bit in 0..64 {
@@ -150,10 +149,10 @@ fn the_logarithm_is_exact_at_powers_of_two() {
     assert!(log::TABLE.windows(2).all(|pair| pair[0] < pair[1]));
 }
 
-/// 200,000 keys: shares by weight within four deviations of chance, for owners and, in one zone,
-/// for who comes second once the owner is gone.
+/// Over 200,000 keys, both owners and second replicas follow the weights to within four standard
+/// deviations.
 #[test]
-fn shares_follow_weights() {
+fn rendezvous_shares_are_proportional_to_weights() {
     let specs = [(0, 0, 4), (1, 0, 4), (2, 0, 1), (3, 0, 1)];
     let all = rendezvous(2, &specs);
     let mut owners = BTreeMap::<u16, f64>::new();
@@ -182,7 +181,7 @@ fn shares_follow_weights() {
 }
 
 #[test]
-fn a_join_or_leave_moves_its_own_keys_only() {
+fn a_rendezvous_join_moves_keys_only_to_the_new_node() {
     let specs: Vec<Spec> = (0..11).map(|at| (at, (at % 3) as u8, 1)).collect();
     let (ten, eleven) = (rendezvous(3, &specs[..10]), rendezvous(3, &specs));
     let mut moved = 0_u32;
@@ -198,12 +197,12 @@ fn a_join_or_leave_moves_its_own_keys_only() {
         }
         moved += u32::from(before.list[0] != after.list[0]);
     }
-    // Owners: 1/11 of the keys, within four deviations.
+    // The owner changes for 1/11 of the keys, within four standard deviations.
     assert!(moved.abs_diff(20_000 / 11) < 4 * 41, "{moved} owners moved");
 }
 
 #[test]
-fn what_makes_no_rendezvous_is_named() {
+fn rendezvous_rejects_empty_or_duplicate_nodes() {
     let new = |specs: &[Spec]| Rendezvous::new(HashName::Xxh3_64, 0, 2, &nodes(specs)).map(drop);
     assert_eq!(new(&[]), Err(TokensError::NoEligibleNode));
     assert_eq!(new(&[(0, 0, 0)]), Err(TokensError::NoEligibleNode));
@@ -218,7 +217,7 @@ fn what_makes_no_rendezvous_is_named() {
 }
 
 #[test]
-fn a_full_node_passes_to_the_next_of_its_list() {
+fn bounded_load_skips_a_full_node_for_the_next_replica() {
     let list = [0, 1, 2].map(Handle);
     let choose = |loads: [u64; 3], capacity: [u64; 3]| {
         bounded::choose(&list, |h| loads[h.index()], |h| capacity[h.index()])
@@ -230,7 +229,8 @@ fn a_full_node_passes_to_the_next_of_its_list() {
     assert_eq!(choose([0, 0, 0], [1, 1, 1]), placed(0, false));
     assert_eq!(choose([1, 0, 0], [1, 1, 1]), placed(1, false));
     assert_eq!(choose([5, 1, 0], [5, 1, 1]), placed(2, false));
-    // Everybody is full: the least part over its capacity, and it is said.
+    // All nodes are full: the one with the lowest load relative to its capacity is chosen, with `over`
+    // set.
     assert_eq!(choose([10, 3, 9], [5, 2, 3]), placed(1, true));
     assert_eq!(choose([2, 2, 2], [1, 1, 1]), placed(0, true));
     assert_eq!(choose([0, 0, 7], [0, 0, 7]), placed(2, true));
@@ -247,9 +247,9 @@ fn a_full_node_passes_to_the_next_of_its_list() {
     );
 }
 
-/// Placing one by one with c = 5/4 among lists of all nodes, nobody ends above the bound.
+/// With c = 5/4 and every node eligible for every request, no node exceeds its capacity.
 #[test]
-fn bounded_load_keeps_its_bound() {
+fn bounded_load_never_exceeds_a_nodes_capacity() {
     let specs: Vec<Spec> = (0..7).map(|at| (at, 0, 1)).collect();
     let all = rendezvous(7, &specs);
     let bound = Bound::new(5, 4).unwrap();

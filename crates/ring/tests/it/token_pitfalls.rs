@@ -1,4 +1,4 @@
-//! Cases from the field for the layouts beside `slots`, as far as the library alone can show them.
+//! Well-known consistent-hashing pitfalls, for the token and rendezvous layouts.
 
 use std::{collections::BTreeMap, num::NonZeroU32};
 
@@ -49,10 +49,9 @@ fn ten() -> Vec<Spec> {
     (0..10).map(|at| (at, 0, 1)).collect()
 }
 
-/// C01: ten nodes of mixed weights in three zones, reversed, in 20 shuffles, removed and added
-/// again: one map.
+/// Ten nodes of mixed weights in three zones give the same placement in reverse order and in 20 shuffles.
 #[test]
-fn c01_order_has_no_part_in_tokens_and_rendezvous() {
+fn node_order_does_not_affect_token_or_rendezvous_placement() {
     let specs: Vec<Spec> = (0..10)
         .map(|at| (at, (at % 3) as u8, 1 + u32::from(at) % 4))
         .collect();
@@ -62,7 +61,7 @@ fn c01_order_has_no_part_in_tokens_and_rendezvous() {
     for shuffle in 0..=20 {
         assert_eq!(placed(3, &order), table, "shuffle {shuffle}");
         let shuffled = rendezvous(3, &order);
-        // Tables are compared whole; bids have none, so keys stand for all.
+        // Rendezvous hashing has no table to compare, so compare a sample of keys.
         for key in 0..500 {
             let hash = hash(key);
             assert_eq!(shuffled.choose_hash(hash), bids.choose_hash(hash));
@@ -70,16 +69,16 @@ fn c01_order_has_no_part_in_tokens_and_rendezvous() {
         order.swap(shuffle * 7 % 10, shuffle * 3 % 10);
         order.rotate_left(1 + shuffle % 9);
     }
-    // The map has no history: it is what the names give, whoever was there in between.
+    // Placement has no history: removing a node and adding it again restores the table.
     let fewer: Vec<Spec> = specs.iter().copied().filter(|spec| spec.0 != 4).collect();
     assert_ne!(placed(3, &fewer), table);
     assert_eq!(placed(3, &specs), table);
 }
 
-/// C03: weight 0 owns nothing; all 0 is a typed error; no tokens per weight cannot be said
-/// (`NonZeroU32`); 1 beside 1,000,000 is bounded, and refused where it would not be.
+/// Weight 0 owns nothing, and all weights 0 is an error. Weights 1 and 1,000,000 work together unless
+/// they need too many tokens.
 #[test]
-fn c03_weights_of_zero_and_of_a_million() {
+fn token_layout_handles_weights_of_zero_and_a_million() {
     let table = placed(3, &[(0, 0, 1), (1, 1, 1), (2, 2, 1), (3, 0, 0)]);
     assert!(
         table
@@ -107,9 +106,9 @@ fn c03_weights_of_zero_and_of_a_million() {
     assert_eq!(refused, Err(TokensError::TooMany { found: 256_000_000 }));
 }
 
-/// C04: nobody there, one node, tokens 0, T and the largest; every hash in exactly one range.
+/// Covers an empty ring, a single node, and tokens at 0, at 2^40 and at `u64::MAX`.
 #[test]
-fn c04_the_edges_of_the_circle() {
+fn boundary_hashes_fall_in_exactly_one_token_range() {
     let empty = RangeTable::empty(3);
     let (t, max) = (1 << 40, u64::MAX);
     let mut three = nodes(1, &[(0, 0, 1), (1, 1, 1), (2, 2, 1)]);
@@ -136,13 +135,13 @@ fn c04_the_edges_of_the_circle() {
             .filter(|(range, _)| range.contains(hash));
         assert_eq!(ranges.count(), 1);
     }
-    // Removing the last is an error; an unknown one is not there to remove.
+    // A ring without nodes is an error.
     assert_eq!(TokenTable::place(2, &[]), Err(TokensError::NoEligibleNode));
 }
 
-/// C06: zones of 1, 1 and 4, also when the four weigh ten times as much: one replica in each.
+/// Zones of 1, 1 and 4 nodes get one replica each, even if the four nodes weigh ten times as much.
 #[test]
-fn c06_uneven_zones_get_one_replica_each() {
+fn uneven_zones_get_one_replica_each() {
     for weight in [1, 10] {
         let mut specs = vec![(0, 1, 1), (1, 2, 1)];
         specs.extend((2..6).map(|at| (at, 3, weight)));
@@ -160,7 +159,7 @@ fn c06_uneven_zones_get_one_replica_each() {
             }
         }
     }
-    // Three nodes in one zone are as good as can be, and two are short, which is said.
+    // Three nodes in a single zone are no shortfall, but only two nodes at rf 3 are.
     let one_zone = placed(3, &[(0, 1, 1), (1, 1, 1), (2, 1, 1)]);
     assert_eq!(one_zone.shortfall(), Default::default());
     let two = placed(3, &[(0, 1, 1), (1, 1, 1)]);
@@ -168,10 +167,9 @@ fn c06_uneven_zones_get_one_replica_each() {
     assert_eq!(two.lookup(7).1.replicas, 1);
 }
 
-/// C07: a key is its bytes: nothing is trimmed or normalised, and no length is special. (Values
-/// are in `proto/vectors/`, answered again in Python.)
+/// Keys are not trimmed or normalized, and no length is special. `proto/vectors/` has the exact values.
 #[test]
-fn c07_keys_are_byte_strings() {
+fn keys_are_hashed_as_raw_bytes() {
     let long = vec![b'x'; 1 << 20];
     let keys: [&[u8]; 10] = [
         b"",
@@ -192,10 +190,10 @@ fn c07_keys_are_byte_strings() {
     }
 }
 
-/// C08, 1 to 5: 100,000 keys, ten equal nodes; one joins, one leaves, one doubles its weight and
-/// halves it again, one drains and comes back.
+/// With ten equal nodes and 100,000 keys: a node joins, leaves, doubles its weight, or drains to weight
+/// 0.
 #[test]
-fn c08_only_what_must_move_moves() {
+fn token_layout_moves_keys_only_to_or_from_the_changed_node() {
     let before = placed(3, &ten());
     let mut specs = ten();
     specs.push((10, 0, 1));
@@ -219,7 +217,7 @@ fn c08_only_what_must_move_moves() {
         let new = list(&joined);
         moved += u32::from(new[0] != old[0]);
         assert!(new[0] == old[0] || new[0] == Handle(10));
-        // The rest of the list is the old one, in its order.
+        // The other replicas are the old ones, in their old order.
         let kept = without(new.clone(), 10);
         assert_eq!(kept, old[..2], "key {key}");
         let new = list(&left);
@@ -229,7 +227,7 @@ fn c08_only_what_must_move_moves() {
         let new = list(&drained);
         assert!(old.contains(&Handle(5)) || new == old);
     }
-    // 1/11 is 9,091; what node 10 owns differs from it by the chance of 256 tokens.
+    // 1/11 of the keys is 9,091. The new node's share varies around that with its 256 random tokens.
     assert!((7_500..11_000).contains(&moved), "{moved} keys");
     assert_eq!(placed(3, &ten()), before);
     for change in diff(before.ranges(), heavy.ranges()) {
@@ -240,10 +238,10 @@ fn c08_only_what_must_move_moves() {
     }
 }
 
-/// C08, 6: with 256 tokens a node, ten nodes keep within 120 % of their share; the bound is one of
-/// chance, which is why `slots` is the default.
+/// With 256 tokens each, ten nodes stay within 120% of their fair share. The bound is only statistical,
+/// which is why `slots` is the default layout.
 #[test]
-fn c08_balance_of_tokens_is_as_documented() {
+fn token_layout_keeps_nodes_within_120_percent_of_their_share() {
     let table = placed(1, &ten());
     let mut shares = BTreeMap::<Handle, u128>::new();
     for (range, list) in table.ranges().iter() {

@@ -1,5 +1,5 @@
-//! Owners evened out as a control plane does it: some hand-overs of an answer are carried out, then it
-//! is asked anew.
+//! Primary rebalancing as the control plane runs it: apply some of the proposed handovers, then
+//! recompute.
 
 use std::collections::BTreeMap;
 
@@ -28,8 +28,8 @@ fn table(lists: &[Vec<u16>]) -> SlotTable {
     table
 }
 
-/// The hand-overs from one node to another that come first, and how many ranges there were to move.
-fn first_wave(table: &SlotTable, candidates: &[Candidate]) -> (usize, Vec<(Slot, Handle)>) {
+/// The total number of proposed handovers, and the batch for the first (owner, successor) pair.
+fn first_batch(table: &SlotTable, candidates: &[Candidate]) -> (usize, Vec<(Slot, Handle)>) {
     let wanted = place::even_owners_with(table, candidates, &[]);
     let mut by_pair: BTreeMap<(Handle, Handle), Vec<(Slot, Handle)>> = BTreeMap::new();
     for (slot, to) in &wanted {
@@ -40,8 +40,8 @@ fn first_wave(table: &SlotTable, candidates: &[Candidate]) -> (usize, Vec<(Slot,
     (wanted.len(), first)
 }
 
-fn hand_over(table: &mut SlotTable, wave: &[(Slot, Handle)]) {
-    for (slot, to) in wave {
+fn hand_over(table: &mut SlotTable, batch: &[(Slot, Handle)]) {
+    for (slot, to) in batch {
         let mut list = List::from_slice(table.list(*slot));
         let at = list.iter().position(|one| one == to).unwrap();
         list[..=at].rotate_right(1);
@@ -49,10 +49,10 @@ fn hand_over(table: &mut SlotTable, wave: &[(Slot, Handle)]) {
     }
 }
 
-/// Found by the model: one range went back and forth between two nodes for ever, since each answer
-/// exchanged it for another range for nothing.
+/// Regression test: one slot moved back and forth between two nodes forever, because each proposal
+/// swapped it for another slot without improving the balance.
 #[test]
-fn nothing_is_exchanged_for_nothing() {
+fn primary_rebalancing_never_swaps_slots_between_two_nodes() {
     let lists = [
         [4, 0],
         [1, 2],
@@ -90,7 +90,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(2_000) })]
 
     #[test]
-    fn wave_by_wave_it_comes_to_an_end(
+    fn primary_rebalancing_terminates_when_applied_batch_by_batch(
         lists in (2..4_usize).prop_flat_map(|rf| {
             let nodes: Vec<u16> = (0..NODES).collect();
             prop::collection::vec(Just(nodes).prop_shuffle(), 1 << BITS).prop_map(move |lists| {
@@ -101,16 +101,16 @@ proptest! {
     ) {
         let candidates = candidates(&weights);
         let mut table = table(&lists);
-        let mut waves = 0;
+        let mut batches = 0;
         loop {
-            let (left, wave) = first_wave(&table, &candidates);
-            if wave.is_empty() {
+            let (left, batch) = first_batch(&table, &candidates);
+            if batch.is_empty() {
                 break;
             }
-            hand_over(&mut table, &wave);
-            waves += 1;
-            // Each range moves about once; more would be a seal for nothing.
-            prop_assert!(waves <= 2 << BITS, "{left} hand-overs are still asked for");
+            hand_over(&mut table, &batch);
+            batches += 1;
+            // Each slot should move about once, because every extra handover seals it for no benefit.
+            prop_assert!(batches <= 2 << BITS, "{left} hand-overs are still asked for");
         }
     }
 }
