@@ -23,6 +23,15 @@
 //! [`bounded`] spreads load within any replica set. Every range-based layout converts to a
 //! [`RangeTable`], and [`mod@diff`] compares two such tables.
 
+// These lints keep the crate deterministic. `clippy.toml` lists the disallowed items.
+#![deny(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::float_arithmetic,
+    clippy::print_stderr,
+    clippy::print_stdout
+)]
+
 pub mod admission;
 pub mod bounded;
 pub mod copies;

@@ -96,6 +96,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_types, reason = "hardware floats are the reference")]
     fn integer_emulation_rounds_like_hardware_floats() {
         for a in numbers() {
             for b in numbers() {

@@ -6,16 +6,23 @@
 
 mod common;
 mod constraints;
+#[expect(clippy::disallowed_types, reason = "the reference uses floats")]
 mod jump;
 mod ketama;
 mod lookup;
 mod primary_rebalancing;
 mod properties;
 mod ranges;
+#[expect(clippy::disallowed_types, reason = "the reference uses floats")]
 mod rendezvous;
 mod scale;
 mod slot_pitfalls;
 mod strategy;
 mod token_pitfalls;
 mod tokens;
+#[expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "reads and writes the vector files"
+)]
 mod vectors;
