@@ -30,7 +30,7 @@ impl UnpackError {
 /// The smallest width that holds every handle in `lists` and leaves the all-ones value free.
 fn width<'a>(lists: impl Iterator<Item = &'a [Handle]>) -> u32 {
     let highest = lists.flatten().map(|handle| handle.0).max();
-    // `Handle::NONE` is never in a list, so `highest` + 1 fits and the width is at most 16.
+    // No replica set contains `Handle::NONE`, so `highest` + 1 fits and the width is at most 16.
     highest.map_or(1, |highest| u16::BITS - (highest + 1).leading_zeros())
 }
 

@@ -150,8 +150,7 @@ impl Shelf {
         )
     }
 
-    /// The stored snapshot with exactly this generation, epoch and checksum. Shares the bytes; O(log
-    /// epochs).
+    /// The snapshot with this generation, epoch and checksum. Shares the bytes; O(log epochs).
     #[must_use]
     pub fn kept(
         &self,
@@ -223,8 +222,7 @@ impl History {
         (0..newest).find(|at| Some(*at) != base)
     }
 
-    /// Drops the oldest trimmable epoch and the sections that only it used. Returns false if there is
-    /// none.
+    /// Drops the oldest trimmable epoch and its unshared sections. Returns false if there is none.
     fn trim_oldest(&mut self) -> bool {
         let Some(kept) = self
             .oldest_trimmable()

@@ -225,8 +225,7 @@ pub enum DecodeError {
         /// The wire value of the layout kind.
         found: i32,
     },
-    /// This build does not know the layout strategy. Only [`placement`] returns this; routing still
-    /// works.
+    /// The layout strategy is unknown. Only [`placement`] returns this; routing still works.
     #[error("snapshot epoch {epoch}: unknown layout strategy {found:?}; upgrade this program")]
     UnknownStrategy {
         /// The snapshot's epoch.

@@ -38,8 +38,7 @@ pub struct Holding {
     pub slot: Slot,
     /// Whether the replica is live, staging or retained.
     pub copy: Copy,
-    /// For staging, the copy attempt that opened it, from 1. Otherwise the attempt that it came from, or
-    /// 0.
+    /// The copy attempt that created the replica, from 1. May be 0 unless the replica is staging.
     pub attempt: u32,
     /// The replica has every write up to this position. `None` until it holds the base: the data that the
     /// owner had when its term began.
@@ -127,8 +126,7 @@ pub struct Before {
     pub unheld: BTreeSet<Slot>,
 }
 
-/// Whether the node should have a live replica: it is in the old replica set, or in the new one after the
-/// switch.
+/// Whether the node needs a live replica: it is in the old set, or in the new one after the switch.
 fn listed(sets: &RangeSets<'_>, own: Handle) -> bool {
     sets.old.contains(&own) || (sets.step == Some(Step::Switched) && sets.new.contains(&own))
 }
@@ -275,8 +273,7 @@ impl Told<'_> {
                         plan.unheld.insert(slot);
                         continue;
                     }
-                    // Open an empty replica, and ignore any old staging data. Repeat an interrupted
-                    // opening.
+                    // Open an empty replica (again, if interrupted), ignoring old staging data.
                     None | Some(None) if acked < *begun => {
                         plan.found.push(slot);
                         plan.begin.push((slot, *begun));
@@ -291,8 +288,7 @@ impl Told<'_> {
                 if owner && live.watermark.is_some_and(|held| held.reign < reign) {
                     plan.begin.push((slot, reign));
                 } else if owner && live.watermark.is_none() {
-                    // Bootstrap was interrupted after opening the replica. No other node has ordered its
-                    // writes.
+                    // Bootstrap was interrupted. No other node has ordered this slot's writes.
                     plan.begin.push((slot, reign));
                 }
                 continue;
@@ -319,8 +315,7 @@ impl Told<'_> {
             } else if !ever_held && sets.old.contains(&own) {
                 plan.found.push(slot);
                 if owner {
-                    // Only this node can order writes in its term, and it has never served, so there are
-                    // none.
+                    // This owner has never served, so its term has no writes yet.
                     plan.begin.push((slot, reign));
                     bootstrap_term = Some(reign);
                 } else {

@@ -90,8 +90,7 @@ pub fn diff(old: &RangeTable, new: &RangeTable) -> Vec<RangeChange> {
         }
         start = end;
     }
-    // The range that wraps around comes first. Merge the last change into it if they are adjacent and
-    // equal.
+    // The wrapping range comes first. Merge the last change into it if they are adjacent and equal.
     if changes.len() > 1
         && let Some(tail) = changes.pop_if(|tail| tail.range.end == last)
     {

@@ -74,8 +74,7 @@ impl From<TransitionId> for SessionId {
 pub struct Position {
     /// The ownership term: the epoch in which the writing owner took over.
     pub reign: Epoch,
-    /// The sequence number, from 1. In a watermark, 0 means all data from before the term and no write of
-    /// it.
+    /// The sequence number, from 1. In a watermark, 0 means only the data from before the term.
     pub seq: u64,
 }
 

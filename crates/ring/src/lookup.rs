@@ -104,8 +104,7 @@ impl Lookup {
     /// and laid out again. The result always equals that of [`Lookup::compile`].
     ///
     /// Costs two passes to compare and copy (2 bytes x rf, and 8 or 16 bytes, per slot), plus O(members)
-    /// and O(rf) per changed slot. If k or rf changed or a member left, it costs as much as a full
-    /// compile.
+    /// and O(rf) per changed slot. If k or rf changed or a member left, it costs a full compile.
     ///
     /// # Errors
     /// As [`Lookup::compile`].

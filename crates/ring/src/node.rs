@@ -116,7 +116,7 @@ pub enum Availability {
     Down,
 }
 
-/// A node together with its state, as a snapshot lists it.
+/// A ring member and its state, as recorded in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The node's name.

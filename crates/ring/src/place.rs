@@ -96,8 +96,7 @@ pub enum AssignError {
 pub struct Rules {
     /// What to prefer when zones are too few or too small for rf.
     pub spread: ZoneSpread,
-    /// Nodes that must be in a slot's replica set. Order and duplicates are ignored. Quotas adjust to
-    /// them.
+    /// Nodes that must hold a slot. Order and duplicates are ignored. Quotas adjust to the pins.
     pub pins: Vec<Pin>,
     /// Pinned owners, at most one per slot. Each also counts as an entry of `pins`. Only a node that
     /// already holds a slot can own it, so [`assign_with`] applies these where the owner leaves, and
@@ -215,8 +214,7 @@ pub fn even_owners_with(
     }
 }
 
-/// Checks that a table of 2^`bits` slots and `rf` replicas can satisfy the pins. O(pins x rf +
-/// candidates).
+/// Checks that 2^`bits` slots with `rf` replicas can satisfy the pins. O(pins x rf + candidates).
 ///
 /// # Errors
 /// [`AssignError::Pin`] for the first unsatisfiable pin, or [`AssignError::Handle`] as in [`assign`].

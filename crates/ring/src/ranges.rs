@@ -63,8 +63,7 @@ impl RangeTable {
         }
     }
 
-    /// Builds a table from increasing end tokens, each with its replica set, owner first. Sets may be
-    /// empty.
+    /// Builds a table from increasing end tokens and their replica sets (owner first, possibly empty).
     ///
     /// # Errors
     /// The first [`RangeTableError`] found.

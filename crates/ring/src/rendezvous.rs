@@ -175,8 +175,7 @@ impl Rendezvous {
         bid: Bid,
     ) {
         let of_zone = chosen.iter().filter(|other| other.zone == bid.zone).count();
-        // Find the bid to evict: the worst in this zone if the zone is full, or the worst overall if the
-        // set is.
+        // Evict the zone's worst bid if the zone is full, or the overall worst if the set is full.
         let worst = if of_zone >= cap {
             let same = chosen[kept..]
                 .iter()

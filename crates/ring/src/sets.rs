@@ -17,8 +17,7 @@ use crate::{Handle, List, Replication};
 pub enum Step {
     /// Step 1: the transition is announced. Reads and writes still use only O.
     Prepared = 1,
-    /// Step 2: incoming replicas have opened staging and receive writes. The write quorum is still w of
-    /// O.
+    /// Step 2: incoming replicas store new writes in staging. The write quorum is still w of O.
     Writing = 2,
     /// Step 3: every owner sends writes to the incoming replicas, so copying may start.
     Copying = 3,

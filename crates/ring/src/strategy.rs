@@ -191,8 +191,7 @@ impl Strategy {
                 fill(&|hash| ranking.choose_hash(hash).list)
             }
             Self::Jump if nodes.is_empty() => return Err(TokensError::NoEligibleNode.into()),
-            // The slots' last hashes differ only in their top bits, too few for jump's generator, so mix
-            // them.
+            // Slots' last hashes differ only in their top bits, too few for jump, so mix them.
             Self::Jump => fill(&|hash| {
                 let bucket = jump::bucket(mix64(hash ^ seed), nodes.len() as u32);
                 List::from_iter(bucket.map(|bucket| nodes[bucket as usize].handle))

@@ -242,8 +242,7 @@ impl NodeView {
         Ok(())
     }
 
-    /// Admits a write that an owner replicates here, and returns the replica (live or staging) to store
-    /// it in.
+    /// Admits a write that an owner replicates here, and returns the replica to store it in.
     ///
     /// # Errors
     /// A [`Refusal`] if the session, term or epoch is outdated, or this node has no replica to write to.
@@ -283,8 +282,7 @@ impl NodeView {
     }
 
     /// Checks that this node may send a slot's records to a peer. This node must be the owner in the
-    /// requested term, and the peer must be in the write set or an incoming replica of the running
-    /// session.
+    /// requested term, and the peer must be in the write set or an incoming replica of this session.
     ///
     /// # Errors
     /// The [`Refusal`] for the first condition that fails.
@@ -387,8 +385,7 @@ impl NodeView {
         quorums.map_or(0, |quorums| self.sets(slot).read_quorum(quorums).w.into())
     }
 
-    /// The write quorums that a write must satisfy before it is acknowledged. Empty before the first
-    /// view.
+    /// The quorums that must hold a write before it is acknowledged. Empty before the first view.
     #[must_use]
     pub fn groups(&self, slot: Slot) -> Vec<Group> {
         let Some(lookup) = &self.lookup else {

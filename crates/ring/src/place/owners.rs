@@ -114,8 +114,7 @@ pub(super) fn even(table: &SlotTable, nodes: &[Node], pinned: &[Pin]) -> Vec<(Sl
 }
 
 /// Cancels handovers that form a cycle, such as one slot from a to b and another from b to a. They change
-/// no node's count, and if applied one at a time they could be proposed again forever. O(choices +
-/// nodes).
+/// no node's count, and if applied one at a time they could recur forever. O(choices + nodes).
 fn cancel_cycles(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
     let mut leaves: Vec<Vec<usize>> = vec![Vec::new(); nodes];
     for (at, (choice, before)) in choices.iter().zip(before).enumerate() {
@@ -156,8 +155,7 @@ fn cancel_cycles(before: &[Option<u16>], choices: &mut [Choice], nodes: usize) {
     }
 }
 
-/// The sum of count^2 / weight, in units of 2^-32. It is smallest when counts are proportional to
-/// weights.
+/// The sum of count^2 / weight, in units of 2^-32. It is smallest when counts follow the weights.
 fn unevenness(nodes: &[Node], owned: &[u32]) -> u128 {
     let part =
         |(node, owned): (&Node, &u32)| (u128::from(*owned).pow(2) << 32) / u128::from(node.weight);

@@ -88,8 +88,7 @@ fn capped(weight: u64, level: u128, cap: u64) -> u128 {
     (u128::from(weight) * level).min(u128::from(cap) << FRACTION)
 }
 
-/// Divides `total` among the parts, as far as their caps allow. `part` must not decrease as the level
-/// rises.
+/// Divides `total` among the parts, up to their caps. `part` must not decrease as the level rises.
 fn divide(
     total: u64,
     held: &[u64],

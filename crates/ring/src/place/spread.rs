@@ -94,8 +94,7 @@ impl Spread {
         count < most && (count < least || row.len() + 1 + self.missing(nodes, row) <= self.length)
     }
 
-    /// Whether `row` has too many nodes of `zone`, so that one must leave before the row can be
-    /// completed.
+    /// Whether `row` has too many nodes of `zone`, so that one must leave before it can be filled.
     pub fn excess(&self, nodes: &[Node], row: &[u16], zone: usize) -> bool {
         let count = Self::count(nodes, row, zone);
         let Bounds { least, most } = self.zones[zone];

@@ -21,8 +21,7 @@ pub(super) type Row = SmallVec<[u16; 8]>;
 pub(super) enum Keep {
     /// Keep the owner. If it has already left, keep another current replica to succeed it.
     Owner,
-    /// Keep at least one current replica. This may need a handover, but no incoming replica becomes
-    /// owner.
+    /// Keep at least one current replica. This may need a handover, but never to an incoming replica.
     Successor,
     /// Any replica may leave. Used only with rf 1.
     Nothing,
