@@ -1,30 +1,26 @@
-//! One control-plane server: raft on sled, the APIs, the publisher and the driver.
+//! One control-plane server: Raft on sled, the gRPC services, the publisher and the reconciler.
 //!
-//! All the I/O around `annulus-membership`, and none of its decisions: a server carries
-//! requests into the log, shows what the log made of them, and carries out what the state says
-//! ought to be. It never decides by a clock, and never answers by what is not committed.
+//! This crate does the I/O around `annulus-membership`, which makes all decisions. A server appends
+//! requests to the log, returns their outcomes, and carries out the steps that the state calls for. It
+//! never decides by its own clock, and never responds from uncommitted state.
 //!
 //! ```text
-//!   operators      watchers       data nodes        other servers
-//!       |              ^              ^  |                |
-//!   api/admin      api/watch      api/agent             raft/
-//!       |              |              |  v                |
-//!       |         publish/hub         | links             |
-//!       |              ^              |  |                |
-//!       |              |              |  v                |
-//!       |              |            drive  (leader only)  |
-//!       v              |              v                   v
-//!    raft: propose --> log --> apply --> State + Shelf <--+
+//!   operators --> api/admin ---------------------+
+//!                                                v
+//!   agents <----> api/agent --> leader --> raft: propose, replicate, apply
+//!                     ^                          |
+//!                     |                          v
+//!   watchers <--- api/publish <------- state and snapshot store
 //! ```
 //!
-//! A ring of three nodes, from nothing: three servers are started and told of each other once
-//! (`InitCluster`). `CreateRing` publishes epoch 1, without members. Three agents say Hello to
-//! the leader, which registers them; `JoinNode` collects them; `FoundRing` makes the three
-//! members and publishes epoch 2. Every server's watchers have it as soon as that server has
-//! applied the entry, byte for byte the same.
+//! For example, to create a ring of three nodes, start three servers and call `InitCluster` once.
+//! `CreateRing` publishes epoch 1, without members. Three agents connect to the leader, which registers
+//! them. `FoundRing` then bootstraps the ring with them as members and publishes epoch 2. Each server
+//! sends its watchers the same snapshot bytes as soon as it has applied that entry.
 //!
-//! Read on in `server` (startup, configuration, metrics), `api` (the gRPC services), [`raft`] (the
-//! log), `leader` (agent streams and reconciliation) and `publish` (snapshots for watchers).
+//! Each of these modules imports only those after it: `server` (startup, health, metrics), `api` (the
+//! gRPC services), `leader` (handshakes and reconciliation), `context` (shared in-memory state),
+//! [`config`] and [`raft`] (the log).
 
 mod api;
 mod leader;

@@ -1,4 +1,4 @@
-//! From applied state to whoever watches: what this server has to publish, leader or not.
+//! Feeds applied snapshots to the `Watch` service and to control streams. Runs on every server.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     server::{context::Context, security},
 };
 
-/// Brings every ring's newest epoch to its streams, until the server stops.
+/// Publishes each ring's newest epoch to its streams, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
     let mut applied = context.node.shared().applied();
     let mut standings = context.node.standings();
@@ -51,15 +51,15 @@ fn announce(context: &Context, standing: &raft::Standing) {
     }
 }
 
-/// The newest of `ring`, and a wake-up for each newer one. `None`: not applied here.
+/// Subscribes to the newest snapshot of `ring`. `None` if this server does not publish the ring.
 pub(crate) fn subscribe(context: &Context, ring: &RingName) -> Option<Receiver<Arc<Published>>> {
-    // The state may be ahead of `run`: who just created the ring must find it.
+    // `run` may lag behind the state, and a client that just created the ring must find it.
     refresh(context, ring);
     context.publisher.hub.subscribe(ring)
 }
 
-/// What leads to the newest epoch of `ring` from `base`, and which epoch that is. `None`: the whole of it serves
-/// better.
+/// The newest epoch of `ring` and the delta to it from `base`. `None` if a full snapshot should be sent
+/// instead.
 pub(crate) async fn delta(
     context: &Context,
     ring: &RingName,
@@ -79,7 +79,7 @@ pub(crate) fn withdraw(context: &Context) {
     });
 }
 
-/// Takes the newest from the shelf, if it is newer.
+/// Publishes the ring's newest stored snapshot, if it is newer than the published one.
 fn refresh(context: &Context, ring: &RingName) {
     if context.node.shared().divergence().is_some() {
         return;
@@ -155,7 +155,7 @@ impl Source for Context {
                 return Err(explain(self, error.into()).await.into());
             }
             recovery::check(self, ring)?;
-            // Applied by now, if it was ever created.
+            // If the ring exists, its creation is applied by now, and subscribing publishes it.
             let _known = subscribe(self, ring);
             Ok(())
         }

@@ -1,15 +1,15 @@
-//! Data nodes' links: one stream each, at the leader only.
+//! The `Link` gRPC service. Each agent keeps one control stream open to the leader.
 //!
 //! ```text
-//!   Hello  -->  greeting: register, move, or refuse
-//!          <--  Welcome, View, Directive
-//!   Renew  -->  every second          <--  RenewAck
-//!   Report -->  what became durable   <--  View on each epoch, Directive when it changes
-//!          <--  LeaderAt, when leadership is lost
+//!   agent sends                        leader sends
+//!   Hello (the handshake)              Welcome, View and Directive, or a rejection
+//!   Renew (a heartbeat each second)    RenewAck
+//!   Report (durable progress)          View on each epoch, Directive when it changes
+//!                                      LeaderAt, when it loses the leadership
 //! ```
 //!
-//! What is to be sent is looked up when the transport has room: the newest view and the whole
-//! wanted set, so a slow agent skips, and no queue grows (BOUNDED).
+//! The next message is built only when the transport has room, from the newest view and the complete
+//! directive. A slow agent therefore skips epochs, and no queue grows.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -59,26 +59,26 @@ use crate::{
     server::{context::Context, security},
 };
 
-/// The service; servers that do not lead answer where the leader is.
+/// The `Link` service. A follower redirects agents to the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) context: Arc<Context>,
 }
 
-/// How long an agent may take to say Hello, and to take our last word.
+/// How long an agent may take to send its `Hello`, and to read the stream's last message.
 const HELLO: Duration = Duration::from_secs(5);
-/// How long a new leader may take to open its books.
+/// How long a handshake waits for a new leader's reconciler to start accepting streams.
 const OPENING: Duration = Duration::from_secs(1);
 
 type Out = mpsc::Sender<Result<v1::ToAgent, Status>>;
 
-/// How a link ends.
+/// The reason that a control stream ends.
 enum End {
-    /// The agent went, or fell silent.
+    /// The agent disconnected or became unresponsive.
     Gone,
-    /// Ask there.
+    /// The agent must reconnect to the current leader.
     Leader,
-    /// Not like this.
+    /// The server rejected the agent's handshake or one of its messages.
     Refused(v1::LinkRefused),
     /// The agent's certificate is for another node or ring.
     Denied(Status),
@@ -110,7 +110,7 @@ impl End {
     fn handshake_failed(error: GreetError, ring: &str) -> Self {
         match error {
             GreetError::Refused(rejection) => {
-                // A ring may be created yet.
+                // The agent should retry if the ring may still be created or recovered.
                 let last = !matches!(
                     rejection,
                     Rejection::UnknownRing { .. } | Rejection::Recovering { .. }
@@ -160,11 +160,11 @@ async fn serve(
         origin: Some(lineage::origin(&context, ring.as_ref())),
         message: Some(message),
     };
-    // An agent that does not read is let go without a word.
+    // If the agent does not read the last message in time, close the stream without it.
     let _ = tokio::time::timeout(HELLO, out.send(Ok(last))).await;
 }
 
-/// Runs one stream. Sets `ring` once the agent has named it.
+/// Performs the handshake, then runs the session. Sets `ring` once the agent has named it.
 async fn talk(
     context: &Arc<Context>,
     caller: &Caller,
@@ -287,7 +287,8 @@ fn greeted(hello: &Hello) -> Greeted {
     }
 }
 
-/// Confirms the leadership and checks the agent's cluster and history. Returns the ring's generation.
+/// Confirms that this server is the leader, and checks the agent's cluster and history. Returns the
+/// ring's generation.
 async fn screen(
     context: &Context,
     hello: &Hello,
@@ -297,7 +298,7 @@ async fn screen(
     if !context.node.standing().is_leader() {
         return Err(End::Leader);
     }
-    // A greeting is judged by all that was committed, or a fresh leader would register twice.
+    // Apply all committed entries first, or a new leader could register a node twice.
     context
         .node
         .linearize(context.node.timing().leader_wait())
@@ -314,7 +315,8 @@ async fn screen(
     }
 }
 
-/// Keeps the agent's place, and greets it.
+/// Opens the stream and checks the node's registration. Returns the stream, the Raft term, the node's
+/// incarnation and whether the node must discard its data.
 async fn open(
     context: &Arc<Context>,
     hello: &Hello,
@@ -377,12 +379,12 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
                 return Err(End::Refused(v1::LinkRefused {
                     name: "SecondProcess".to_owned(),
                     message: error.to_string(),
-                    // The first may be the dead one, whose link has not fallen silent yet.
+                    // Retryable: the first process may be dead, with a stream that has not timed out yet.
                     r#final: false,
                     recovery: None,
                 }));
             }
-            // The driver opens the books of a new term when it learns of it.
+            // The reconciler has not seen the new term yet, so wait for its next pass.
             Err(LinkError::NotLeading) => {
                 let woken = tokio::time::timeout_at(patience, looks.changed()).await;
                 if !matches!(woken, Ok(Ok(()))) {
@@ -435,40 +437,41 @@ fn welcome(
     }
 }
 
-/// A welcomed agent's link.
+/// An agent's control stream after a successful handshake.
 struct Session {
     context: Arc<Context>,
     entered: Entered,
     hello: Hello,
     heard: Instant,
-    /// Of the ring at the handshake.
+    /// The ring's generation at the time of the handshake.
     generation: Generation,
-    /// The last origin sent, without its revocations.
+    /// The last `Origin` (cluster ID, generation and servers) sent to the agent, without its revocations.
     origin: v1::Origin,
     revocations_version: (u64, u64),
-    /// The last manifest sent. `None` for an agent that does not save them.
+    /// The last recovery manifest sent. `None` for an agent that does not save manifests.
     manifest: Option<Bytes>,
     view_due: bool,
     /// Epoch of the last view sent.
     viewed: Epoch,
-    /// The last view sent, which a delta may start from; none for an agent that takes whole views alone.
+    /// The last view sent, which is the base of the next delta. `None` if the agent does not accept
+    /// deltas.
     base: Option<EpochRef>,
     directive_due: bool,
     /// The last directive sent.
     directed: Option<v1::Directive>,
     ack_due: Option<u64>,
-    /// The last renewal acknowledged.
+    /// The sequence number of the last acknowledged heartbeat.
     acked: u64,
-    /// In which this link was opened.
+    /// The Raft term in which this stream was opened.
     term: u64,
-    /// The feature level that the agent was told.
+    /// The feature level that was sent to the agent in the handshake.
     level: FeatureLevel,
-    /// Renewals that no round has confirmed, and when they were heard.
+    /// The sequence numbers and arrival times of heartbeats that await a leadership confirmation.
     unconfirmed: VecDeque<(u64, Instant)>,
     confirmed_seq: u64,
 }
 
-/// Of more unconfirmed renewals than these the older ones are let go.
+/// Most unconfirmed heartbeats to remember. The oldest is dropped first.
 const UNCONFIRMED: usize = 64;
 
 impl Session {
@@ -546,7 +549,7 @@ impl Session {
         changed.then(|| with_revocations(&self.context, &self.origin))
     }
 
-    /// The ring, unless a deletion, a recovery or `node forget` has voided the handshake.
+    /// The ring's state, unless a deletion, a recovery or `node forget` has invalidated the handshake.
     fn ring<'a>(&self, state: &'a State) -> Option<&'a RingState> {
         state.rings.get(&self.hello.ring).filter(|ring| {
             ring.generation == self.generation
@@ -555,7 +558,7 @@ impl Session {
         })
     }
 
-    /// What is most due, if it still is.
+    /// The next message to send, if any. Heartbeat acks go first, then the view, then the directive.
     async fn next_message(&mut self) -> Option<to_agent::Message> {
         let node = &self.hello.node_id;
         let probes = self.entered.look(|reports| reports.probes().take(node));
@@ -571,7 +574,7 @@ impl Session {
             }));
         }
         if !self.view_due {
-            // A directive speaks about the view that the agent has, never about a newer one.
+            // A directive must not be newer than the agent's view, so send any newer view first.
             let newest = self.context.epoch(&self.hello.ring);
             self.view_due = newest.is_some_and(|newest| newest > self.viewed);
         }
@@ -590,7 +593,7 @@ impl Session {
         if std::mem::take(&mut self.directive_due) {
             let (epoch, directive) = self.directive()?;
             if epoch > self.viewed {
-                // An epoch came in between: its view goes first.
+                // A new epoch was applied meanwhile. Its view must be sent before the directive.
                 self.view_due = true;
                 self.directive_due = true;
                 return None;
@@ -603,7 +606,8 @@ impl Session {
         None
     }
 
-    /// Snapshot, reigns and last changes of one moment, or what changed in them since the last view.
+    /// Builds the newest view: the snapshot plus each slot's ownership term and last change, all from one
+    /// epoch. Uses a delta from the previous view if possible.
     async fn view(&self) -> Option<(EpochRef, v1::View)> {
         let ring = &self.hello.ring;
         let delta = match self.base {
@@ -631,7 +635,7 @@ impl Session {
                     .and_then(|_| self.context.manifests.get(state, ring)),
                 ..v1::View::default()
             };
-            // An epoch that came in between has no delta here: the whole of it then.
+            // If a newer epoch was applied after the delta was computed, send the full snapshot.
             let delta = delta.filter(|(to, _)| *to == known.epoch);
             let since = match (delta, self.base) {
                 (Some((_, delta)), Some(base)) => {
@@ -675,7 +679,7 @@ impl Session {
         })
     }
 
-    /// Takes one message in; the end, if it ends the link.
+    /// Handles one message from the agent. Returns `Some` if the stream must end.
     fn take(&mut self, message: v1::FromAgent) -> Option<End> {
         self.heard = Instant::now();
         if self
@@ -740,8 +744,8 @@ impl Session {
         (!stands).then_some(End::Leader)
     }
 
-    /// Where members have a safety window, a renewal counts once a majority has confirmed this leader
-    /// after it was heard.
+    /// Requests a leadership confirmation for a heartbeat, if the ring has a safety window. A heartbeat
+    /// extends the window only if a majority confirmed this leader after it arrived.
     fn await_round(&mut self, seq: u64) {
         let ring = &self.hello.ring;
         let has_window = self.context.node.shared().read(|state, _| {
@@ -758,7 +762,8 @@ impl Session {
         self.context.confirmer.want();
     }
 
-    /// A round has ended: what was heard before it began is confirmed, if this link is of its term.
+    /// Confirms the heartbeats that arrived before `round` began, if the round is from this stream's
+    /// term.
     fn confirmed(&mut self, round: Option<Confirmed>) {
         let Some(round) = round.filter(|round| round.term == self.term) else {
             return;
@@ -771,7 +776,7 @@ impl Session {
         }
     }
 
-    /// An operator said so while this link was open.
+    /// Whether the node is subject to a forced removal, which may have begun after the handshake.
     fn is_taken_for_dead(&self) -> bool {
         let (ring, node) = (&self.hello.ring, &self.hello.node_id);
         self.context.node.shared().read(|state, _| {
@@ -823,7 +828,8 @@ impl v1::link_server::Link for Link {
 }
 
 impl Link {
-    /// Which of the asked copies may be deleted, by all that is committed (LAST-COPY).
+    /// Returns the requested slots for which the node has a deletion permit. The read is linearizable,
+    /// because a stale permit could delete a slot's last replica.
     async fn confirm(
         &self,
         call: Call,

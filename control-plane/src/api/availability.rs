@@ -7,14 +7,14 @@ use annulus_ring::{Availability, Handle};
 
 #[derive(Debug, Default)]
 pub(crate) struct AffectedSlots {
-    /// A replica is marked down.
+    /// Slots with a replica that is marked down.
     pub(crate) degraded: u32,
-    /// They take no writes.
+    /// Slots that accept no writes.
     pub(crate) unavailable: u32,
 }
 
 impl AffectedSlots {
-    /// `reports` is `None` on a follower, which can only estimate. O(slots x rf).
+    /// Counts in O(slots x rf). `reports` is `None` on a follower, which can only estimate.
     pub(crate) fn of(ring: &RingState, reports: Option<&Reports>, now_ms: u64) -> Self {
         let mut affected = Self::by_committed_liveness(ring);
         if let Some(reports) = reports.filter(|_| ring.founded) {

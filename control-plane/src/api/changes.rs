@@ -1,4 +1,4 @@
-//! Operators' changes, from their messages.
+//! Converts operators' changes to and from protobuf messages.
 
 use annulus_membership::{Burial, Change, PinKind, Spans};
 use annulus_proto::{convert, v1};
@@ -8,7 +8,7 @@ use v1::planned_change::Change as Message;
 
 use super::{layout, status::ApiError};
 
-/// Slots as asked for; whether they are of the ring is the ring's business.
+/// Decodes the options of a forced removal. The state machine checks that the slots exist.
 pub(super) fn burial(message: v1::Burial) -> Burial {
     Burial {
         lost: spans(&message.lost),
@@ -22,12 +22,12 @@ fn spans(slots: &[v1::SlotSpan]) -> Spans {
     Spans(slots.iter().map(span).collect())
 }
 
-/// One of a plan's changes.
+/// Decodes one change of a plan.
 pub(super) fn change(message: v1::PlannedChange) -> Result<Change, ApiError> {
     checked(convert::required("changes.change", message.change)?)
 }
 
-/// A change, checked as far as a message alone can be.
+/// Decodes a change, with the validation that needs no ring state.
 pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
     let node = |node: &str| convert::node_id("node", node);
     let zone = |zone: &str| convert::zone("zone", zone);
@@ -46,7 +46,7 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
                 .weight
                 .map(|weight| convert::weight("weight", weight))
                 .transpose()?,
-            // The plan shows what it gets, and who commits the plan accepts that.
+            // The plan shows the join's consequences, so committing the plan accepts them.
             accept: true,
         },
         Message::Drain(drain) => Change::Drain {
@@ -101,7 +101,7 @@ pub(super) fn checked(message: Message) -> Result<Change, ApiError> {
     })
 }
 
-/// A change as it is shown.
+/// Encodes a change for a response.
 pub(super) fn message(change: &Change) -> v1::PlannedChange {
     let message = match change {
         Change::Join {

@@ -1,4 +1,4 @@
-//! Conditions in messages.
+//! Converts a ring's conditions (what it is waiting for, or what is wrong) to protobuf messages.
 
 use annulus_membership::{
     Spans,
@@ -10,7 +10,7 @@ use annulus_ring::RingName;
 
 use super::{changes::span_messages, hints};
 
-/// `wall_ms` is the current time in ms since the Unix epoch.
+/// Encodes a condition. `wall_ms` is the current time in ms since the Unix epoch.
 pub(super) fn message(condition: &Condition, ring: &RingName, wall_ms: u64) -> v1::Condition {
     let listed = condition.slots.0.iter().take(MAX_SPANS).copied();
     v1::Condition {

@@ -6,7 +6,7 @@ use annulus_ring::{Epoch, HashName, Strategy};
 
 use super::status::ApiError;
 
-/// Reads a request's `layout` and `tokens`. What it omits comes from `base`.
+/// Decodes a request's `layout` and `tokens`. An omitted field takes its value from `base`.
 pub(super) fn strategy(
     base: Strategy,
     layout: Option<&str>,
@@ -65,7 +65,7 @@ pub(super) fn conversion(
         .transpose()?;
     let unknown = |name: &String| name.parse::<Strategy>().is_err();
     if let layout @ Some(_) = request.layout.clone().filter(unknown) {
-        // The state machine rejects it, with the reason names that 0.1.0 gave.
+        // The state machine rejects the unknown layout, with the same error reasons as version 0.1.0.
         let double = request.double;
         return Ok(RingCommand::Convert {
             hash,
@@ -101,7 +101,7 @@ pub(super) fn conversion(
     })
 }
 
-/// During a chain, the transitions that have not ended, including the running one.
+/// During a chain, the number of transitions that have not ended, including the running one.
 pub(super) fn transitions_left(ring: &RingState) -> Option<u32> {
     let running = ring.transition.as_ref();
     match (
@@ -110,7 +110,8 @@ pub(super) fn transitions_left(ring: &RingState) -> Option<u32> {
     ) {
         (None | Some(0), None) => None,
         (Some(later), _) => Some(u32::from(later) + 1),
-        // After a doubling, the length is unknown until the first transition is planned.
+        // After the slot count is doubled, the chain's length is unknown until its first transition is
+        // planned.
         (None, Some(chain)) => Some(chain.transitions_left.max(1).into()),
     }
 }

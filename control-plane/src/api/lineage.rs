@@ -21,7 +21,7 @@ use crate::{
     server::context::Context,
 };
 
-/// This server's identity, for an agent of `ring`.
+/// The cluster ID, generation and server endpoints to send to an agent of `ring`.
 pub(super) fn origin(context: &Context, ring: Option<&RingName>) -> v1::Origin {
     let standing = context.node.standing();
     let servers = standing.servers.values().filter(|_| standing.is_leader());
@@ -54,16 +54,17 @@ pub(super) struct Claim {
 
 /// How a handshake continues.
 pub(super) enum Screened {
-    /// Normally, in this generation of the ring.
+    /// The handshake proceeds normally, in this generation of the ring.
     Current(Generation),
-    /// It counted as a recovery report.
+    /// The ring is in recovery, and the handshake was recorded as the node's recovery report.
     Recovering {
         reason: String,
         ack: v1::RecoveryAck,
     },
 }
 
-/// A 0.1.0 agent names no cluster, so its epoch counts only if its directory is registered here.
+/// Infers the lineage of a 0.1.0 agent, which sends none. Its epoch is trusted only if its data-directory
+/// ID is registered in this cluster.
 pub(super) fn inferred(context: &Context, hello: &convert::Hello) -> v1::Lineage {
     context
         .node
@@ -122,7 +123,7 @@ impl Claim {
         })
     }
 
-    /// What the node has seen that these servers have not, if anything.
+    /// Describes the history that the node has seen and the servers lack, if there is any.
     fn ahead(&self, state: &State, ring: &RingName) -> Result<Option<String>, GreetError> {
         let NodeState {
             hello,

@@ -30,7 +30,7 @@ pub(super) fn sanitized(load: v1::Load) -> v1::Load {
     }
 }
 
-/// Empty unless this server is the leader.
+/// The load of a ring's nodes, and its skew. Empty unless this server is the leader.
 pub(crate) struct RingLoad {
     pub(crate) nodes: BTreeMap<NodeId, v1::Load>,
     pub(crate) keys: Option<v1::Skew>,
@@ -71,7 +71,7 @@ impl RingLoad {
     }
 }
 
-/// `None` without values, or if all are zero.
+/// How unevenly `values` are spread across nodes. `None` without values, or if all are zero.
 fn skew(values: &[(&str, f64)]) -> Option<v1::Skew> {
     let (max_node, max) = *values.iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
     let count = values.len() as f64;

@@ -1,7 +1,7 @@
-//! What others may ask of a server: operators, watchers, data nodes.
+//! The gRPC services for operators, watchers and agents.
 //!
-//! Protobuf types stop here. A call is decoded and checked, handed on as domain values, and its
-//! answer or refusal encoded; [`status`] is the only place that makes a gRPC status.
+//! Handlers decode and validate a request, pass on domain values, and encode the result. [`status`]
+//! converts their errors to gRPC statuses.
 
 pub(crate) mod admin;
 pub(crate) mod agent;
@@ -25,7 +25,7 @@ pub(crate) use show::{Progress, adopted, kind, liveness, progress};
 use self::status::ApiError;
 use crate::raft;
 
-/// Runs what takes the processor for a while.
+/// Runs CPU-heavy work on a blocking thread.
 async fn computed<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {

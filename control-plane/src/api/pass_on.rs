@@ -1,7 +1,7 @@
-//! A call that only the leader can answer: done here, or passed on to it once.
+//! Call deadlines, forwarding to the leader, and probes of the other servers.
 //!
-//! Every wait is bounded, and the error at its end says who does not answer: a command against a
-//! sick cluster must end, and differently from a refusal.
+//! A call is forwarded at most once, and every wait has a timeout. A call to an unhealthy cluster
+//! therefore ends with an error that names the unresponsive servers and differs from a rejection.
 
 use std::{collections::BTreeMap, future::Future, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::{
     server::context::Context,
 };
 
-/// Set on a call that was passed on: it goes no further.
+/// Metadata that marks a forwarded call, which must not be forwarded again.
 const PASSED_ON: &str = "annulus-passed-on";
 
 /// One call's originator and deadline, and whether it came from another server.
@@ -47,17 +47,17 @@ pub(crate) struct Call {
     election: Duration,
 }
 
-/// Where a call is to be answered.
+/// The server that should handle a call.
 #[derive(Debug)]
 pub(crate) enum Place {
-    /// This server leads, was just confirmed, and has applied all that was committed.
+    /// This server. A majority has just confirmed it as leader, and it has applied every committed entry.
     Here,
-    /// There.
+    /// Another server is the leader, so the call must be forwarded.
     Leader(Leader),
 }
 
 impl Call {
-    /// Reads what came with a request.
+    /// Reads the caller and the deadline from a request.
     pub(crate) fn of<T>(context: &Context, request: &Request<T>) -> Self {
         Self {
             caller: Caller::of(request),
@@ -82,12 +82,12 @@ impl Call {
         }
     }
 
-    /// Until the deadline.
+    /// The time left until the deadline.
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// The same, with time left to find out afterwards who does not answer.
+    /// The time left for the work itself. Reserves time to probe the other servers if the work fails.
     pub(crate) fn work(&self) -> Duration {
         let left = self.left();
         // A short deadline has no room for a probe, so the work gets all of it.
@@ -96,15 +96,15 @@ impl Call {
             .max(left.min(self.probe / 2))
     }
 
-    /// The same, as long as an election may take at most.
+    /// How long to wait for a leader: [`Self::work`], but at most the time of one failover.
     pub(crate) fn patience(&self) -> Duration {
         self.work().min(self.election)
     }
 
-    /// Finds the leader, and confirms it when that is this server.
+    /// Finds the leader. If that is this server, confirms its leadership with a majority.
     ///
     /// # Errors
-    /// No leader within the patience: who does not answer.
+    /// No leader was found within [`Self::patience`]. The error names any unresponsive servers.
     pub(crate) async fn place(&self, context: &Context) -> Result<Place, ApiError> {
         let patience = Instant::now() + self.patience();
         let mut standings = context.node.standings();
@@ -116,7 +116,8 @@ impl Call {
             if standing.is_leader() {
                 let left = patience.saturating_duration_since(Instant::now());
                 match context.node.linearize(left).await {
-                    // A follower too can be linearized: it must still be the leader.
+                    // `linearize` also succeeds on a follower, so check that this server is still the
+                    // leader.
                     Ok(_) if context.node.standing().is_leader() => return Ok(Place::Here),
                     Ok(_) => continue,
                     Err(error) => return Err(explain(context, error.into()).await),
@@ -137,7 +138,7 @@ impl Call {
         }
     }
 
-    /// The request as it goes to the leader.
+    /// Builds the request to forward to the leader, with the caller's identity, reason and deadline.
     pub(crate) fn pass_on<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.left());
@@ -178,15 +179,15 @@ macro_rules! forward {
 }
 pub(super) use forward;
 
-/// Waits for the leader's answer to a passed-on call, and says what it means here. `mutates`: the
-/// call may have done something, so that a broken connection leaves its outcome unknown.
+/// Awaits the leader's response to a forwarded call, and converts its error. If `mutates` is true, the
+/// call may change state, so a broken connection leaves its outcome unknown.
 pub(crate) async fn passed<T>(
     call: &Call,
     leader: &Leader,
     mutates: bool,
     answer: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, ApiError> {
-    // A leader that takes the call and never answers must not keep the caller.
+    // Time out locally too, in case the leader accepts the call and never responds.
     let status = match tokio::time::timeout(call.left(), answer).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
@@ -212,7 +213,7 @@ fn forwarding_error(leader: &Leader, mutates: bool, status: Status) -> ApiError 
     ApiError::LeaderSilent { leader, reason }
 }
 
-/// Replaces "no leader" by who does not answer.
+/// Adds to a `NoLeader` error which servers are reachable. Other errors are returned unchanged.
 pub(crate) async fn explain(context: &Context, error: ApiError) -> ApiError {
     match error {
         ApiError::NoLeader { .. } => no_leader(context).await,
@@ -220,7 +221,7 @@ pub(crate) async fn explain(context: &Context, error: ApiError) -> ApiError {
     }
 }
 
-/// Asks every voter for a sign of life.
+/// Probes every voter. Returns `NoLeader` if a majority responds, and `NoQuorum` otherwise.
 pub(crate) async fn no_leader(context: &Context) -> ApiError {
     let standing = context.node.standing();
     let voters: Vec<_> = standing
@@ -250,7 +251,7 @@ pub(crate) async fn no_leader(context: &Context) -> ApiError {
     }
 }
 
-/// What is wrong with a server.
+/// A server's problem, as shown in the cluster status.
 #[derive(Debug)]
 pub(crate) struct Trouble {
     pub(crate) text: String,
@@ -263,7 +264,7 @@ pub(crate) struct Trouble {
 pub(crate) enum ProbeError {
     #[error("no response within {} ms", .0.as_millis())]
     TimedOut(Duration),
-    /// It runs, but one side rejects the other's credentials.
+    /// The server is running, but one side rejects the other's credentials.
     #[error("{0}")]
     Denied(String),
     #[error("{0}")]
@@ -283,7 +284,7 @@ pub(crate) async fn probe_others(context: &Context) -> Probes {
     join_all(probes).await.into_iter().collect()
 }
 
-/// What is wrong with the probed servers, by ID.
+/// The problems of the probed servers, by ID.
 pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Trouble> {
     let cluster_id = context.node.shared().read(|state, _| state.cluster_id);
     let cluster_id = cluster_id.map(|id| convert::id128_bytes(id.0));
@@ -316,7 +317,7 @@ pub(crate) fn troubles(context: &Context, probes: Probes) -> BTreeMap<u64, Troub
     troubles.collect()
 }
 
-/// What is wrong with server `id` of the cluster `ours`, by its own answer; none if nothing is.
+/// The problem that a probe shows with server `id`, if any. `ours` is this cluster's ID.
 fn trouble(
     id: u64,
     ours: Option<&Bytes>,
@@ -342,7 +343,7 @@ fn trouble(
                 .to_owned(),
         );
     }
-    // A server that has not applied its cluster's name yet is no stranger.
+    // An empty ID means that the server has not applied the cluster ID yet, which is not a problem.
     let foreign = ours.is_some_and(|ours| *ours != status.cluster_id);
     (foreign && !status.cluster_id.is_empty()).then(|| {
         "belongs to another cluster; restart it with its original data directory".to_owned()
@@ -355,7 +356,7 @@ fn probe_timeout(context: &Context) -> Duration {
     context.gate.tls().map_or(plaintext, |_| plaintext * 3 / 2)
 }
 
-/// What a server says of itself, if it lives.
+/// Asks the server at `endpoint` for its local status.
 pub(crate) async fn probe(
     context: &Context,
     endpoint: &str,

@@ -1,4 +1,4 @@
-//! Repartitions in messages.
+//! Converts the state of a repartition to and from protobuf messages.
 
 use annulus_membership::{
     Cutover, Repartition, Reports, RingState,
@@ -36,7 +36,7 @@ pub(super) fn progress(message: v1::RepartitionProgress) -> Progress {
     }
 }
 
-/// `reports` is `None` on a follower.
+/// The status of the running repartition, if any. `reports` is `None` on a follower.
 pub(super) fn status(
     name: &str,
     ring: &RingState,

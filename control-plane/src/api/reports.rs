@@ -1,4 +1,4 @@
-//! What data nodes report and what they are told, between messages and domain values.
+//! Decodes agents' reports and encodes their directives.
 
 use annulus_membership::{
     Directive, Held, MAX_MEMBERS, MAX_WAVE, Report, RingState, SlotReport, TransitionState, WaveId,
@@ -10,8 +10,8 @@ use annulus_ring::{Endpoint, Epoch, NodeId, Position, SessionId, Slot};
 
 use super::status::ApiError;
 
-/// A node's report, checked. What belongs to a session that does not run is left out: a node may
-/// speak of a session whose end it has not learnt yet, and nothing is kept for it.
+/// Decodes and validates a node's report. Drops slot entries of a session that is not running, because
+/// the node may not have learned yet that the session ended.
 pub(super) fn report(
     ring: &RingState,
     node: &NodeId,
@@ -118,7 +118,7 @@ fn unreached(message: v1::Unreached) -> Result<(NodeId, String), ApiError> {
     Ok((node, message.why))
 }
 
-/// Known when both are.
+/// The size of a node's data, if the node reported both its bytes and its keys.
 fn held(bytes: Option<u64>, keys: Option<u64>) -> Option<Held> {
     Some(Held {
         bytes: bytes?,
@@ -149,7 +149,8 @@ fn standing(
     let digest = match message.digest {
         None => None,
         Some(digest) => {
-            // `peer` is the other side; only a source's digest is made for somebody.
+            // `peer` is the other side of the comparison. Only the source's digests are kept per incoming
+            // replica.
             if !digest.peer.is_empty() && is_source(ring, node, session, slot) {
                 for_gainer = Some(convert::node_id("slots.digest.peer", &digest.peer)?);
             }
@@ -172,7 +173,7 @@ fn standing(
     })
 }
 
-/// Whether copies of `slot` in this session come from `node`.
+/// Whether `node` is the source from which `slot` is copied in this session.
 fn is_source(ring: &RingState, node: &NodeId, session: SessionId, slot: Slot) -> bool {
     let sets = ring.sets(slot);
     let source = if session == SessionId(0) {
@@ -211,7 +212,7 @@ fn succeeded(message: v1::Succeeded) -> Result<(WaveId, Vec<NodeId>), ApiError> 
     Ok((WaveId(message.wave), read.collect::<Result<_, _>>()?))
 }
 
-/// What a node should do, as it is told; `ring` is the state it was made from.
+/// Encodes a directive. `ring` is the state from which it was computed.
 pub(super) fn directive(directive: Directive, ring: &RingState) -> v1::Directive {
     let numbers = |slots: &[Slot]| slots.iter().map(|slot| slot.0).collect();
     let mut waves = directive.waves.into_iter().map(

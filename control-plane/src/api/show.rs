@@ -1,4 +1,4 @@
-//! State and soft state as operators see them.
+//! Builds status responses for operators from the replicated state and the leader's in-memory state.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -17,7 +17,7 @@ use crate::{
     server::{clock::whole_ms, context::Context},
 };
 
-/// One ring. What only the leader knows is absent elsewhere.
+/// The status of one ring. A follower omits the fields that only the leader knows.
 pub(super) fn ring(
     context: &Context,
     state: &State,
@@ -30,7 +30,7 @@ pub(super) fn ring(
     let load = RingLoad::of(context, name, ring);
     let wall_ms = context.node.wall_ms();
     let mut status = context.links.while_leading(name, |reports| {
-        // Before it is founded nothing is missing: no list was ever made.
+        // A ring that is not bootstrapped has no replica sets, so no slot is under-replicated.
         let shortfall = if ring.founded {
             ring.shortfall()
         } else {
@@ -48,7 +48,7 @@ pub(super) fn ring(
             }),
         );
         if ring.transition.is_none() && recovery.is_none() {
-            // A wave without a transition evens the owners out; it has no other place to show.
+            // Primary rebalancing runs without a transition, so its wait reasons are shown as warnings.
             warnings.extend(waiting.clone().unwrap_or_default());
             let computed = ring.founded && ring.chain.is_none() && !ring.config.strategy.is_slots();
             if computed && reports.is_some_and(|reports| !reports.is_tidy(ring)) {
@@ -126,7 +126,8 @@ pub(super) fn ring(
             suspect_ms: Some(ring.config.liveness.suspect_ms),
             down_ms: Some(ring.config.liveness.down_ms),
             batches: count(ring.waves.len()),
-            // A caller that waits for its conversion must see one epoch from start to end.
+            // Use the starting epoch, which stays the same while a client waits for its conversion to
+            // end.
             converting_since_epoch: (ring.repartition.as_ref().map(|one| one.begun))
                 .or(ring.conversion.as_ref().map(|one| one.begun))
                 .map_or(0, |begun| begun.0),
@@ -166,7 +167,7 @@ pub(super) fn ring(
     status
 }
 
-/// Watchers shown that lag the most.
+/// How many of the most lagging watchers to show.
 const SLOWEST: usize = 10;
 
 fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adoption> {
@@ -214,7 +215,7 @@ fn pins(ring: &RingState) -> Vec<v1::PinStatus> {
     ring.pins.by_node().into_iter().map(status).collect()
 }
 
-/// Members by the epoch they adopted, sorted; 0: nothing said on a link to this leader.
+/// Counts members by adopted epoch. Epoch 0 counts those that have not reported to this leader.
 pub(crate) fn adopted(ring: &RingState, reports: &Reports) -> BTreeMap<u64, u32> {
     let mut counts = BTreeMap::new();
     for member in ring.members.values() {
@@ -237,7 +238,7 @@ fn nodes_at(ring: &RingState, reports: Option<&Reports>) -> Vec<v1::EpochCount> 
         .collect()
 }
 
-/// Registered nodes and members, by id.
+/// The status of all registered nodes and members, sorted by ID.
 fn nodes(
     ring: &RingState,
     ring_time_ms: u64,
@@ -371,20 +372,20 @@ pub(super) fn transition(
     }
 }
 
-/// How far the copying of a transition is.
+/// The copy progress of a transition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// One per gainer and range.
+    /// Replicas to copy: one for each incoming replica of each slot.
     pub(crate) copies: u32,
-    /// With a complete-copy marker.
+    /// Replicas that are completely copied.
     pub(crate) copied: u32,
-    /// With the source's digest at the same cut.
+    /// Replicas whose digest matches the source's at the same cut.
     pub(crate) verified: u32,
-    /// Payload, in bytes.
+    /// Payload copied so far, in bytes.
     pub(crate) copied_bytes: u64,
 }
 
-/// Counts copies; without reports only what the step implies.
+/// Counts a transition's copied and verified replicas. Without reports, infers them from the step.
 pub(crate) fn progress(
     ring: &RingState,
     running: &TransitionState,
@@ -447,7 +448,7 @@ fn is_verified(
     }
 }
 
-/// The whole cluster, as this server sees it; `troubles` by server id.
+/// The cluster status as this server sees it. `troubles` holds the servers' problems by ID.
 pub(super) fn cluster(
     context: &Context,
     rings: Vec<v1::RingStatus>,

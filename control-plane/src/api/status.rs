@@ -1,15 +1,15 @@
-//! The only maker of `tonic::Status`: which refusal gets which code, name and text.
+//! Maps API errors to gRPC status codes, reason names and messages.
 //!
-//! | kind | code | what a caller does |
+//! | Kind | Code | What the caller should do |
 //! |---|---|---|
-//! | malformed | `INVALID_ARGUMENT` | corrects the call |
-//! | refused by the rules | `NOT_FOUND`, `ALREADY_EXISTS`, `RESOURCE_EXHAUSTED`, `FAILED_PRECONDITION` | does what the text says |
-//! | stale: another layout than the caller saw | `ABORTED` | looks again |
-//! | unavailable: nothing was done | `UNAVAILABLE` | backs off, tries again |
-//! | unknown outcome | `DEADLINE_EXCEEDED` | asks again with the same request id |
+//! | Malformed request | `INVALID_ARGUMENT` | Correct the request |
+//! | Rejected by the state machine | `NOT_FOUND`, `ALREADY_EXISTS`, `RESOURCE_EXHAUSTED`, `FAILED_PRECONDITION` | Follow the advice in the message |
+//! | The layout changed since the caller read it | `ABORTED` | Read the layout again |
+//! | Unavailable, and nothing changed | `UNAVAILABLE` | Back off and retry |
+//! | Unknown outcome | `DEADLINE_EXCEEDED` | Retry with the same request ID |
 //!
-//! Every one carries a [`v1::Refused`] in its details, so that callers tell the causes apart
-//! by name and need not read the text. `annulus_proto::grpc::standard` converts it for each caller.
+//! Every status carries a [`v1::Refused`] in its details, so that callers can match on the reason name
+//! instead of the message. `annulus_proto::grpc::standard` converts it for each caller.
 
 use annulus_membership::{Rejection, rejection::cause};
 use annulus_proto::{
@@ -31,95 +31,92 @@ use tonic::{
 use super::hints;
 use crate::raft::{Divergence, InitError, ProposeError, ReadError, ServerChangeError};
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// A field that breaks its rules.
+    /// A request field cannot be converted to its domain type.
     #[error(transparent)]
     Convert(#[from] ConvertError),
-    /// A hash that is not known here.
+    /// The request names an unknown hash algorithm.
     #[error(transparent)]
     Hash(#[from] UnknownHash),
-    /// A field that cannot be read.
+    /// A request field is invalid.
     #[error("{field}: {reason}")]
     Field {
-        /// As in the .proto file.
+        /// The field's name in the `.proto` file.
         field: &'static str,
         /// What was found and what was expected.
         reason: String,
     },
-    /// The rules say no.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The cluster cannot be founded like this.
+    /// The cluster cannot be initialized.
     #[error("{0}")]
     Init(InitError),
-    /// A change of the servers was refused.
+    /// A change to the set of servers was rejected.
     #[error(transparent)]
     Servers(#[from] ServerChangeError),
-    /// A server named for a new cluster does not do.
+    /// Another server is unreachable, or is not the server that was expected.
     #[error("server {id} at {endpoint} {reason}; nothing was changed")]
     BadPeer {
-        /// As named.
         id: u64,
-        /// As named.
         endpoint: String,
-        /// What it answered instead.
+        /// What is wrong with the server.
         reason: String,
-        /// It may do later.
+        /// Whether the server did not respond, so that a retry may succeed.
         silent: bool,
     },
-    /// Founded already, and this server does not know.
+    /// The cluster already exists, but this server has no record of it.
     #[error(
         "server {member} already belongs to a cluster of these servers, but server {own} has no \
          record of it; restart server {own} with its original data directory, or see \
          `annulus cluster replace --help`"
     )]
     Forgotten {
-        /// Who was asked.
+        /// This server's ID.
         own: u64,
-        /// Who knows better.
+        /// The ID of a server that belongs to the cluster.
         member: u64,
     },
-    /// Not kept.
+    /// The requested epoch is not in the snapshot store.
     #[error(
         "epoch {epoch} of ring {ring} is not stored; choose an epoch from {oldest} to {newest}"
     )]
     UnknownEpoch {
-        /// Which ring.
         ring: RingName,
-        /// As asked.
+        /// The requested epoch.
         epoch: u64,
-        /// The oldest kept.
+        /// The oldest stored epoch.
         oldest: Epoch,
-        /// The newest.
+        /// The ring's current epoch.
         newest: Epoch,
     },
-    /// Too few servers answer.
+    /// Fewer than a majority of the voters respond.
     #[error(
         "no quorum: {reachable} of {total} reachable, no response from {silent}; start those \
          servers, or use a local read"
     )]
     NoQuorum {
-        /// Answering, this one among them.
+        /// The number of voters that respond, including this server.
         reachable: usize,
-        /// All voters.
+        /// The number of voters.
         total: usize,
-        /// The others: id and endpoint.
+        /// The IDs and endpoints of the unresponsive voters.
         silent: String,
     },
-    /// Enough servers answer, nobody leads.
+    /// A majority of the voters respond, but no leader is elected.
     #[error(
         "no leader: {reachable} of {total} reachable, an election is in progress; nothing was \
          changed, try again"
     )]
     NoLeader {
-        /// Answering, this one among them.
+        /// The number of voters that respond, including this server.
         reachable: usize,
-        /// All voters.
+        /// The number of voters.
         total: usize,
     },
-    /// A call that was passed on already came to a server that does not lead.
+    /// A forwarded call reached a server that is no longer the leader.
     #[error(
         "the leader changed while the request was being forwarded; nothing was changed, try again"
     )]
@@ -127,27 +124,26 @@ pub(crate) enum ApiError {
     /// The leader did not answer.
     #[error("the leader at {leader} did not respond: {reason}; try again")]
     LeaderSilent {
-        /// Its endpoint.
+        /// The leader's endpoint.
         leader: String,
-        /// What happened.
         reason: String,
     },
     /// The leader does not implement a forwarded call.
     #[error("the leader at {0} runs an older version that lacks this call; upgrade it first")]
     LeaderTooOld(String),
-    /// No cluster yet.
+    /// This server belongs to no cluster yet.
     #[error(
         "this server belongs to no cluster; run `annulus cluster init` once to create one, or, \
          if the server was in a cluster before, restart it with its original data directory. If \
          that is lost, see `annulus cluster replace --help` or `annulus backup restore --help`"
     )]
     NotInitialised,
-    /// It may have been done.
+    /// The command may or may not have been committed.
     #[error(
         "the outcome is unknown: {0}; retry with the same request id, or check the status first"
     )]
     Unknown(String),
-    /// Too many at once.
+    /// The limit on open watch streams is reached.
     #[error(transparent)]
     TooManyStreams(#[from] TooManyStreams),
     /// This server's state cannot be trusted.
@@ -180,7 +176,7 @@ pub(crate) enum ApiError {
     /// A repartition would fill a node's disk.
     #[error("{0}")]
     NotEnoughSpace(String),
-    /// The servers' layout may be outdated.
+    /// The ring is in recovery, because the servers' layout may be outdated.
     #[error("ring {ring} is in recovery ({reason}); run `annulus ring recover {ring}`")]
     Recovering { ring: RingName, reason: String },
     /// The caller is a node of another cluster.
@@ -196,16 +192,16 @@ pub(crate) enum ApiError {
          `annulus cluster remove {server}`"
     )]
     IdentityInUse { identity: String, server: u64 },
-    /// This server ends.
+    /// This server is shutting down.
     #[error("this server is shutting down: {0}; use another server")]
     Stopping(String),
-    /// What another server answered, as it stands.
+    /// The leader's error for a forwarded call, which is returned unchanged.
     #[error("{0}")]
     Passed(Box<Status>),
 }
 
 impl ApiError {
-    /// A field that cannot be read.
+    /// An error for an invalid request field.
     pub(crate) fn field(field: &'static str, reason: impl Into<String>) -> Self {
         Self::Field {
             field,
@@ -277,7 +273,7 @@ impl ApiError {
         }
     }
 
-    /// Stable, for scripts: `Refused.name`.
+    /// The stable reason name that scripts match on, sent as `Refused.name`.
     pub(super) fn name(&self) -> String {
         let name = match self {
             Self::Convert(ConvertError::Name { source, .. }) => match source {
@@ -327,7 +323,8 @@ impl ApiError {
     }
 }
 
-/// The objects that a rejection names. Its serialized field names are stored, so they are stable.
+/// The ring, node, change, plan and slots that a rejection concerns, as error metadata. They are read
+/// from its serialized fields, whose names are stable because they are stored on disk.
 fn subjects(rejection: &Rejection, message: &str) -> Vec<(&'static str, String)> {
     let serialized = serde_json::to_value(rejection).unwrap_or_default();
     let fields = &serialized[rejection.name()];
@@ -359,7 +356,7 @@ fn headers(entries: Vec<(&'static str, String)>) -> MetadataMap {
     metadata
 }
 
-/// The table of rejections. No wildcard: a new one asks here which kind it is.
+/// The gRPC code of each rejection. There is no wildcard arm, so a new rejection must be classified here.
 fn code_of(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::SlotBits { .. }
@@ -513,7 +510,7 @@ impl From<ApiError> for Status {
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
-            // Who asked replaces it by a count of the servers that answer.
+            // The handler fills in the counts by calling `explain`, which probes the servers.
             ProposeError::NoLeader { .. } => Self::NoLeader {
                 reachable: 0,
                 total: 0,

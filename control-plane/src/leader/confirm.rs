@@ -1,7 +1,7 @@
-//! Leadership confirmed again and again, for the renewals that safety windows are counted by.
+//! Confirms this server's leadership with a majority, for heartbeats that extend safety windows.
 //!
-//! A leader that was deposed without knowing it goes on hearing its agents for a while. A window that
-//! counted from such a renewal could outlast what the next leader waits for.
+//! A deposed leader may keep receiving heartbeats for a while. A safety window extended by such a
+//! heartbeat could last longer than the next leader waits for it to expire.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,19 +12,19 @@ use tokio::{
 
 use crate::server::context::Context;
 
-/// Between two rounds: one serves all renewals that came in before it.
+/// The delay between confirmation rounds. One round covers all heartbeats that arrived before it.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A majority confirmed that this server leads.
+/// A round in which a majority confirmed that this server is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Confirmed {
-    /// In which term.
+    /// The Raft term of the round.
     pub(crate) term: u64,
-    /// When the round began: it speaks for what was heard before.
+    /// When the round began. It confirms the heartbeats that arrived before this time.
     pub(crate) since: Instant,
 }
 
-/// Asks for rounds, and tells their end.
+/// Lets control streams request confirmation rounds and receive the results.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmer {
     wanted: Notify,
@@ -32,18 +32,18 @@ pub(crate) struct Confirmer {
 }
 
 impl Confirmer {
-    /// Something was heard that a later round is to speak for.
+    /// Requests a round that begins after this call.
     pub(crate) fn want(&self) {
         self.wanted.notify_one();
     }
 
-    /// Wakes after each round that succeeded.
+    /// A receiver that is notified after each successful round.
     pub(crate) fn rounds(&self) -> watch::Receiver<Option<Confirmed>> {
         self.last.subscribe()
     }
 }
 
-/// Runs rounds while somebody wants them, until the server ends.
+/// Runs confirmation rounds on request, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
     let rounds = async {
         loop {
@@ -52,7 +52,7 @@ pub(crate) async fn run(context: Arc<Context>) {
                 Some(confirmed) => {
                     context.confirmer.last.send_replace(Some(confirmed));
                 }
-                // Who waits for it has not gone away; if another leads, its link ends.
+                // Streams still wait for the failed round, so retry. If another server leads, they close.
                 None if context.node.standing().is_leader() => context.confirmer.want(),
                 None => {}
             }
@@ -70,6 +70,6 @@ async fn round(context: &Context) -> Option<Confirmed> {
     let (term, since) = (led()?, Instant::now());
     let timeout = context.node.timing().leader_wait();
     context.node.linearize(timeout).await.ok()?;
-    // As a follower it would be linearized by the leader.
+    // `linearize` also succeeds on a follower, so check that this server still leads the same term.
     (led() == Some(term)).then_some(Confirmed { term, since })
 }

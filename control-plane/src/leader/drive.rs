@@ -1,8 +1,7 @@
-//! The leader's loop: looks at the state and at what nodes said, and proposes the next step due.
+//! The leader's reconcile loop, which proposes each ring's next step from the state and node reports.
 //!
-//! Nothing is owed: which step is due is `membership::next`'s answer, asked anew each time. So a
-//! leader that dies between two lines of this file loses nothing, and the next one goes on. The
-//! loop keeps one proposal per ring in flight and paces epochs; it decides nothing.
+//! Every pass asks [`next`] for the step, so a leader can crash at any point and its successor continues.
+//! The loop itself only keeps one proposal per ring in flight and rate-limits epochs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,44 +24,45 @@ use crate::{
     server::{clock::whole_ms, context::Context},
 };
 
-/// Looks at least this often.
+/// The longest time between two reconcile passes.
 const BEAT: Duration = Duration::from_millis(100);
-/// Looks this often while batches run, because finished ones wait only briefly for the others.
+/// The interval between passes while handover batches run. It is short because a finished batch waits
+/// only briefly for the others.
 const BATCH_BEAT: Duration = Duration::from_millis(5);
-/// Rests between two looks so many times as long as the last look took: many reports are one look.
+/// After a pass, the loop sleeps this many times the pass's duration, so one pass handles many reports.
 const REST: u32 = 4;
-/// The rest per running batch. After each look, every agent's stream rebuilds its directive.
+/// The extra sleep per running handover batch. After each pass, every stream rebuilds its directive.
 const REST_PER_BATCH: Duration = Duration::from_micros(40);
-/// A shorter rest than this is none: ranges that are being handed over wait for it, and the timer
-/// would make it as long.
+/// Shorter sleeps are skipped. The timer would round them up to this, and slots in a handover would stay
+/// sealed meanwhile.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
 /// How long a proposal may take.
 const PROPOSAL: Duration = Duration::from_secs(5);
-/// After a proposal was refused or not made, the ring rests.
+/// How long a ring waits after a proposal fails or is rejected, or planning yields no command.
 const PAUSE: Duration = Duration::from_millis(250);
 
 type Answer = Result<Outcome, ProposeError>;
 
-/// What a task of the driver came back with.
+/// The result of one of the reconciler's background tasks.
 enum Done {
-    /// Everything committed before this term is applied here.
+    /// The linearizable read that begins a Raft term. On success, all earlier entries are applied.
     Ready(u64, Result<u64, ReadError>),
-    /// A ring's proposal.
+    /// The outcome of a ring's proposal, with the command's name.
     Ring(RingName, &'static str, Answer),
-    /// What begins a ring's waiting changes; none, if none of them can begin now.
+    /// The command that starts a ring's queued changes, or `None` if none can start now.
     Planned(RingName, Option<Planned>),
-    /// A tick, and until when it counted.
+    /// The outcome of a ring-time tick, and the instant up to which the tick counts.
     Tick(Instant, Answer),
 }
 
-/// The beginning of changes, and the layout that it was found for.
+/// A command that starts queued changes, and the layout epoch for which it was computed.
 #[derive(Debug)]
 struct Planned {
     layout_epoch: Epoch,
     command: RingCommand,
 }
 
-/// One ring as the driver sees it.
+/// The reconciler's scheduling state for one ring.
 #[derive(Debug)]
 struct Pace {
     generation: Generation,
@@ -71,30 +71,30 @@ struct Pace {
     in_flight: bool,
     planning: bool,
     batches: u32,
-    /// What planning came to, until it is proposed or of no use any more.
+    /// The result of planning, kept until it is proposed or the layout changes.
     planned: Option<Planned>,
     not_before: Instant,
 }
 
 struct Driver {
     context: Arc<Context>,
-    /// The term this server leads.
+    /// The Raft term that this server leads, if any.
     term: Option<u64>,
     ready: bool,
     rings: BTreeMap<RingName, Pace>,
-    /// Until when ring time was counted.
+    /// The instant up to which elapsed time has been added to ring time.
     counted: Instant,
     ticking: bool,
     /// When the rings were last reconciled in this term.
     reconciled_ms: Option<u64>,
-    /// What runs out at present; see [`running_out`].
+    /// The ring-time timers that were running in the last pass; see [`running_out`].
     running: BTreeSet<(RingName, Runs)>,
-    /// Held by whoever plans, also on behalf of a term that is over: there is one at a time.
+    /// Allows one planning task at a time, including a task left over from an earlier term.
     planner: Arc<Mutex<()>>,
     tasks: JoinSet<Done>,
 }
 
-/// Drives until `stop`.
+/// Runs the reconcile loop until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
     let stop = context.stop.clone();
     let mut standings = context.node.standings();
@@ -117,7 +117,7 @@ pub(crate) async fn run(context: Arc<Context>) {
         driver.look(news);
         let rest = match driver.rings.values().map(|pace| pace.batches).sum() {
             0_u32 => began.elapsed() * REST,
-            // Sealed slots wait for the next look.
+            // Sleep less during handovers, because sealed slots wait for the next pass.
             batches => began.elapsed() + REST_PER_BATCH * batches,
         };
         if rest >= SHORTEST_REST {
@@ -145,7 +145,7 @@ pub(crate) async fn run(context: Arc<Context>) {
                 Err(_) => break,
             },
             () = context.links.heard.notified() => true,
-            // Time alone makes a step due, but never changes what a node should do.
+            // A timer can make a step ready, but never changes a directive, so streams need no wakeup.
             () = tokio::time::sleep(beat) => false,
         };
     }
@@ -154,7 +154,7 @@ pub(crate) async fn run(context: Arc<Context>) {
 }
 
 impl Driver {
-    /// The time until a step may become due without any message.
+    /// The time until the next pass if no report or log entry arrives.
     fn beat(&self) -> Duration {
         let now = Instant::now();
         let waits = self
@@ -167,7 +167,8 @@ impl Driver {
         waits.fold(BEAT, Duration::min)
     }
 
-    /// `news`: something was said or applied, so links look too.
+    /// Runs one reconcile pass. If `news` is true, a report or log entry arrived, so the control streams
+    /// are woken to rebuild their directives.
     fn look(&mut self, news: bool) {
         let standing = self.context.node.standing();
         let leads = standing.is_leader() && self.context.node.shared().divergence().is_none();
@@ -190,7 +191,7 @@ impl Driver {
         }
     }
 
-    /// What belongs to another term is forgotten; its proposals come back to nobody.
+    /// Resets the state for a new Raft term, and aborts the previous term's tasks.
     fn change_office(&mut self, term: Option<u64>) {
         self.term = term;
         self.ready = false;
@@ -224,7 +225,7 @@ impl Driver {
             stall_ms,
             "this server was stalled; check its CPU, memory and disk"
         );
-        // Part of each gap still counts, so a leader that is always slow detects dead nodes too.
+        // Part of each stall still counts, so that a leader that is always slow still detects dead nodes.
         let discount_ms = stall_ms - whole_ms(STALL);
         for ring in self.rings.keys() {
             self.context
@@ -286,7 +287,8 @@ impl Driver {
                     .sample_migration(&name, ring, state.ring_time_ms, now_ms);
                 self.context.links.with_reports(&name, |reports| {
                     if rests {
-                        // Links tell their nodes what follows from this look.
+                        // Propose nothing, but update the reports, from which the streams build
+                        // directives.
                         reports.see(state, ring, now_ms);
                         return None;
                     }
@@ -295,7 +297,8 @@ impl Driver {
             });
             match due {
                 Some((Next::Propose(command), _)) if paced && may_wait(&command) => {
-                    // Running batches keep slots sealed, so their commits must not wait with it.
+                    // Do not delay the ring while handover batches run: slots stay sealed until they
+                    // commit.
                     pace.not_before = if pace.batches > 0 {
                         now
                     } else {
@@ -303,7 +306,8 @@ impl Driver {
                     };
                 }
                 Some((Next::Propose(command), _)) => self.propose(name, command),
-                // Not planned before it may begin: what is asked for until then goes along.
+                // Delay planning until an epoch is allowed, so that changes queued until then are
+                // included.
                 Some((Next::Plan, _)) if paced => pace.not_before = pace.since + interval,
                 Some((Next::Plan, layout_epoch)) => {
                     let planned = pace.planned.take();
@@ -321,8 +325,8 @@ impl Driver {
         }
     }
 
-    /// What waiting changes make of a ring is found beside everything else: a leader that holds its server up for
-    /// the time of an election is none any more. Owners that die meanwhile are not kept waiting.
+    /// Computes the transition for a ring's queued changes on a blocking thread. Running it inline would
+    /// delay failovers, and could stall the server long enough to lose the leadership.
     fn plan(&mut self, name: RingName) {
         let (node, planner) = (self.context.node.clone(), Arc::clone(&self.planner));
         self.tasks.spawn(async move {
@@ -359,7 +363,7 @@ impl Driver {
         };
         let command = api::admin::audit::automatic(&self.context, command);
         self.tasks.spawn(async move {
-            // The state says what is due, so a repeated proposal is refused by its step.
+            // No request ID is needed: the state machine rejects a step that was already taken.
             let request = Request {
                 request_id: None,
                 command,
@@ -369,7 +373,7 @@ impl Driver {
         });
     }
 
-    /// Raises ring time while something runs out.
+    /// Advances ring time while any timer depends on it.
     fn tick(&mut self) {
         let now = Instant::now();
         let since_ms = whole_ms(now.saturating_duration_since(self.counted));
@@ -380,8 +384,8 @@ impl Driver {
             )
         });
         if !running.is_subset(&self.running) {
-            // A soak or a grace that just began must not be charged for the time before it;
-            // the others last a little longer, which is the harmless side.
+            // A new timer, such as a soak, must not be charged for the time before it began. Dropping
+            // that time makes the other timers last slightly longer, which is safe.
             self.counted = now;
             self.running = running;
             return;
@@ -446,7 +450,7 @@ impl Driver {
     }
 }
 
-/// Writes a proposal's outcome down; whether the ring should rest.
+/// Logs a proposal's outcome. Returns whether the ring should back off.
 fn report(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     match answer {
         Ok(Outcome::Applied(applied)) => {
@@ -464,8 +468,8 @@ fn report(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     }
 }
 
-/// Whether a step may wait so that a ring has few epochs a second. The end of a wave may not, nor
-/// any step of a failover: its ranges take no writes meanwhile.
+/// Whether the limit on epochs per second may delay this step. The end of a handover batch and the steps
+/// of a failover are never delayed, because their slots accept no writes meanwhile.
 fn may_wait(command: &RingCommand) -> bool {
     match command {
         RingCommand::Start { .. }
@@ -519,12 +523,12 @@ fn may_wait(command: &RingCommand) -> bool {
     }
 }
 
-/// What is counted in ring time.
+/// A timer that is measured in ring time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Runs {
     /// The soak of this transition.
     Soak(u64),
-    /// The grace of the copies of this session.
+    /// The grace period of the replicas retained from this session.
     Grace(u64),
     /// The cache warm-up of this transition.
     WarmUp(u64),

@@ -1,4 +1,5 @@
-//! An agent's Hello, answered by the roster: register it, note where it moved, or refuse it.
+//! Checks an agent's `Hello` against the registered nodes: registers the node, records its new address,
+//! or rejects it.
 
 use std::time::Duration;
 
@@ -9,32 +10,32 @@ use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
 use crate::{api, raft::ProposeError, server::context::Context};
 
-/// How long the entry that a greeting needs may take.
+/// How long a handshake waits for each of its log entries to commit.
 const RECORD: Duration = Duration::from_secs(5);
-/// A greeting registers, then moves, then welcomes.
+/// A handshake needs at most three rounds: register, update the address, accept.
 const ROUNDS: usize = 3;
 
-/// The agent may speak.
+/// The result of a successful handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Welcome {
-    /// In this life.
+    /// The incarnation under which the agent runs.
     pub(crate) incarnation: Incarnation,
-    /// Its data belongs to nobody.
+    /// Whether the node must discard its data, which belongs to no current member.
     pub(crate) discard: bool,
 }
 
-/// Why it may not.
+/// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GreetError {
-    /// The rules say no.
+    /// The state machine rejected the node.
     #[error(transparent)]
     Refused(Rejection),
-    /// The entry was not made, or nobody knows.
+    /// The log entry was not committed, or its outcome is unknown.
     #[error(transparent)]
     Unavailable(ProposeError),
 }
 
-/// Greets an agent of `ring`; this server leads and has applied all that was committed.
+/// Admits an agent to `ring`. This server must be the leader and have applied every committed entry.
 pub(crate) async fn greet(
     context: &Context,
     ring: &RingName,
@@ -74,13 +75,14 @@ pub(crate) async fn greet(
             Greeting::Propose(command) => record(context, ring, command).await?,
         }
     }
-    // Somebody else changed the roster in between, each time: the agent tries again.
+    // The registration changed concurrently in every round. The agent will retry.
     Err(GreetError::Unavailable(ProposeError::Unknown {
         reason: "the node's registration kept changing".to_owned(),
     }))
 }
 
-/// Commits a changed service address. At level 1 it waits: agents reconnect when the level rises.
+/// Commits the node's service address if it changed. Feature level 1 cannot store it, but agents
+/// reconnect when the level rises.
 async fn publish_service(
     context: &Context,
     ring: &RingName,
@@ -112,7 +114,7 @@ pub(crate) async fn record(
         ring: ring.clone(),
         command,
     };
-    // Without a request id: the birth itself makes a repeated registration harmless.
+    // No request ID is needed: the data-directory ID makes a repeated registration harmless.
     let outcome = context
         .node
         .propose(

@@ -1,7 +1,7 @@
-//! The leader's soft state: who is linked, and what each linked node said.
+//! The leader's in-memory record of the open control streams and of each node's reports.
 //!
-//! Nothing here is ever needed again: a new leader starts with nothing, and every agent opens
-//! its link with a whole report. All of it belongs to one term of leadership and goes with it.
+//! The record is dropped when the Raft term ends. A new leader needs none of it, because every agent
+//! begins its stream with a full report.
 
 use std::{
     collections::BTreeMap,
@@ -16,21 +16,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::migration::{Activity, Migration};
 
-/// One server's links. Empty unless it leads.
+/// This server's control streams. Empty unless it is the leader.
 #[derive(Debug)]
 pub(crate) struct Links {
     inner: Mutex<Inner>,
-    /// Somebody said something: the driver looks whether a step is due.
+    /// Wakes the reconciler when a node connects, reports or disconnects.
     pub(crate) heard: Notify,
-    /// The driver has looked: links look whether their node is to do something else.
+    /// Counts reconcile passes, after which each stream checks whether its directive changed.
     looked: watch::Sender<u64>,
-    /// A link heard within this time is fresh, in ms.
+    /// A stream that had a heartbeat within this many ms cannot be replaced by another process.
     fresh_ms: u64,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The term led by this server; none: another leads, or nobody.
+    /// The Raft term that this server leads, or `None` if it is not the leader.
     term: Option<u64>,
     next: u64,
     rings: BTreeMap<RingName, RingLinks>,
@@ -52,42 +52,42 @@ struct Entry {
     build: Option<Build>,
     tls: Option<TlsStatus>,
     load: Option<Load>,
-    /// The total in the last report on this stream.
+    /// The total of copied bytes in the last report on this stream.
     copied_bytes: Option<u64>,
     cut: CancellationToken,
 }
 
-/// Why a link was not entered.
+/// Why a control stream was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LinkError {
-    /// Not the leader of this term any more.
+    /// This server is not the leader of the given term.
     #[error("this server is not the leader")]
     NotLeading,
-    /// Another process speaks under the id.
+    /// Another process is connected with the same node ID.
     #[error(
         "node {node} is already connected from {first} (last heartbeat {heard_ms_ago} ms ago), \
          and a second process uses its ID from {second}; stop one of them"
     )]
     SecondProcess {
-        /// Who.
         node: NodeId,
-        /// Where the first listens.
+        /// The endpoint of the connected process.
         first: Endpoint,
-        /// Where the second listens.
+        /// The endpoint of the rejected process.
         second: Endpoint,
-        /// When the first was last heard.
+        /// The time since the connected process's last heartbeat.
         heard_ms_ago: u64,
     },
 }
 
-/// An entered link; left when dropped.
+/// A handle to an open control stream. Dropping it marks the node as disconnected.
 #[derive(Debug)]
 pub(crate) struct Link {
     links: Arc<Links>,
     ring: RingName,
     node: NodeId,
     serial: u64,
-    /// The link is to end: leadership was lost, or the same process opened a newer one.
+    /// Cancelled when the stream must end, such as after a loss of leadership or when a newer one
+    /// replaces it.
     pub(crate) cut: CancellationToken,
 }
 
@@ -105,8 +105,8 @@ impl Links {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This server leads `term`, or does not lead (`None`). What belongs to another term is
-    /// forgotten, and its links are cut. Says whether anything changed.
+    /// Sets the Raft term that this server leads, or `None` on a follower. If the term changed, closes
+    /// all streams, drops all reports and returns true.
     pub(crate) fn lead(&self, term: Option<u64>) -> bool {
         let mut inner = self.lock();
         if inner.term == term {
@@ -126,18 +126,18 @@ impl Links {
         }
     }
 
-    /// The driver has looked.
+    /// Notifies the streams that a reconcile pass has finished.
     pub(crate) fn looked(&self) {
         self.looked.send_modify(|count| *count += 1);
     }
 
-    /// Wakes after the driver has looked.
+    /// A receiver that is notified by [`Self::looked`].
     pub(crate) fn looks(&self) -> watch::Receiver<u64> {
         self.looked.subscribe()
     }
 
-    /// Enters a link in a term. A second process under a fresh link's id is refused; the same
-    /// process, or one after a silence, takes over.
+    /// Registers a node's stream in `term`, replacing any earlier one. A different process with the same
+    /// node ID is rejected while the earlier stream has recent heartbeats.
     pub(crate) fn enter(
         self: &Arc<Self>,
         term: u64,
@@ -189,8 +189,8 @@ impl Links {
         })
     }
 
-    /// Works with what a ring's nodes said; empty unless this server leads. The state's lock is
-    /// taken before this one wherever both are held.
+    /// Runs `work` on a ring's node reports, which are empty on a follower. If the state's lock is needed
+    /// too, take it first.
     pub(crate) fn with_reports<T>(
         &self,
         ring: &RingName,
@@ -203,7 +203,7 @@ impl Links {
         work(&mut inner.rings.entry(ring.clone()).or_default().reports)
     }
 
-    /// Looks at what a ring's nodes said; `None` unless this server leads.
+    /// Runs a closure on a ring's node reports, or on `None` if this server is not the leader.
     pub(crate) fn while_leading<T>(
         &self,
         ring: &RingName,
@@ -268,12 +268,12 @@ impl Links {
         }
     }
 
-    /// `None` unless this server leads and a transition runs.
+    /// The running transition's copy rate and idle time. `None` on a follower or without a transition.
     pub(crate) fn migration(&self, ring: &RingName, now_ms: u64) -> Option<Activity> {
         self.lock().rings.get(ring)?.migration.activity(now_ms)
     }
 
-    /// Links open, over all rings.
+    /// The number of open streams across all rings.
     pub(crate) fn count(&self) -> usize {
         self.lock()
             .rings
@@ -284,8 +284,8 @@ impl Links {
 }
 
 impl Link {
-    /// Works with what the ring's nodes said, if this is still the node's link. The state's lock is taken before
-    /// this one wherever both are held.
+    /// Runs a closure on the ring's node reports, unless this stream was replaced or closed. If the
+    /// state's lock is needed too, take it first.
     pub(crate) fn look<T>(&self, look: impl FnOnce(&mut Reports) -> T) -> Option<T> {
         let mut inner = self.links.lock();
         let ring = inner.rings.get_mut(&self.ring)?;
@@ -293,7 +293,8 @@ impl Link {
         stands.then(|| look(&mut ring.reports))
     }
 
-    /// The same, for something that the node said.
+    /// Records that a message arrived and runs `work` on the reports. Returns false if the stream has
+    /// ended.
     fn work(&self, now_ms: u64, work: impl FnOnce(&mut Reports)) -> bool {
         let mut inner = self.links.lock();
         let Some(ring) = inner.rings.get_mut(&self.ring) else {
@@ -307,7 +308,8 @@ impl Link {
         true
     }
 
-    /// The node was welcomed: it speaks from here on, and what it said before is void.
+    /// Records a successful handshake, which discards the node's earlier reports. Returns false if the
+    /// stream has ended.
     #[must_use]
     pub(crate) fn welcome(
         &self,
@@ -344,7 +346,8 @@ impl Link {
         self.update(|entry| entry.load = Some(load));
     }
 
-    /// A stream's first total is only a baseline, because it includes bytes copied long ago.
+    /// Adds newly copied bytes to the copy rate. A stream's first total is only a baseline, because it
+    /// includes bytes copied long ago.
     fn count_copied(&self, total: u64, now_ms: u64) {
         let mut before = None;
         self.update(|entry| before = entry.copied_bytes.replace(total));
@@ -367,13 +370,13 @@ impl Link {
         }
     }
 
-    /// The node renewed. `false`: the link has ended.
+    /// Records a heartbeat. Returns false if the stream has ended.
     #[must_use]
     pub(crate) fn renew(&self, now_ms: u64) -> bool {
         self.work(now_ms, |reports| reports.heard(&self.node, now_ms))
     }
 
-    /// The node reported. `false`: the link has ended.
+    /// Records a report. Returns false if the stream has ended.
     #[must_use]
     pub(crate) fn report(&self, report: Report, now_ms: u64) -> bool {
         self.count_copied(report.copied_bytes, now_ms);
@@ -441,7 +444,7 @@ mod tests {
             "{message}"
         );
         assert!(!first.cut.is_cancelled());
-        // After a silence, or once the first has gone, the second may speak.
+        // The second process is accepted once the first is unresponsive or has disconnected.
         let second = world.enter(2, "b:2", 5_001).unwrap();
         assert!(first.cut.is_cancelled() && !first.renew(5_002));
         drop(first);

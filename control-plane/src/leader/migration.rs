@@ -8,7 +8,7 @@ use annulus_ring::{SessionId, Slot, Step};
 const SAMPLE_MS: u64 = 1_000;
 const WINDOW_MS: u64 = 10_000;
 
-/// Empty while no transition runs.
+/// Progress samples of the running transition. Empty while none runs.
 #[derive(Debug, Default)]
 pub(super) struct Migration {
     copied_bytes: u64,
@@ -32,7 +32,8 @@ struct Checkpoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Activity {
     pub(crate) bytes_per_second: u64,
-    /// Counts from this leader's election at the earliest. A soak or warm-up is not idle time.
+    /// The time since the last progress, or since this leader's election if that is later. A soak or
+    /// warm-up is not idle time.
     pub(crate) idle_ms: u64,
 }
 
@@ -44,7 +45,7 @@ impl Migration {
         }
     }
 
-    /// Scans the reported slots, at most once a second.
+    /// Takes a progress sample by scanning the reported slots, at most once a second.
     pub(super) fn sample(
         &mut self,
         ring: &RingState,

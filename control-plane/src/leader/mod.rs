@@ -1,4 +1,4 @@
-//! Work that only the Raft leader does: tracking agents and reconciling rings.
+//! Work that only the Raft leader does: admitting agents, reconciling rings and confirming leadership.
 //!
 //! Nothing here is persistent. A new leader rebuilds it from the log and from agents' reports.
 

@@ -1,7 +1,7 @@
 //! What the nodes of rings in recovery have reported to this leader.
 //!
-//! Agents repeat their reports, so a new leader has them all within seconds. At feature level 1
-//! recovery cannot be committed, and an entry here is all that freezes a ring.
+//! Agents repeat their reports, so a new leader has them all within seconds. At feature level 1 a
+//! recovery cannot be committed, so only this in-memory record freezes the ring.
 
 use std::{
     collections::BTreeMap,
@@ -17,9 +17,9 @@ use annulus_ring::{Generation, NodeId, RingName};
 
 use crate::{api::status::ApiError, server::context::Context};
 
-/// A node that has not repeated its report for this long is absent.
+/// A node that has not repeated its report for this long counts as absent.
 const REPORT_TTL_MS: u64 = 10_000;
-/// The shortest time between two assessments for safety windows, which cost O(slots).
+/// The shortest time between two assessments made to renew safety windows. Each costs O(slots).
 const ASSESS_EVERY_MS: u64 = 200;
 
 /// Why `ring` is in recovery, if it is.
@@ -49,7 +49,7 @@ pub(crate) fn check(context: &Context, ring: &RingName) -> Result<(), ApiError> 
     }
 }
 
-/// One handshake of a node.
+/// What a node reported in one handshake.
 pub(crate) struct Report {
     pub(crate) node: NodeState,
     /// The newest restore that the node has seen.
@@ -59,13 +59,14 @@ pub(crate) struct Report {
     pub(crate) has_safety_window: bool,
 }
 
-/// Take the state's lock first wherever both are held.
+/// The recovery reports of each ring. If the state's lock is needed too, take it first.
 #[derive(Debug, Default)]
 pub(crate) struct Recoveries(Mutex<BTreeMap<RingName, Survey>>);
 
 #[derive(Debug, Default)]
 struct Survey {
-    /// The servers' generation of the ring. Adoption and deletion change it, which voids the survey.
+    /// The ring's generation on the servers. An adoption or deletion changes it, which invalidates the
+    /// survey.
     generation: Option<Generation>,
     reason: String,
     history: Generation,
@@ -74,7 +75,7 @@ struct Survey {
     /// The time of each node's last report, and its build.
     seen: BTreeMap<NodeId, (u64, v1::Build)>,
     view: Option<(Mark, HeldView)>,
-    /// Of the current reports.
+    /// The cached assessment of the current reports.
     assessment: Option<Assessment>,
     next_assessment_ms: u64,
 }
@@ -93,7 +94,7 @@ impl Survey {
         let order = |one: &NodeState| (one.mark.generation, one.mark.epoch);
         match self.nodes.binary_search_by(|one| id(one).cmp(&name)) {
             Ok(at) if self.nodes[at] == node => {}
-            // An older directory under the same ID must not displace the newer one.
+            // A report from an older data directory with the same node ID must not replace the newer one.
             Ok(at) if order(&self.nodes[at]) > order(&node) => return,
             Ok(at) => (self.nodes[at], self.assessment) = (node, None),
             Err(at) => {
@@ -113,7 +114,7 @@ impl Survey {
         }
     }
 
-    /// The newest view, if a node has yet to send it.
+    /// Identifies the newest view that any node holds, if that view has not been received yet.
     fn missing_view(&self, state: &State, ring: &RingName) -> Option<Mark> {
         let newest = recovery::newest(state, ring, &self.nodes)?.mark;
         self.view
@@ -203,7 +204,7 @@ impl Recoveries {
         .is_some()
     }
 
-    /// What adoption would do now, and the reports behind that.
+    /// Assesses what adopting the ring from its nodes would do now. Also returns the nodes' reports.
     pub(crate) fn assess(
         &self,
         state: &State,

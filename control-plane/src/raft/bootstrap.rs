@@ -12,12 +12,13 @@ use super::{Node, init, runtime};
 
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Returns once this server has nothing to initialize.
+/// Initializes the cluster if this server has the lowest ID in `servers`, retrying until a cluster
+/// exists.
 pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
     let Some(&first) = servers.keys().next().filter(|_| !init::is_named(node)) else {
         return;
     };
-    // Two servers that both initialized would choose different cluster IDs.
+    // Only the first server initializes. Two servers would choose different cluster IDs.
     if first != node.server_id() {
         tracing::info!("waiting to be added to a cluster, or for server {first} to initialize one");
         return;
@@ -38,10 +39,10 @@ pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
 async fn attempt(node: &Node, servers: &BTreeMap<u64, String>) -> Result<ClusterId, String> {
     if node.log().is_pristine() {
         check_all_new(node, servers).await?;
-        // The cluster may have grown beyond the list. Its other servers need time to call.
+        // An existing cluster may have servers that are not listed. Give them time to contact this one.
         sleep(node.timing().leader_silence()).await;
         check_all_new(node, servers).await?;
-        // Stored before any peer learns it, so that a retry offers the same ID.
+        // Store the cluster ID before any peer learns it, so that a retry offers the same ID.
         if node.log().name().get().is_none() {
             node.enlist(ClusterId(runtime::generator().random()), None)
                 .await?;

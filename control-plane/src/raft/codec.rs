@@ -1,6 +1,6 @@
-//! An entry's payload as bytes: one kind, then JSON. The same in the log and on the wire.
+//! Encodes a log entry's payload for storage: one byte for its kind, then JSON.
 //!
-//! JSON, because the log outlives releases and a self-describing form can gain fields.
+//! The log outlives releases, and a self-describing format such as JSON can gain fields.
 
 use std::{fmt, io, path::Path};
 
@@ -18,7 +18,7 @@ const MEMBERSHIP: u8 = 2;
 /// Why stored or received bytes cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CodecError {
-    /// The bytes are not what any version writes.
+    /// The bytes are corrupt: no version writes them.
     #[error("{0}")]
     Damaged(String),
     /// The bytes are intact, but hold something that this version does not know.
@@ -27,7 +27,7 @@ pub(super) enum CodecError {
 }
 
 impl CodecError {
-    /// Names the record that failed.
+    /// Prefixes the message with the name of the record that failed to decode.
     pub(super) fn within(self, record: impl fmt::Display) -> Self {
         match self {
             Self::Damaged(reason) => Self::Damaged(format!("{record}: {reason}")),
@@ -58,7 +58,7 @@ impl From<String> for CodecError {
 }
 
 impl From<serde_json::Error> for CodecError {
-    /// Checksums are verified first, so valid JSON of another shape was written that way.
+    /// Checksums are verified first, so valid JSON of an unknown shape must come from a newer version.
     fn from(error: serde_json::Error) -> Self {
         if error.is_data() {
             Self::Newer(error.to_string())

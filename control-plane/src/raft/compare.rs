@@ -17,7 +17,8 @@ enum Verdict {
     Differs(u64),
 }
 
-/// Runs until it is dropped.
+/// Compares state hashes until the future is dropped. A diverged server stops campaigning, and transfers
+/// the leadership if it has it.
 pub(crate) async fn run(node: Node) {
     loop {
         let reports = node.inspect_all().await;
@@ -34,7 +35,7 @@ pub(crate) async fn run(node: Node) {
                     && report.divergence.is_none()
             });
             if let Some((id, _)) = healthy {
-                // The next round tries again.
+                // Ignore a failure, because the next comparison tries again.
                 let _ = node.transfer_leader(*id).await;
             }
         }
@@ -62,8 +63,8 @@ fn is_voter(standing: &Standing, id: u64) -> bool {
     standing.servers.get(&id).is_some_and(|server| server.voter)
 }
 
-/// Decides at the newest index that allows it. A majority of the voters is right. Without one,
-/// the leader is right, so that clients are never served two histories.
+/// Decides whether this server's state hash is correct, at the newest index with enough hashes. A
+/// majority of the voters wins. Without one the leader wins, so clients never see two histories.
 fn verdict(standing: &Standing, reports: &Reports) -> Option<Verdict> {
     let own_id = standing.server_id;
     let quorum = standing
@@ -114,7 +115,8 @@ mod tests {
     use super::*;
     use crate::raft::{Leader, Voter};
 
-    /// Server 1's verdict. A letter is a hash at the index of its position; `!` is a failed replay.
+    /// Server 1's verdict. Each string lists one server's hashes, a letter per log index. A trailing `!`
+    /// marks a failed replay.
     fn verdict_of(leader: u64, servers: &[&str]) -> Option<Verdict> {
         let mut standing = Standing {
             server_id: 1,

@@ -1,5 +1,5 @@
-//! How one server reaches another: a function from an address to a channel, passed in, so that
-//! a simulated network can carry raft too.
+//! Connections between servers. The function that dials is injected, so that Raft can also run on a
+//! simulated network.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use tonic::transport::{Channel, Endpoint};
 
 type Connect = dyn Fn(&str) -> Result<Channel, DialError> + Send + Sync;
 
-/// Makes channels. Connecting is lazy: an error here means that the address cannot be parsed.
+/// Creates gRPC channels to other servers. They connect lazily, so only an invalid address is an error.
 #[derive(Clone)]
 pub struct Dial(Arc<Connect>);
 
-/// An address that is none.
+/// An address that cannot be parsed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("cannot connect to {address}: {reason}")]
 pub struct DialError {
-    /// What was asked for.
+    /// The rejected address.
     pub address: String,
-    /// What is wrong with it.
+    /// Why the address is invalid.
     pub reason: String,
 }
 
 impl Dial {
-    /// Dials with `connect`.
+    /// Creates a dialer that calls `connect` with each address.
     pub fn new(
         connect: impl Fn(&str) -> Result<Channel, DialError> + Send + Sync + 'static,
     ) -> Self {
@@ -53,7 +53,7 @@ impl Dial {
     }
 }
 
-/// The settings every dialler shares, for those who bring their own connector.
+/// A tonic endpoint with the standard timeouts and keepalive, for use with a custom connector.
 ///
 /// # Errors
 /// The address cannot be parsed.

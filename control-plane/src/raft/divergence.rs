@@ -16,7 +16,7 @@ pub enum Divergence {
         index: u64,
         /// Epochs published before the restart, summed over all rings.
         published: u64,
-        /// The same after replay.
+        /// The same sum after the replay.
         replayed: u64,
     },
     /// Other servers have a different state at the same log index.
@@ -30,7 +30,7 @@ pub enum Divergence {
     /// The server cannot read what the leader sends, so its state falls behind.
     #[error("it cannot read the log of a newer version ({reason}); upgrade this server")]
     Newer {
-        /// What it does not support.
+        /// The feature level or field that this version does not support.
         reason: String,
     },
 }
@@ -45,7 +45,7 @@ impl Divergence {
     }
 }
 
-/// What a server last knew about its own state. Stored beside the log.
+/// What a server last knew about its own state. It is stored beside the log and checked after a restart.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Attestation {
     Published(Published),
@@ -60,7 +60,8 @@ pub(super) enum Attestation {
 pub(super) struct Published {
     pub(super) index: u64,
     epochs: u64,
-    /// Each checksum covers the one before it, so this covers all earlier epochs too.
+    /// A hash of the rings' snapshot checksums. Each checksum covers the previous one, so this covers all
+    /// earlier epochs too.
     sha256: String,
 }
 

@@ -1,8 +1,8 @@
 //! Replaces a leader whose process has exited, without waiting for its lease to expire.
 //!
-//! A slow or distant leader still accepts connections, so it keeps the full timeouts. Each follower
-//! ends only its own lease, and a pre-vote then needs a majority that was refused too. A firewall
-//! can also refuse connections; that is safe because no response relies on the lease.
+//! A slow or distant leader still accepts connections, so it keeps the full timeouts. Each follower ends
+//! only its own lease, so a pre-vote succeeds only if a majority had their connections refused. A
+//! firewall can also refuse connections. That is safe, because no response relies on the lease.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ pub(super) async fn check(node: &Node) -> Duration {
     }
     let current_vote = || node.raft().metrics().borrow_watched().vote;
     let (vote, standing) = (current_vote(), node.standing());
-    // At level 1 the leader may be version 0.1.0, which rejects commands under its lease alone.
+    // At feature level 1 the leader may run version 0.1.0, which relies on its lease to reject commands,
+    // so the lease must not end early.
     let eligible = standing.role == Role::Follower && !node.shared().level().is_first();
     let Some(leader) = standing.leader.filter(|_| eligible) else {
         return timing.heartbeat_overdue();
@@ -33,7 +34,8 @@ pub(super) async fn check(node: &Node) -> Duration {
         return timing.campaign_delay(0);
     }
     tracing::info!(leader = leader.id, "the leader refuses connections");
-    // A transfer to another server only ends the local lease, and only if `vote` is still current.
+    // A transfer request that names another server only ends this follower's lease, and only if `vote` is
+    // still current.
     let end_lease = TransferLeaderRequest::new(vote, leader.id, None);
     // This call and the election fail only when Raft has stopped, which the node reports.
     let _ = node.raft().handle_transfer_leader(end_lease).await;
@@ -49,7 +51,7 @@ pub(super) async fn check(node: &Node) -> Duration {
     timing.vote_timeout()
 }
 
-/// The probe is a pre-vote, because that changes nothing on a live leader.
+/// Whether the leader refuses connections. The probe is a pre-vote, which has no effect on a live leader.
 async fn refuses_connections(node: &Node, leader: &Leader, vote: Vote) -> bool {
     let Ok(mut client) = node.peers().client(&leader.endpoint, Lane::Beat) else {
         return false;

@@ -1,8 +1,8 @@
-//! The bell that is rung once, when this server can only end.
+//! A one-shot signal that this server has failed permanently and must exit.
 
 use tokio::sync::watch;
 
-/// Rung by whatever has failed for good; heard by [`super::Node::fatal`].
+/// Raised by a component that has failed permanently, and awaited by [`super::Node::fatal`].
 #[derive(Clone, Debug)]
 pub(super) struct FatalBell(watch::Sender<Option<String>>);
 
@@ -11,7 +11,8 @@ impl FatalBell {
         Self(watch::Sender::new(None))
     }
 
-    /// The first reason stays: what follows is usually its consequence.
+    /// Raises the signal. Only the first reason is kept, because later failures are usually its
+    /// consequences.
     pub(super) fn ring(&self, reason: String) {
         self.0.send_if_modified(|rung| {
             let first = rung.is_none();
@@ -29,7 +30,7 @@ impl FatalBell {
 
     pub(super) async fn heard(&self) -> String {
         let mut bell = self.0.subscribe();
-        // The sender is `self`: it cannot be gone while this waits.
+        // `self` owns the sender, so the channel cannot close during this wait.
         let rung = bell.wait_for(Option::is_some).await;
         rung.ok()
             .and_then(|reason| reason.clone())

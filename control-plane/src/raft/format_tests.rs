@@ -1,4 +1,4 @@
-//! What a release stored reads and rewrites unchanged; what a newer version stored is refused whole.
+//! Data stored by a release is read and rewritten unchanged, and data from a newer version is rejected.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -32,7 +32,7 @@ fn decode(json: &str) -> Result<LogEntry, CodecError> {
     LogEntry::from_json(json.to_owned().into())
 }
 
-/// Fails on a renamed field or variant, and on a released rule that was edited.
+/// Fails if a stored field or variant is renamed, or if a released state-machine rule changes.
 #[test]
 fn released_entries_keep_their_bytes_and_their_decisions() {
     RELEASED.into_iter().for_each(assert_replays);

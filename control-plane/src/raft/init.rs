@@ -1,4 +1,4 @@
-//! Founding the control plane itself: its voters, then its name.
+//! Initializes a control-plane cluster: its voters, its feature level, and then its cluster ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,16 +61,17 @@ pub(super) async fn init(
             });
         }
     }
-    // What raft knows reaches the standing a moment later, and a proposal looks there.
+    // Proposals are routed by `Standing`, which shows the new membership only after a short delay.
     let mut standings = node.standings();
     let known = standings.wait_for(super::Standing::initialised);
-    // Should it not come, the proposal says so.
+    // Ignore a timeout, because the next step then reports the error.
     let _ = tokio::time::timeout_at(until, known).await;
     set_level(node, level, until).await?;
     name(node, id, until).await
 }
 
-/// An empty server that a cluster counts on must not start a second cluster.
+/// Fails if an existing cluster lists this empty server as a member, so that it cannot start a second
+/// cluster.
 pub(super) fn check_unclaimed(id: u64, report: &v1::InspectResponse) -> Result<(), String> {
     match &report.claimed_by {
         Some(cluster) => Err(format!(
@@ -84,7 +85,7 @@ pub(super) fn is_named(node: &Node) -> bool {
     node.shared().read(|state, _| state.cluster_id.is_some())
 }
 
-/// The wanted level, or the highest that every server supports.
+/// The requested feature level, or by default the highest that every server supports.
 async fn initial_level(
     node: &Node,
     servers: &BTreeMap<u64, String>,
@@ -131,14 +132,14 @@ async fn set_level(node: &Node, level: FeatureLevel, until: Instant) -> Result<(
     Ok(())
 }
 
-/// Every server notes to which cluster it belongs before there is anything to lose: from then on a
-/// directory without a name is one that was lost.
+/// Makes every server store the cluster ID before it votes or holds entries. From then on, a member
+/// without a stored ID is known to have lost its data directory.
 async fn enlist(
     node: &Node,
     servers: &BTreeMap<u64, String>,
     until: Instant,
 ) -> Result<ClusterId, InitError> {
-    // A call that came to nothing may be repeated: the name stays.
+    // Reuse the ID that an earlier, failed attempt stored.
     let drawn = || ClusterId(runtime::generator().random());
     let id = node.log().name().get().unwrap_or_else(drawn);
     let others = servers.iter().filter(|(id, _)| **id != node.server_id());
@@ -158,7 +159,7 @@ async fn enlist(
     Ok(id)
 }
 
-/// Has an empty server record its cluster. `history` is absent at bootstrap.
+/// Asks an empty server to store its cluster ID. `history` is `None` at bootstrap.
 pub(super) async fn enlist_peer(
     node: &Node,
     server: u64,
@@ -208,7 +209,7 @@ fn check(here: u64, servers: &BTreeMap<u64, String>) -> Result<(), InitError> {
     Ok(())
 }
 
-/// The first of several names stays: whoever asks gets it.
+/// Commits the cluster ID. If several are proposed, the first wins and every caller receives it.
 async fn name(node: &Node, id: Option<ClusterId>, until: Instant) -> Result<ClusterId, InitError> {
     let mut random = runtime::generator();
     let request = Request {

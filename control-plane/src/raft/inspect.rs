@@ -45,7 +45,8 @@ impl Node {
         self.inspect_at(id, endpoint).await
     }
 
-    /// Always uses the network, so it also proves that server `id` listens at `endpoint`.
+    /// Inspects over the network even if `id` is this server, which proves that `id` listens at
+    /// `endpoint`.
     pub(super) async fn inspect_at(
         &self,
         id: u64,

@@ -1,4 +1,4 @@
-//! Log snapshots: the whole replicated state at one index, as a file of ours.
+//! Log snapshots: files that hold the whole replicated state at one log index.
 //!
 //! ```text
 //!   annulus log snapshot <feature level>\n
@@ -6,9 +6,9 @@
 //!   <JSON: last_log_id, last_membership, state, shelf>
 //! ```
 //!
-//! Made under a temporary name, synced, renamed, and the directory synced: so a file with a
-//! final name is whole, and one that is not whole has been damaged since. The newest counts;
-//! older ones are removed when it is durable.
+//! A file is written under a temporary name, synced and renamed, and its directory is synced. An
+//! incomplete file with a final name was therefore damaged later. Only the newest file is used, and older
+//! ones are removed once it is durable.
 
 use std::fs;
 use std::io;
@@ -32,8 +32,8 @@ const MAGIC: &str = "annulus log snapshot ";
 const HASH: usize = 64;
 const EXTENSION: &str = "snapshot";
 
-/// Most bytes of one log snapshot: a peer that claims or sends more is cut off. The shelf's
-/// 256 MiB in hex, and as much again for everything else.
+/// The size limit of a log snapshot from a peer. It allows for the snapshot store's 256 MiB encoded as
+/// hex, and as much again for the rest of the state.
 pub(super) const MAX_BYTES: u64 = 1 << 30;
 
 /// Where log snapshots are kept.
@@ -43,7 +43,7 @@ pub(super) enum LogSnapshots {
     Memory(MemoryStorage),
 }
 
-/// What one holds.
+/// The decoded content of a log snapshot.
 #[derive(Clone, Debug)]
 pub(super) struct Content {
     pub(super) meta: SnapshotMeta,
@@ -59,7 +59,7 @@ struct Body<S, H> {
     shelf: H,
 }
 
-/// The bytes of a log snapshot.
+/// Encodes a log snapshot, with its header and hash.
 pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::Result<Bytes> {
     let mut bytes = format!("{MAGIC}{}\n", state.feature_level).into_bytes();
     let header = bytes.len();
@@ -79,7 +79,7 @@ pub(super) fn encode(meta: &SnapshotMeta, state: &State, shelf: &Shelf) -> io::R
     Ok(bytes.into())
 }
 
-/// Checks the hash, then reads.
+/// Verifies a log snapshot's hash and decodes it.
 pub(super) fn decode(bytes: &[u8]) -> Result<Content, CodecError> {
     let Body { meta, state, shelf } = codec::from_json(checked(bytes)?)?;
     Ok(Content {
@@ -123,7 +123,7 @@ fn checked(bytes: &[u8]) -> Result<&[u8], CodecError> {
 }
 
 impl LogSnapshots {
-    /// Makes the directory where it is missing, and removes what a crash left half-made.
+    /// Creates the directory if it is missing, and removes temporary files left by a crash.
     pub(super) fn directory(path: PathBuf) -> Result<Self, StartError> {
         let failed = |error: io::Error| StartError::Io {
             path: path.clone(),
@@ -142,7 +142,7 @@ impl LogSnapshots {
         Ok(Self::Directory(path))
     }
 
-    /// Durable when it returns; older ones are gone then. Blocks.
+    /// Durably stores a log snapshot, then removes older ones. Blocks.
     pub(super) fn keep(&self, meta: &SnapshotMeta, bytes: Bytes) -> io::Result<()> {
         match self {
             Self::Memory(storage) => storage.keep_snapshot(bytes),
@@ -159,7 +159,7 @@ impl LogSnapshots {
         Ok(())
     }
 
-    /// The newest, whole; `None` where there is none yet. Blocks.
+    /// Reads the newest log snapshot, if any, and verifies its hash. Blocks.
     pub(super) fn newest(&self) -> Result<Option<Bytes>, StartError> {
         match self {
             Self::Memory(storage) => Ok(storage.snapshot()),
@@ -174,7 +174,8 @@ impl LogSnapshots {
                     };
                     match fs::read(&file) {
                         Ok(bytes) => break (file, bytes),
-                        // A newer one took its place in between.
+                        // A newer log snapshot replaced the file after it was listed, so list the files
+                        // again.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(failed(&file, error)),
                     }
@@ -185,7 +186,7 @@ impl LogSnapshots {
         }
     }
 
-    /// Where damage would be, for messages.
+    /// The path to name in error messages.
     pub(super) fn path(&self) -> PathBuf {
         match self {
             Self::Memory(_) => PathBuf::from("memory"),
@@ -194,7 +195,7 @@ impl LogSnapshots {
     }
 }
 
-/// Sorts as (index, term).
+/// The file name of a log snapshot. Names sort by index, then term.
 fn name(meta: &SnapshotMeta) -> String {
     let (term, index) = meta
         .last_log_id
@@ -202,7 +203,7 @@ fn name(meta: &SnapshotMeta) -> String {
     format!("{index:020}-{term:020}.{EXTENSION}")
 }
 
-/// Files with a final name, oldest first.
+/// The log snapshot files in `dir`, oldest first, without temporary files.
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for file in fs::read_dir(dir)? {
@@ -218,7 +219,7 @@ fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Reads the head of a content only: for serving, where the state is not needed.
+/// Decodes only a log snapshot's metadata, which is enough to send it to a peer.
 pub(super) fn meta_of(bytes: &[u8]) -> Result<SnapshotMeta, CodecError> {
     #[derive(Deserialize)]
     struct Head {
@@ -227,7 +228,7 @@ pub(super) fn meta_of(bytes: &[u8]) -> Result<SnapshotMeta, CodecError> {
     Ok(serde_json::from_slice::<Head>(checked(bytes)?)?.meta.into())
 }
 
-/// What a new state machine starts from.
+/// The empty membership with which a new state machine starts.
 pub(super) fn no_membership() -> StoredMembership {
     StoredMembership::default()
 }

@@ -1,7 +1,8 @@
-//! Committed entries become state: a thin adapter around `membership`'s pure core.
+//! The Raft state machine, a thin adapter around the pure one in `annulus_membership`.
 //!
-//! For each entry: apply it; when it published an epoch, encode that snapshot (the same bytes on
-//! every server), note its checksum in the state, put it on the shelf; answer; wake readers.
+//! If an entry publishes an epoch, the adapter encodes the snapshot (to the same bytes on every server),
+//! records its checksum in the state and adds it to the snapshot store. It then wakes readers and
+//! responds to the proposer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +36,7 @@ pub struct Machine {
     membership: StoredMembership,
     epochs: Arc<BTreeMap<RingName, (Generation, Epoch)>>,
     log: LogStore,
-    /// What was published before this start, until replay reaches its index.
+    /// What the server had published before it restarted. Kept until replay reaches that index.
     expected: Option<divergence::Published>,
 }
 
@@ -90,14 +91,14 @@ impl Machine {
         self.last_applied.map_or(0, |id| id.index)
     }
 
-    /// Checks replay, then shows the new index to readers.
+    /// Checks the replayed state against `expected`, then announces the new index to readers.
     fn publish(&mut self) {
         let index = self.index();
         let level = self.shared.write(|inner| {
             inner.index = index;
             inner.state.feature_level
         });
-        // A log snapshot may skip past the index; then nothing before it is replayed.
+        // A log snapshot may skip past the expected index, in which case there is nothing to check.
         if let Some(expected) = self.expected.take_if(|expected| expected.index <= index)
             && expected.index == index
             && let Err(divergence) = self.shared.read(|state, _| expected.check(state))
@@ -119,10 +120,10 @@ impl Machine {
     }
 }
 
-/// A ring, and its epoch that an entry published.
+/// A ring, with the generation and epoch that an entry published for it.
 type Published = (RingName, (Generation, Epoch));
 
-/// Applies one entry, and shelves what it published.
+/// Applies one entry. If it publishes an epoch, adds the snapshot to the snapshot store.
 pub(super) fn apply(
     inner: &mut Inner,
     entry: &annulus_membership::Entry,
@@ -161,8 +162,8 @@ fn deleted_ring<'a>(state: &State, entry: &'a annulus_membership::Entry) -> Opti
     }
 }
 
-/// What one run of entries published of a ring. A start replays many at once: each would be a line
-/// in the log.
+/// The epochs of one ring that a batch of entries published. They are logged as one line, because a
+/// restart replays many at once.
 #[derive(Clone, Copy, Debug, Default)]
 struct News {
     count: u32,
@@ -176,7 +177,7 @@ impl News {
     }
 }
 
-/// The newest epoch of every ring, as the shelf knows it.
+/// The newest epoch of every ring in the snapshot store.
 pub(super) fn epochs_of(shelf: &Shelf) -> BTreeMap<RingName, (Generation, Epoch)> {
     let newest = shelf.rings().filter_map(|ring| {
         let (generation, epoch, _) = shelf.epochs(ring).last().copied()?;
@@ -194,8 +195,8 @@ fn unusable(error: CodecError) -> io::Error {
     })
 }
 
-/// Runs what blocks: on tokio's threads for it, or right here when snapshots are in memory, as
-/// a simulation must not leave its one thread.
+/// Runs blocking work on tokio's blocking pool. With in-memory storage it runs inline, because a
+/// simulation must stay on one thread.
 async fn blocking<T: Send + 'static>(
     snapshots: &LogSnapshots,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -226,8 +227,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let outcome = match &entry.payload {
                 EntryPayload::Blank => no_outcome(),
                 EntryPayload::Normal(logged) => {
-                    // A panic in the core would leave raft running with a dead machine: as an
-                    // error it ends the process, with its reason.
+                    // A panic would leave Raft running without its state machine. Convert it to an error,
+                    // which stops the process with a reason.
                     let applied = catch_unwind(AssertUnwindSafe(|| {
                         self.apply_one(logged.entry(), &mut news)
                     }));
@@ -249,7 +250,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 let state = self.shared.read(|state, _| state.clone());
                 self.shared.hashes.checkpoint(self.index(), state);
             }
-            // Readers first: whoever is answered must find here what the answer says.
+            // Publish before responding, so that the proposer can read its own write.
             self.publish();
             if let Some(responder) = responder {
                 responder.send(outcome);
@@ -269,7 +270,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    /// A wrong state must not replace the log, from which the right binary can still rebuild it.
+    /// Skips log snapshots while the state has diverged. A snapshot would replace the log, from which a
+    /// correct binary can still rebuild the state.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self::SnapshotBuilder> {
         if !force && self.shared.wrong_at().is_some() {
             return None;
@@ -277,7 +279,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Some(self.get_snapshot_builder().await)
     }
 
-    /// Takes its view here, between two entries: building goes on beside applying.
+    /// Copies the state between two entries, so that the log snapshot can be built while later ones
+    /// apply.
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         let (state, shelf) = self
             .shared
@@ -303,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     content.meta.last_log_id, expected.last_log_id
                 )));
             }
-            // At start the newest is installed from its own file: nothing to keep anew.
+            // At startup, openraft installs the snapshot that is already on disk, so do not rewrite it.
             let newest = snapshots.newest().map_err(io::Error::other)?;
             if newest.as_deref() != Some(&*snapshot) {
                 snapshots.keep(&expected, snapshot)?;
@@ -312,7 +315,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         })
         .await?;
         if self.last_applied.is_some() && self.shared.wrong_at().is_some() {
-            // The publisher may hold wrong epochs, and it never goes back. Only a restart drops them.
+            // The publisher may hold wrong epochs and never returns to an older one. Only a restart drops
+            // them.
             return Err(io::Error::other(
                 "the leader's log snapshot replaced this server's diverged state; restart the server",
             ));
@@ -348,7 +352,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// The state at one index, about to become a file.
+/// A copy of the state at one log index, from which a log snapshot is written.
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,

@@ -10,7 +10,7 @@ use prometheus_client::{
 
 use super::Standing;
 
-/// Clones share their values.
+/// Raft's histograms and counters. Clones share their values.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(super) commit: Histogram,
@@ -59,7 +59,7 @@ impl Metrics {
     }
 }
 
-/// Counts elections from successive standings.
+/// Counts elections and leader changes by comparing successive [`Standing`] values.
 #[derive(Debug, Default)]
 pub(super) struct Elections {
     term: Option<u64>,

@@ -1,18 +1,18 @@
-//! The one ordered log of the control plane: openraft on sled, and the replicated state on top.
+//! The control plane's replicated log: openraft on sled, and the state machine on top.
 //!
 //! ```text
 //!   propose ----> openraft ----> log_store (sled, synced) ----> peers (network / service)
 //!                    |  committed
 //!                    v
-//!                 machine ----> Shared (State + Shelf) ----> api, publish, drive read it
+//!                 machine ----> Shared (state + snapshot store) ----> read by api and leader
 //!                    |
 //!                    v
 //!              log_snapshot (files)
 //! ```
 //!
-//! openraft and sled stop at this folder's border: what leaves it are `membership`'s types and
-//! the few of this file. Read on in `propose` (how a request becomes an entry), `machine` (what
-//! a committed entry does), `log_store` (what "on disk" means here).
+//! openraft and sled are used only inside this module, which exposes the types of `annulus_membership`
+//! and the few below. Start reading at `propose` (how a request becomes an entry), `machine` (how an
+//! entry is applied) and `log_store` (how the log is stored).
 
 pub(crate) mod bootstrap;
 mod coalesce;

@@ -1,4 +1,4 @@
-//! How raft reaches the other servers: our prost messages over tonic, each call with a deadline.
+//! The client side of Raft's RPCs: protobuf messages over tonic, each call with a deadline.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -34,23 +34,23 @@ use super::runtime::TIMEOUT_FLOOR;
 use super::types::{Snapshot, TypeConfig, Vote};
 use super::{Shared, Timing, Voter, stored, wire};
 
-/// The metadata field that says whom a call is for, so that a server that took over another's
-/// address does not answer in its name.
+/// The metadata field with the recipient's server ID. It keeps a server that took over another's address
+/// from responding in its place.
 pub(super) const TO: &str = "annulus-to";
-/// Replaces [`TO`] above level 1. Version 0.1.0 refuses calls without `TO`, which keeps it from
-/// voting, and from taking heartbeats as proof that it is current.
+/// Replaces [`TO`] above feature level 1. Version 0.1.0 rejects calls without `TO`, which keeps it from
+/// voting and from taking heartbeats as proof that it is up to date.
 pub(super) const TO_SERVER: &str = "annulus-to-server";
 /// The sender's committed feature level; absent means 1.
 pub(super) const LEVEL: &str = "annulus-level";
 /// The highest level that the sender supports; absent means 1.
 pub(super) const MAX_LEVEL: &str = "annulus-max-level";
-/// The metadata field that says of which cluster the sender is, once it knows; 32 hex digits.
+/// The metadata field with the sender's cluster ID as 32 hex digits; absent until the sender knows it.
 pub(super) const CLUSTER: &str = "annulus-cluster";
 /// The sender's [`Name::history`]; absent means 0.
 pub(super) const HISTORY: &str = "annulus-history";
 /// Bytes of a log snapshot in one message.
 const CHUNK_BYTES: usize = 256 << 10;
-/// An append with entries may wait for a slow disk; the heartbeat's own deadline is shorter.
+/// The timeout of an append with entries, which may wait for a slow disk. Heartbeats have a shorter one.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Appends and log snapshots get extra time for their size, at this rate.
 const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
@@ -58,7 +58,7 @@ const SNAPSHOT_GRACE: Duration = Duration::from_secs(30);
 /// A timer that fires this late shows that this process was not running.
 const LOCAL_STALL: Duration = Duration::from_millis(500);
 
-/// What a connection is for: bulk must not stand in the way of heartbeats.
+/// The purpose of a connection. Each has its own, so that bulk transfers do not delay heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
     Beat,
@@ -67,8 +67,8 @@ pub(super) enum Lane {
     Request,
 }
 
-/// Channels to the other servers, kept: a vote must not wait for a handshake each time. The wrong
-/// server refuses a call with `FAILED_PRECONDITION`, after which the channel connects again.
+/// Cached channels to the other servers, so that a vote need not wait for a new connection. If a call
+/// reaches the wrong server, it fails with `FAILED_PRECONDITION` and the channel reconnects.
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
     dial: Dial,
@@ -110,7 +110,8 @@ impl Peers {
         }
     }
 
-    /// A call for server `to`, with its deadline on the wire.
+    /// Builds a request for server `to`, with the deadline and this server's cluster and level in its
+    /// metadata.
     pub(super) fn addressed<T>(&self, to: u64, deadline: Duration, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -157,7 +158,7 @@ pub(super) struct Network {
     pub(super) peers: Peers,
 }
 
-/// One lane to one server.
+/// A Raft client for one server, on one kind of connection.
 pub(super) struct Peer {
     server_id: u64,
     target: u64,
@@ -198,7 +199,7 @@ type RpcError = RPCError<TypeConfig>;
 
 fn failed(status: &Status) -> RpcError {
     match status.code() {
-        // Backs off; anything else is tried again at once.
+        // openraft backs off after `Unreachable`, and retries a `Network` error at once.
         tonic::Code::Unavailable
         | tonic::Code::FailedPrecondition
         | tonic::Code::Unauthenticated
@@ -209,7 +210,8 @@ fn failed(status: &Status) -> RpcError {
     }
 }
 
-/// Limits `wanted` to the time after which openraft drops the call, which would hide the failure.
+/// Shortens the timeout `wanted` so that it fires before openraft cancels the call, which would hide the
+/// failure.
 fn before_cancellation(wanted: Duration, option: &RPCOption) -> Duration {
     wanted.min(option.soft_ttl().max(TIMEOUT_FLOOR * 9 / 10))
 }
@@ -348,7 +350,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         self.ask(request, &option, false).await
     }
 
-    /// The trait's own grants blindly, which would make pre-vote no vote at all.
+    /// Overrides the trait's default, which grants every pre-vote without asking the peer.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
@@ -411,7 +413,8 @@ pub(super) fn snapshot_time(bytes: u64) -> Duration {
     SNAPSHOT_GRACE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
 }
 
-/// The first message carries the head; the last one says so. At least one.
+/// Splits a log snapshot into one or more chunks. The first carries the metadata, and the last sets
+/// `last`.
 fn chunks(head: v1::SnapshotMeta, bytes: Bytes) -> impl Iterator<Item = v1::SnapshotChunk> {
     let mut head = Some(head);
     let mut offset = 0;

@@ -1,4 +1,4 @@
-//! One server's raft, as the rest of the control plane holds it.
+//! The handle through which the rest of the server uses Raft.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,15 +31,15 @@ use super::{
     Timing, early_election, propose, wire,
 };
 
-/// How often the standing is looked at when nothing wakes.
+/// How often [`Standing`] is refreshed if Raft's metrics do not change.
 const OBSERVE: Duration = Duration::from_millis(500);
 
-/// Milliseconds since 1970, for people.
+/// A source of Unix time in milliseconds, for timestamps that operators see.
 #[derive(Clone)]
 pub struct WallClock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
 impl WallClock {
-    /// The system's.
+    /// The system clock.
     #[must_use]
     pub fn system() -> Self {
         Self::new(|| {
@@ -51,12 +51,12 @@ impl WallClock {
         })
     }
 
-    /// Another one, for simulations.
+    /// A custom clock, for simulations.
     pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self(Arc::new(now_ms))
     }
 
-    /// What it says.
+    /// The current Unix time in milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         (self.0)()
@@ -69,37 +69,37 @@ impl fmt::Debug for WallClock {
     }
 }
 
-/// Where the log lives.
+/// Where the Raft log is stored.
 #[derive(Clone, Debug)]
 pub enum Storage {
-    /// In this directory, which is made where it is missing; its parent must exist.
+    /// In this directory, which is created if it is missing. Its parent must exist.
     Directory(PathBuf),
-    /// In memory, for simulations; what it holds survives as long as the handle.
+    /// In memory, for simulations. The data lives as long as any clone of the handle.
     Memory(super::MemoryStorage),
 }
 
-/// How a server's raft is to be started.
+/// The settings with which a server starts Raft.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// From 1; never used again for another directory.
+    /// The server's ID, 1 or more. It must never be reused with another data directory.
     pub server_id: u64,
-    /// Where the log lives.
+    /// Where the Raft log is stored.
     pub storage: Storage,
-    /// Makes channels to the others.
+    /// Creates channels to the other servers.
     pub dial: Dial,
-    /// Stamps entries.
+    /// The clock that timestamps log entries.
     pub wall_clock: WallClock,
-    /// A log snapshot every so many entries. Default 5,000. Lower: faster start, more writing.
+    /// Entries between two log snapshots; default 5,000. A lower value starts faster but writes more.
     pub snapshot_every: u64,
-    /// Entries kept in the log behind the newest log snapshot. Default 10,000; a follower that
-    /// lags by more gets the log snapshot. Never below 10,000 in production.
+    /// Entries kept from before the newest log snapshot; default 10,000, which is also the minimum in
+    /// production. A follower that lags further receives the log snapshot.
     pub keep_log: u64,
     /// Heartbeat interval and election timeout.
     pub timing: Timing,
 }
 
 impl NodeConfig {
-    /// Defaults for everything but who and where.
+    /// Default settings for the given server ID and storage.
     #[must_use]
     pub fn new(server_id: u64, storage: Storage) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl NodeConfig {
     }
 }
 
-/// One server's raft. Cheap to clone; all clones are one.
+/// One server's Raft instance. Clones are cheap and share their state.
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,
@@ -127,11 +127,11 @@ struct Inner {
     shared: Arc<Shared>,
     peers: Peers,
     wall_clock: WallClock,
-    /// Largest time stamped by this server as leader.
+    /// The latest timestamp that this server gave an entry as leader.
     last_stamp: AtomicU64,
-    /// When the leader was last heard.
+    /// When this server last received a message from a leader.
     heard: Mutex<Option<Instant>>,
-    /// The last call from a cluster that has this server as a member, although it is empty.
+    /// The last cluster that called this server as a member although its directory is empty, and when.
     lost: Mutex<Option<(ClusterId, Instant)>>,
     /// Held while this server joins a cluster or changes its servers.
     reconfiguring: tokio::sync::Mutex<()>,
@@ -141,12 +141,13 @@ struct Inner {
     metrics: Metrics,
 }
 
-/// Its futures are boxed: with a bare one, every program that awaits it would compile all of raft again.
+/// The methods return boxed futures. Otherwise every crate that awaits one would compile all of Raft
+/// again.
 impl Node {
-    /// Opens the storage and starts raft. A server of no cluster waits to be initialised.
+    /// Opens the storage and starts Raft. A server that belongs to no cluster waits to be initialized.
     ///
     /// # Errors
-    /// See [`StartError`]: each names the place and the remedy.
+    /// See [`StartError`].
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::begin(config).boxed()
     }
@@ -213,7 +214,7 @@ impl Node {
         Ok(node)
     }
 
-    /// This server.
+    /// This server's ID.
     #[must_use]
     pub fn server_id(&self) -> u64 {
         self.inner.server_id
@@ -225,16 +226,17 @@ impl Node {
         self.inner.peers.timing
     }
 
-    /// A server without any history belongs to this cluster from now on, durably.
+    /// Durably records that this empty server belongs to cluster `id`. Repeating the call is safe.
     ///
     /// # Errors
-    /// The reason, if it has a history or another name.
+    /// The server already has Raft state, or belongs to another cluster or history.
     pub(super) async fn enlist(&self, id: ClusterId, history: Option<u64>) -> Result<(), String> {
         let _lock = self.reconfiguring().lock().await;
         let log = &self.inner.log;
         match log.name().get() {
             Some(own) if own == id => self.check_history(history.unwrap_or_default()),
-            // Also where that cluster never began: two founders at once must not both succeed.
+            // Fail even if that cluster never started: two concurrent initializations must not both
+            // succeed.
             Some(own) => Err(format!("it already belongs to cluster {:032x}", own.0)),
             None if !log.is_pristine() => Err("it has Raft state but no cluster ID yet".to_owned()),
             None => log
@@ -244,7 +246,7 @@ impl Node {
         }
     }
 
-    /// Refuses a server of this cluster whose log is from the other side of a restore.
+    /// Rejects a peer with another history number, which means that a restore separates the two logs.
     pub(super) fn check_history(&self, theirs: u64) -> Result<(), String> {
         let (id, own) = (
             self.server_id(),
@@ -284,7 +286,7 @@ impl Node {
         &self.inner.log
     }
 
-    /// A cluster counts on this server, whose directory is empty: said once, loudly.
+    /// Records that `cluster` treats this empty server as a member, and logs an error the first time.
     pub(super) fn lost_directory(&self, cluster: ClusterId) {
         let mut lost = self
             .inner
@@ -302,8 +304,8 @@ impl Node {
         }
     }
 
-    /// Founds the cluster from `servers` (id -> endpoint, this one among them), and names it.
-    /// Harmless when repeated with the same list: answers the same cluster id.
+    /// Initializes a cluster of `servers`, a map from ID to endpoint that includes this server. Repeating
+    /// the call with the same servers returns the same cluster ID.
     ///
     /// # Errors
     /// See [`InitError`].
@@ -328,9 +330,11 @@ impl Node {
         super::init::init(self, servers, level, deadline).boxed()
     }
 
-    /// Has `request` decided: here when this server leads, at the leader otherwise. Answers when
-    /// the entry is committed and applied at the leader. A request that the rules refuse is
-    /// answered without an entry; a request id that was answered before gets the same answer.
+    /// Proposes `request`, forwarding it to the leader if necessary. Completes when the leader has
+    /// committed and applied the entry.
+    ///
+    /// A request that the state machine rejects gets no log entry. A repeated request ID gets the same
+    /// outcome as before.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -342,8 +346,8 @@ impl Node {
         propose::propose(self, request, deadline).boxed()
     }
 
-    /// Waits until this server has applied everything that was committed before the call. On a
-    /// follower the leader is asked for the index. Gives that index.
+    /// Waits until this server has applied every entry that was committed before the call, and returns
+    /// that read index. A follower gets the index from the leader.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -351,7 +355,7 @@ impl Node {
         propose::linearize(self, deadline).boxed()
     }
 
-    /// State and shelf.
+    /// The replicated state and the snapshot store.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.inner.shared
@@ -363,29 +367,29 @@ impl Node {
         self.inner.shared.applied()
     }
 
-    /// Where this server stands now.
+    /// This server's current Raft status: its role, the leader and the membership.
     #[must_use]
     pub fn standing(&self) -> Standing {
         self.inner.stand()
     }
 
-    /// Wakes when it changes; at most half a second behind where it changes by time alone (a
-    /// leader unheard).
+    /// Subscribes to [`Self::standing`]. A change caused only by time, such as losing contact with the
+    /// leader, may be reported up to half a second late.
     #[must_use]
     pub fn standings(&self) -> watch::Receiver<Standing> {
         self.inner.standing.subscribe()
     }
 
-    /// How long ago this server last knew that its state was the cluster's: heard from the
-    /// leader, or as leader from a majority. `None`: never since the start.
+    /// The time since this server last had contact with the leader or, as leader, with a majority. `None`
+    /// if it has had none since it started.
     #[must_use]
     pub fn last_heard(&self) -> Option<Duration> {
         self.inner
             .last_heard(&self.inner.raft.metrics().borrow_watched())
     }
 
-    /// As leader: how long ago each other server last answered, heartbeats included; without those
-    /// that have not answered this leader yet. Empty elsewhere.
+    /// On the leader, the time since each other server last responded, including to heartbeats. Omits
+    /// servers that have not responded to this leader. Empty on a follower.
     #[must_use]
     pub fn answered(&self) -> BTreeMap<u64, Duration> {
         let metrics = self.inner.raft.metrics();
@@ -397,7 +401,7 @@ impl Node {
             .collect()
     }
 
-    /// The gRPC service of the other servers; limits on message size are set.
+    /// The gRPC service that the other servers call, with its message size limits set.
     #[must_use]
     pub fn service(&self) -> v1::raft_server::RaftServer<RaftService> {
         v1::raft_server::RaftServer::new(RaftService::new(self.clone()))
@@ -405,10 +409,10 @@ impl Node {
             .max_encoding_message_size(wire::MAX_MESSAGE_BYTES)
     }
 
-    /// Hands the leadership to `to`; only the leader can, elsewhere nothing happens.
+    /// Transfers the leadership to server `to`. Has no effect on a follower.
     ///
     /// # Errors
-    /// This server's raft has ended.
+    /// Raft has stopped on this server.
     pub fn transfer_leader(&self, to: u64) -> BoxFuture<'_, Result<(), ProposeError>> {
         let transfer = async move {
             let transfer = self.inner.raft.trigger().transfer_leader(to).await;
@@ -419,13 +423,13 @@ impl Node {
         transfer.boxed()
     }
 
-    /// Comes back when raft or its storage has failed for good, with the reason: the process
-    /// must end, non-zero, with this as its last log line.
+    /// Waits until Raft or its storage has failed permanently, and returns the reason. The process must
+    /// then log the reason last and exit with a nonzero status.
     pub async fn fatal(&self) -> String {
         self.inner.bell.heard().await
     }
 
-    /// Stops raft and closes the storage; when this returns the directory is unlocked.
+    /// Stops Raft and closes the storage. On completion, the data directory is unlocked.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         let shutdown = async move {
             self.inner.stopping.store(true, Ordering::Relaxed);
@@ -437,7 +441,7 @@ impl Node {
         shutdown.boxed()
     }
 
-    /// First and last index in the log and the purged one: for tests and status.
+    /// The first, last and last purged index of the log, for tests and status.
     #[must_use]
     pub fn log_range(&self) -> (Option<u64>, Option<u64>, Option<u64>) {
         self.inner.log.range()
@@ -485,7 +489,8 @@ impl fmt::Debug for Node {
 }
 
 impl Inner {
-    /// Waits for raft's first report: before it, a server of a cluster looks like one of none.
+    /// Waits until Raft's metrics show the stored membership. Until then, a member of a cluster would
+    /// appear uninitialized.
     async fn reported(&self) -> Result<(), String> {
         // Not `is_initialized`: a joining server can hold a vote before it has any membership.
         let initialised = self
@@ -513,7 +518,7 @@ impl Inner {
 
     fn last_heard(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
         if metrics.state == ServerState::Leader {
-            // Who is a majority alone is acknowledged by nobody else, ever.
+            // A sole voter is a majority by itself, and never receives an acknowledgment.
             let mut voters = metrics.membership_config.membership().voter_ids();
             if voters.next() == Some(self.server_id) && voters.next().is_none() {
                 return Some(Duration::ZERO);
@@ -622,7 +627,7 @@ fn open_here(
             .within("the newest log snapshot")
             .at(&snapshots.path())
     })?;
-    // What was purged from the log must be in a log snapshot, or it is nowhere.
+    // A log snapshot must cover all purged entries, or they are lost.
     let covered = newest.as_ref().and_then(|newest| newest.meta.last_log_id);
     if loaded.purged > covered {
         return Err(StartError::Damaged {
@@ -660,7 +665,7 @@ fn raft_config(
     let config = openraft::Config {
         cluster_name: "annulus".to_owned(),
         enable_pre_vote: Some(true),
-        // A restarted leader asks for votes again: its committed index may not have been synced.
+        // A restarted leader must be elected again, because its committed index may not have been synced.
         enable_leader_restore: Some(false),
         max_payload_entries: 512,
         install_snapshot_timeout: 600_000,
@@ -686,8 +691,8 @@ async fn monitor_leader(node: Weak<Inner>) {
     }
 }
 
-/// Keeps the standing fresh, rings the bell when raft ends by itself, and names the store after
-/// its cluster. Ends with the node.
+/// Runs until the node stops. Publishes changes of [`Standing`], raises the fatal signal if Raft stops
+/// unexpectedly, and stores the cluster ID once it is known.
 async fn observe(node: Weak<Inner>) {
     let Some(mut metrics) = node.upgrade().map(|inner| inner.raft.metrics()) else {
         return;
@@ -724,7 +729,8 @@ async fn observe(node: Weak<Inner>) {
             biased;
             changed = metrics.changed() => {
                 if changed.is_err() {
-                    // The core went without a last report: it panicked.
+                    // The metrics channel closed without a final report, so openraft's core task
+                    // panicked.
                     if let Some(inner) = node.upgrade()
                         && !inner.stopping.load(Ordering::Relaxed)
                     {

@@ -1,4 +1,4 @@
-//! How a request becomes an entry, wherever it was made, and a read becomes linearizable.
+//! Proposals and linearizable reads, on the leader or forwarded to it.
 
 use std::future::Future;
 use std::sync::atomic::Ordering;
@@ -19,18 +19,18 @@ use super::service::NOT_APPENDED;
 use super::types::{LogEntry, LogId};
 use super::{Leader, ProposeError, ReadError, Standing, codec, wire};
 
-/// Most bytes of an entry. Larger targets are refused when they are planned.
+/// The size limit of a log entry, in bytes. A change that needs more is rejected when it is planned.
 pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
 
-/// Between two tries, unless something changes before.
+/// The delay between two attempts, unless the Raft status changes sooner.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What became of one try.
+/// The result of one attempt to propose.
 pub(super) enum Attempt {
     Done(Outcome),
-    /// Nothing was appended: may be tried again by anybody.
+    /// Nothing was appended, so any request may be retried.
     NotAppended(String),
-    /// It may have been appended: only a request with an id may be tried again.
+    /// The entry may have been appended, so only a request with an ID may be retried.
     Perhaps(String),
     Refused(ProposeError),
 }
@@ -56,7 +56,7 @@ fn left(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now())
 }
 
-/// Waits for news of the leader, or a moment.
+/// Waits until the Raft status changes or the retry delay has passed.
 async fn pause(node: &Node, until: Instant) {
     let mut standings = node.standings();
     standings.mark_unchanged();
@@ -114,7 +114,7 @@ pub(super) async fn propose(
             Attempt::Perhaps(reason) if request.request_id.is_none() => {
                 return Err(ProposeError::Unknown { reason });
             }
-            // The id makes the next try harmless: it gets the same answer.
+            // The request ID makes a retry safe, because a duplicate gets the same outcome.
             Attempt::Perhaps(reason) => perhaps = Some(reason),
             Attempt::Refused(error) => return Err(error),
         }
@@ -134,11 +134,11 @@ pub(super) async fn propose(
     })
 }
 
-/// One try as leader.
+/// Makes one attempt to propose on this server, as the leader.
 ///
-/// An appended entry is decided again when it is applied, so it may be checked against a stale
-/// state. A rejection has no entry, so it is given only from a state that a majority confirmed as
-/// current. The lease cannot confirm that, because an early election cuts it short.
+/// An appended entry is validated again when it is applied, so the check here may use stale state. A
+/// rejection has no entry, so it is returned only after a majority has confirmed that the state is
+/// current. The leader's lease cannot confirm that, because an early election cuts it short.
 pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Attempt {
     if node.shared().wrong_at().is_some() {
         return Attempt::NotAppended("the leader has diverged".to_owned());
@@ -186,7 +186,7 @@ pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Atte
     }
 }
 
-/// Whether a command may carry, or stand for, a list for every range of a ring.
+/// Whether a command may affect the replica set of every slot, which makes it slow to validate.
 fn names_ranges(command: &Command) -> bool {
     matches!(
         command.inner(),
@@ -202,7 +202,7 @@ fn names_ranges(command: &Command) -> bool {
     )
 }
 
-/// The entry to append for a request, unless something else becomes of it.
+/// Validates a request and builds its log entry. `Err` holds the result if nothing is to be appended.
 fn prepare(node: &Node, request: Request) -> Result<LogEntry, Attempt> {
     let (answer, checked, last_wall_ms) = node.shared().read(|state, _| {
         let answer = request.request_id.and_then(|id| state.answer(id).cloned());
@@ -236,13 +236,14 @@ fn fatal(node: &Node, error: &impl ToString) -> Attempt {
     Attempt::Refused(ProposeError::Fatal { reason })
 }
 
-/// Never below what this leader stamped before, nor below what is in the log.
+/// The timestamp for a new entry. It is never below this leader's earlier timestamps or the last applied
+/// one.
 fn stamp(node: &Node, last_wall_ms: u64) -> u64 {
     let now = node.wall_ms().max(last_wall_ms);
     node.last_stamp().fetch_max(now, Ordering::Relaxed).max(now)
 }
 
-/// One try at the leader.
+/// Makes one attempt to propose by forwarding the request to the leader.
 async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) -> Attempt {
     let bytes = match serde_json::to_vec(request) {
         Ok(bytes) => bytes,
@@ -283,7 +284,7 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
     }
 }
 
-/// The leader said so, or nobody was there to take the call.
+/// Whether the entry was certainly not appended: the leader refused the call, or never received it.
 fn nothing_happened(status: &Status) -> bool {
     status.metadata().contains_key(NOT_APPENDED)
         || status.code() == tonic::Code::FailedPrecondition
@@ -291,7 +292,8 @@ fn nothing_happened(status: &Status) -> bool {
         || was_not_delivered(status)
 }
 
-/// The index a linearizable read must wait for, as leader; a majority confirmed since the call.
+/// On the leader, confirms leadership with a majority and returns the entry that a linearizable read must
+/// wait for.
 pub(super) async fn read_index_here(node: &Node) -> Result<LogId, String> {
     let read = node.raft().get_read_log_id(ReadPolicy::ReadIndex).await;
     read.map(|(read, _applied)| *read.log_id())

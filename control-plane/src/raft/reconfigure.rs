@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// How long one call waits for a server to start or catch up.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// An operator's request.
+/// An operator's request to change the servers or the leader.
 #[derive(Debug)]
 pub(crate) enum ServerChange {
     Add {
@@ -97,7 +97,7 @@ impl ServerChangeError {
 #[derive(Debug)]
 pub(crate) enum Unfinished {
     Refused(ServerChangeError),
-    /// The change is making progress, and waits for this.
+    /// The change is in progress. The text says what it is waiting for.
     Waiting(String),
     /// Raft did not confirm a step, usually because the leader changed.
     Interrupted(String),
@@ -143,7 +143,8 @@ impl Node {
         .boxed()
     }
 
-    /// Leaves the joint configuration of an interrupted change, which needs two majorities.
+    /// Completes an interrupted change that left the cluster in a joint configuration, which needs two
+    /// majorities.
     pub(crate) async fn finish_joint_consensus(&self) {
         let stored = self
             .raft()
@@ -159,14 +160,15 @@ impl Node {
         }
     }
 
-    /// An ID is retired before its server is removed, so a retired server may still be a member.
+    /// Whether server `id` may never be used again. An ID is retired before its server is removed, so a
+    /// retired server may still be a member.
     fn is_retired(&self, id: u64) -> bool {
         self.shared()
             .read(|state, _| state.retired_servers.contains(&id))
     }
 }
 
-/// The leader's exclusive access to a membership that is not joint.
+/// The leader's exclusive handle for changing the Raft membership, which is not in joint consensus.
 struct Group<'a> {
     node: &'a Node,
     membership: openraft::Membership<u64, BasicNode>,
@@ -218,8 +220,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Only a server outside the membership is enlisted. Enlisting a member would let it vote
-    /// again after it lost its disk.
+    /// Stores the cluster ID on a new server and adds it as a learner. Never use this on a member: one
+    /// that lost its disk could then vote again.
     async fn add_learner(&mut self, id: u64, endpoint: &str, replaces: Option<u64>) -> Step {
         let node = self.node;
         if node.is_retired(id) {
@@ -300,7 +302,8 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// A leader leaves its own removal to the next leader, one of the nonempty `candidates`.
+    /// Transfers the leadership to one of the nonempty `candidates`. A leader does not remove itself, so
+    /// its successor finishes the removal.
     async fn step_down(&mut self, candidates: BTreeSet<u64>) -> Step {
         let voters = self.voters();
         let best = candidates
@@ -347,7 +350,7 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// Fails if another leader changed the membership since it was read.
+    /// Commits a membership change. Fails if another leader changed the membership since it was read.
     async fn commit(&mut self, change: ChangeMembers<u64, BasicNode>) -> Step {
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id: self.log_id,
@@ -361,7 +364,7 @@ impl<'a> Group<'a> {
         let written = write.boxed().await.map_err(interrupted)?;
         self.log_id = Some(written.log_id);
         self.membership = written.membership.expect("the entry is a membership");
-        // Later steps and the response read the metrics, which trail the write.
+        // Later steps and the response read Raft's metrics, so wait until those show the write.
         let metrics = self.node.raft().metrics();
         wait_until(WAIT, || {
             *metrics
@@ -459,7 +462,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Retries briefly, because the server may be starting. The CLI retries on "is unavailable".
+    /// Inspects a server, retrying briefly because it may be starting. The CLI retries if it stays
+    /// unavailable.
     async fn reach(&self, id: u64, endpoint: &str, remedy: &str) -> Step<v1::InspectResponse> {
         let began = Instant::now();
         loop {
@@ -479,7 +483,7 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Accepts a removed server too, so that its removal can be repeated.
+    /// Checks that `id` is a member. Accepts a removed server too, so that its removal can be repeated.
     fn check_known(&self, id: u64) -> Step {
         if !self.node.is_retired(id) {
             self.endpoint(id)?;

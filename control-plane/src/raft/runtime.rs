@@ -1,8 +1,8 @@
-//! tokio, with a generator that can be seeded.
+//! The tokio runtime for openraft, with an RNG that can be seeded.
 //!
-//! openraft draws election timeouts from its runtime's generator; with tokio's that is the
-//! thread's, which nobody can seed, and a simulation could never be replayed. Apart from that and
-//! [`TIMEOUT_FLOOR`], everything is passed to [`TokioRuntime`] unchanged.
+//! openraft draws election timeouts from its runtime's RNG. The default one cannot be seeded, so
+//! simulations could not be replayed. Apart from the RNG and [`TIMEOUT_FLOOR`], everything is delegated
+//! to [`TokioRuntime`].
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -26,12 +26,12 @@ thread_local! {
     static SEEDED: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
-/// Makes this thread's draws follow from `seed`: for simulations, which run on one thread.
+/// Seeds this thread's RNG, which makes a single-threaded simulation reproducible.
 pub fn seed_this_thread(seed: u64) {
     SEEDED.with(|cell| *cell.borrow_mut() = Some(SmallRng::seed_from_u64(seed)));
 }
 
-/// A generator for this thread: forked from the seeded one, or seeded by the system.
+/// A new RNG, derived from this thread's seed if it has one, and seeded by the system otherwise.
 pub(crate) fn generator() -> SmallRng {
     SEEDED.with(|cell| match &mut *cell.borrow_mut() {
         Some(parent) => SmallRng::from_rng(parent),
@@ -39,8 +39,8 @@ pub(crate) fn generator() -> SmallRng {
     })
 }
 
-/// [`tokio::task::spawn_blocking`]; on a seeded thread a task like others, whose place in the order
-/// does not depend on the machine.
+/// Calls [`tokio::task::spawn_blocking`]. On a seeded thread it spawns an ordinary task instead, so that
+/// a simulation stays deterministic.
 pub(crate) fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -51,11 +51,11 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
     }
 }
 
-/// More than this is read and judged apart from the threads that answer heartbeats: an entry that names every
-/// range of a ring takes as long as an election on a slow machine.
+/// Messages above this size are decoded off the async threads, which must keep answering heartbeats. On a
+/// slow machine, an entry that lists every slot takes as long to decode as an election timeout.
 pub(super) const LARGE: usize = 64 << 10;
 
-/// What is small is done at once, what is large by [`spawn_blocking`].
+/// Runs `work` through [`spawn_blocking`] if `is_large`, and inline otherwise.
 pub(super) async fn apart<T: Send + 'static>(
     is_large: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -67,7 +67,7 @@ pub(super) async fn apart<T: Send + 'static>(
     }
 }
 
-/// The runtime of the type configuration.
+/// openraft's async runtime: tokio with the seedable RNG.
 #[derive(Debug)]
 pub struct SeededTokio(TokioRuntime);
 

@@ -1,4 +1,4 @@
-//! What one server answers the others: the gRPC service `Raft`.
+//! The `Raft` gRPC service, which servers call on each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,12 +24,12 @@ use super::{Divergence, ProposeError, codec, stored, wire};
 
 /// Log snapshots held in memory at once: the leader's, and one from a deposed leader.
 const MAX_SNAPSHOT_STREAMS: usize = 2;
-/// The longest a passed-on request waits here; its own deadline is usually shorter.
+/// The longest wait for a forwarded proposal. The caller's own deadline is usually shorter.
 const PROPOSE_PATIENCE: Duration = Duration::from_secs(10);
-/// Metadata of a refusal that changed nothing: the asker may try again.
+/// Metadata on an error that appended nothing, so the caller may retry.
 pub(super) const NOT_APPENDED: &str = "annulus-not-appended";
 
-/// Serves the other servers. Made by [`Node::service`].
+/// The `Raft` gRPC service. Created by [`Node::service`].
 #[derive(Clone, Debug)]
 pub struct RaftService {
     node: Node,
@@ -48,9 +48,10 @@ impl RaftService {
         }
     }
 
-    /// Refuses what was meant for another server, or comes from another cluster. A server that lost
-    /// its directory has no cluster and no history: it must not vote or acknowledge under its old
-    /// id, or what only it and others had acknowledged would be lost.
+    /// Returns the message after checking its recipient, cluster, history and feature level.
+    ///
+    /// A server that lost its directory rejects the call. If it voted or acknowledged entries under its
+    /// old ID, committed entries could be lost.
     fn take<T>(&self, request: Request<T>) -> Result<T, Status> {
         let asked = request
             .metadata()
@@ -84,7 +85,7 @@ impl RaftService {
         }
     }
 
-    /// Two servers talk only if each supports the other's committed level.
+    /// Checks that both servers support each other's committed feature level.
     fn check_levels(&self, level: FeatureLevel, max_level: FeatureLevel) -> Result<(), Status> {
         level
             .supported()
@@ -98,7 +99,7 @@ impl RaftService {
         Ok(())
     }
 
-    /// Refuses what was meant for another server.
+    /// Returns the message, unless it is addressed to another server.
     fn addressed<T>(&self, request: Request<T>) -> Result<T, Status> {
         let here = self.node.server_id();
         let to: Option<u64> = number(&request, TO).or_else(|| number(&request, TO_SERVER));
@@ -152,8 +153,8 @@ impl Service for RaftService {
             node.raft().append_entries(request).await.map_err(stopped)
         };
         let response = if is_large {
-            // Goes on where the leader has lost its patience: it sends the same again, which must not be
-            // read in vain each time.
+            // Spawn, so that the append finishes even if the leader's call times out. Otherwise every
+            // retry could time out while decoding the same large entry.
             tokio::spawn(append).await.map_err(stopped)?
         } else {
             append.await
@@ -233,7 +234,7 @@ impl Service for RaftService {
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
-    /// Decides here or not at all: a request is passed on once.
+    /// Handles a forwarded proposal on this server. A proposal is never forwarded twice.
     async fn propose(
         &self,
         request: Request<v1::ProposeRequest>,

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 use super::{Divergence, state_hash::StateHashes};
 
-/// How far the log is applied here, and what that published.
+/// How far this server has applied the log, and the epochs published up to there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Index of the last applied entry; 0 before the first (raft's first entry has index 0 and
-    /// is never a command).
+    /// The index of the last applied entry, or 0 if there is none. Raft's first entry also has index 0,
+    /// but is never a command.
     pub index: u64,
     /// Newest epoch of every ring that has one.
     pub epochs: Arc<BTreeMap<RingName, (Generation, Epoch)>>,
@@ -22,7 +22,7 @@ pub struct Applied {
     pub level: FeatureLevel,
 }
 
-/// State and shelf, written by the machine alone, read by everybody.
+/// The replicated state and the snapshot store. Only the state machine writes them.
 #[derive(Debug)]
 pub struct Shared {
     inner: RwLock<Inner>,
@@ -31,14 +31,14 @@ pub struct Shared {
     pub(super) hashes: StateHashes,
 }
 
-/// What the lock guards.
+/// The data behind the lock of [`Shared`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inner {
     /// The log index that `state` is at.
     pub(super) index: u64,
     pub(super) state: State,
     pub(super) shelf: Shelf,
-    /// Every ring's newest snapshot as a value: for whoever would otherwise decode it again.
+    /// Each ring's newest snapshot in decoded form, which saves readers from decoding it again.
     pub(super) newest: BTreeMap<RingName, Arc<Snapshot>>,
 }
 
@@ -52,8 +52,8 @@ impl Shared {
         }
     }
 
-    /// Reads a consistent pair. Applying waits meanwhile: take what is needed and return; no
-    /// I/O, no awaiting inside.
+    /// Runs `reader` on the state and the snapshot store at one log index. No entry is applied meanwhile,
+    /// so `reader` must be quick and do no I/O.
     pub fn read<T>(&self, reader: impl FnOnce(&State, &Shelf) -> T) -> T {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
         reader(&inner.state, &inner.shelf)
@@ -65,7 +65,7 @@ impl Shared {
         reader(inner.index, &inner.state)
     }
 
-    /// Copies the state and the shelf at one log index.
+    /// Copies the state and the snapshot store at one log index.
     pub(super) fn copy(&self) -> Inner {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
         inner.clone()
@@ -76,7 +76,7 @@ impl Shared {
         self.applied.borrow().level
     }
 
-    /// Why this state must not be served, if it must not.
+    /// The reason that this server's state must not be served, if it has diverged.
     pub fn divergence(&self) -> Option<Divergence> {
         self.divergence.borrow().clone()
     }
@@ -99,7 +99,7 @@ impl Shared {
         });
     }
 
-    /// Serves this state again.
+    /// Clears the divergence, so that the state is served again.
     pub(super) fn recover(&self) {
         self.divergence.send_replace(None);
         tracing::info!("this server agrees with the cluster again and resumes serving");
@@ -107,7 +107,7 @@ impl Shared {
         self.applied.send_modify(|_| {});
     }
 
-    /// A ring's newest snapshot, decoded; absent after a start, until it publishes again.
+    /// A ring's newest snapshot in decoded form. `None` after a restart, until the ring's next epoch.
     pub(crate) fn newest(&self, ring: &RingName) -> Option<Arc<Snapshot>> {
         let inner = self.inner.read().unwrap_or_else(PoisonError::into_inner);
         inner.newest.get(ring).map(Arc::clone)
@@ -118,13 +118,14 @@ impl Shared {
         writer(&mut inner)
     }
 
-    /// Wakes whenever entries were applied; keeps only the newest.
+    /// Subscribes to the applied index. A slow receiver sees only the newest value.
     pub fn applied(&self) -> watch::Receiver<Applied> {
         self.applied.subscribe()
     }
 
     pub(super) fn publish(&self, applied: Applied) {
-        // Progress means that the unreadable entry was replaced. If not, the leader resends it.
+        // Applying an entry clears `Divergence::Newer`, because the unreadable entry may have been
+        // replaced. If it was not, the leader resends it and the divergence returns.
         self.divergence
             .send_if_modified(|known| known.take_if(|known| known.wrong_at().is_none()).is_some());
         self.applied.send_replace(applied);

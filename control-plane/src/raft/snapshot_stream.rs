@@ -12,7 +12,8 @@ use super::{log_snapshot, network::snapshot_time, service::sha256};
 
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Fails if the peer announces too much, sends more than it announced, or is too slow.
+/// Collects a log snapshot's chunks. Fails if the peer announces too much, sends more than it announced,
+/// or is too slow.
 pub(super) async fn gather(
     stream: &mut (impl Stream<Item = Result<v1::SnapshotChunk, Status>> + Unpin),
 ) -> Result<(v1::SnapshotMeta, Bytes), Status> {

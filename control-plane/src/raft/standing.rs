@@ -1,61 +1,61 @@
-//! Where this server stands in its raft group, in words that outlive openraft's metrics.
+//! This server's Raft status, in types that do not depend on openraft.
 
 use std::collections::BTreeMap;
 
-/// What this server is at the moment.
+/// This server's current Raft role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// Not a voter of any cluster: waits to be initialised or added.
+    /// The server belongs to no cluster, and waits to be initialized or added.
     #[default]
     Waiting,
-    /// Follows.
+    /// The server replicates the leader's log, as a voter or a learner.
     Follower,
-    /// Asks for votes.
+    /// The server is campaigning, or is a leader that has lost contact with a majority.
     Candidate,
-    /// Leads.
+    /// The server is the leader and has recent contact with a majority.
     Leader,
 }
 
 /// The leader as this server knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Its server id.
+    /// The leader's server ID.
     pub id: u64,
-    /// Its endpoint, `host:port`.
+    /// The leader's endpoint, as `host:port`.
     pub endpoint: String,
 }
 
-/// One server of the group.
+/// One server of the Raft group, either a voter or a learner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Voter {
-    /// Its endpoint, `host:port`.
+    /// The server's endpoint, as `host:port`.
     pub endpoint: String,
-    /// Votes; otherwise it only receives the log.
+    /// True for a voter, and false for a learner, which only receives the log.
     pub voter: bool,
-    /// Highest log index known to be on it. Known to the leader only.
+    /// The highest log index that the server is known to have stored. Only the leader knows it.
     pub matched: Option<u64>,
 }
 
-/// A point-in-time view.
+/// This server's Raft status at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// This server.
+    /// This server's ID.
     pub server_id: u64,
-    /// What it is.
+    /// This server's role.
     pub role: Role,
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads, as far as this server knows. May be itself.
+    /// The leader, which may be this server. `None` without recent contact.
     pub leader: Option<Leader>,
-    /// The group by server id; empty before it is initialised.
+    /// The group's servers by ID. Empty until the cluster is initialized.
     pub servers: BTreeMap<u64, Voter>,
-    /// Last entry in this server's log.
+    /// The index of the last entry in this server's log.
     pub last_log_index: Option<u64>,
-    /// Last entry applied here.
+    /// The index of the last entry that this server has applied.
     pub applied_index: Option<u64>,
-    /// Last entry of the newest log snapshot here.
+    /// The index of the last entry in this server's newest log snapshot.
     pub snapshot_index: Option<u64>,
-    /// Last entry purged from the log here.
+    /// The index of the last entry purged from this server's log.
     pub purged_index: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ impl Standing {
         self.role == Role::Leader
     }
 
-    /// Whether there is a cluster at all, as far as this server knows.
+    /// Whether this server belongs to an initialized cluster.
     #[must_use]
     pub fn initialised(&self) -> bool {
         !self.servers.is_empty()

@@ -14,7 +14,7 @@ use super::{Shared, spawn_blocking};
 const CHECKPOINT_EVERY: u64 = 64;
 /// Copies of the state that may wait to be hashed.
 const PENDING: usize = 3;
-/// Hashes kept.
+/// The number of recent hashes to keep.
 const KEPT: usize = 32;
 
 /// Whether to hash the state at `index`. A checkpoint copies every remembered response, so the

@@ -115,7 +115,7 @@ impl TryFrom<Servers> for Membership {
 pub(super) struct SnapshotMeta {
     last_log_id: Option<LogId>,
     last_membership: LastMembership,
-    /// Always empty.
+    /// Always empty. The field exists only because it is part of the stored format.
     #[serde(default)]
     snapshot_id: String,
 }

@@ -1,5 +1,4 @@
-//! Doors for this crate's own tests: the log store without raft around it, and what openraft's
-//! suite needs. Not an API.
+//! Test hooks: a log store that runs without Raft, and ways to bypass a node's checks. Not a stable API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,19 +16,19 @@ use super::log_store::{LogStore, MemoryStorage, Writer, open_directory};
 use super::types::{LogEntry, Payload, RaftEntry, TypeConfig, Vote, log_id};
 use super::{Node, StartError, log_store::Loaded};
 
-/// A log store by itself.
+/// A log store that runs without Raft.
 #[derive(Debug)]
 pub struct Log {
     store: LogStore,
     bell: FatalBell,
 }
 
-/// An append that was made and is not known to be durable yet.
+/// An append that is queued and not yet known to be durable.
 #[derive(Debug)]
 pub struct Pending(OneshotReceiverOf<TypeConfig, io::Result<()>>);
 
 impl Pending {
-    /// Comes back when the append is acknowledged.
+    /// Waits until the append is durable.
     ///
     /// # Errors
     /// The store failed.
@@ -40,18 +39,18 @@ impl Pending {
     }
 }
 
-/// What a log holds.
+/// The contents of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Term and node of the vote.
+    /// The vote's term and candidate ID.
     pub vote: Option<(u64, u64)>,
-    /// Index, term and size of the entries' own bytes.
+    /// The index, term and tag of each entry.
     pub entries: Vec<(u64, u64, u64)>,
     /// Index of the last purged entry.
     pub purged: Option<u64>,
 }
 
-/// A command whose JSON is a little over `bytes` long, about a ring that is not there.
+/// A command whose JSON is slightly longer than `bytes`. It names a ring that does not exist.
 fn filler(bytes: usize) -> Command {
     let slots = vec![annulus_ring::Slot(u32::MAX); bytes / 11];
     let copies = annulus_membership::CopySet {
@@ -66,7 +65,7 @@ fn filler(bytes: usize) -> Command {
     }
 }
 
-/// An entry of about so many bytes; `tag` comes back in its `wall_ms`.
+/// An entry of about `bytes` bytes, with `tag` stored in its `wall_ms`.
 fn entry(term: u64, index: u64, tag: u64, bytes: usize) -> RaftEntry {
     let command = filler(bytes);
     let entry = LogEntry::new(Entry {
@@ -82,7 +81,7 @@ fn entry(term: u64, index: u64, tag: u64, bytes: usize) -> RaftEntry {
 }
 
 impl Log {
-    /// Opens or makes a directory. Blocks.
+    /// Opens or creates a log in `dir`. Blocks.
     ///
     /// # Errors
     /// As [`super::Node::start`].
@@ -101,7 +100,7 @@ impl Log {
         })
     }
 
-    /// One in memory.
+    /// An empty log in memory.
     #[must_use]
     pub fn memory() -> Self {
         let writer = Writer::inline(MemoryStorage::default());
@@ -111,7 +110,7 @@ impl Log {
         }
     }
 
-    /// Appends entries of so many bytes each, from `index` on, in one go.
+    /// Appends one entry for each size in `sizes`, starting at `index`, as a single write.
     ///
     /// # Errors
     /// The store failed.
@@ -134,7 +133,7 @@ impl Log {
         Ok(Pending(receiver))
     }
 
-    /// Votes; durable when it comes back.
+    /// Stores a vote and waits until it is durable.
     ///
     /// # Errors
     /// The store failed.
@@ -142,7 +141,7 @@ impl Log {
         self.store.save_vote(&Vote::new(term, node)).await
     }
 
-    /// Removes entries from `from` on.
+    /// Removes the entries at index `from` and later.
     ///
     /// # Errors
     /// The store failed.
@@ -157,7 +156,7 @@ impl Log {
         self.store.truncate_after(last).await
     }
 
-    /// Purges up to `index`, an entry of the log.
+    /// Purges the entries up to `index`. Does nothing if the log has no entry at `index`.
     ///
     /// # Errors
     /// The store failed.
@@ -177,7 +176,7 @@ impl Log {
         self.store.purge(log_id(term, index)).await
     }
 
-    /// Remembers a committed index; not synced.
+    /// Stores the committed index without a sync.
     ///
     /// # Errors
     /// The store failed.
@@ -185,7 +184,7 @@ impl Log {
         self.store.save_committed(Some(log_id(term, index))).await
     }
 
-    /// What it holds.
+    /// The log's current contents.
     ///
     /// # Errors
     /// The store failed.
@@ -211,33 +210,34 @@ impl Log {
         self.bell.heard().await
     }
 
-    /// Closes it; the directory is unlocked when this comes back.
+    /// Closes the log and unlocks its directory.
     pub async fn close(self) {
         self.store.close().await;
     }
 }
 
-/// Appends ticks of 1 ms as leader, all at once, past every check.
+/// On the leader, appends `count` ticks of 1 ms concurrently, without validation.
 ///
 /// # Errors
-/// At least one was not acknowledged.
+/// At least one tick was not acknowledged.
 pub async fn write_ticks(node: &Node, count: usize) -> Result<(), String> {
     let writes = (0..count).map(|_| write(node, Command::Tick { elapsed_ms: 1 }));
     futures::future::try_join_all(writes).await.map(drop)
 }
 
-/// Appends an entry of about so many bytes as leader, past every check. It changes nothing.
+/// On the leader, appends an entry of about `bytes` bytes, without validation. The entry changes no
+/// state.
 ///
 /// # Errors
-/// It was not acknowledged.
+/// The entry was not acknowledged.
 pub async fn write_bytes(node: &Node, bytes: usize) -> Result<(), String> {
     write(node, filler(bytes)).await
 }
 
-/// Appends a command as leader, past every check.
+/// On the leader, appends a command without validation.
 ///
 /// # Errors
-/// It was not acknowledged.
+/// The entry was not acknowledged.
 pub async fn write(node: &Node, command: Command) -> Result<(), String> {
     let entry = LogEntry::new(Entry {
         wall_ms: 0,
@@ -252,28 +252,28 @@ pub async fn write(node: &Node, command: Command) -> Result<(), String> {
         .map_err(|error| error.to_string())
 }
 
-/// Notes at a new server to which cluster it belongs, as founding does: it may be added then.
+/// Stores the cluster ID on a new server, as initialization does, so that the server can be added.
 ///
 /// # Errors
-/// It belongs to another one.
+/// The server belongs to another cluster.
 pub async fn enlist(node: &Node, cluster: ClusterId) -> Result<(), String> {
     node.enlist(cluster, None).await
 }
 
-/// Adds a server that gets everything and votes for nobody, as leader, and waits until it has caught up.
-/// It stays one through [`change_voters`], unless that names it.
+/// On the leader, adds a learner and waits until it has caught up. It remains a learner until a call of
+/// [`change_voters`] lists it.
 ///
 /// # Errors
-/// It is not known to be committed.
+/// The change is not known to be committed.
 pub async fn add_learner(node: &Node, id: u64, address: String) -> Result<(), String> {
     let added = node.raft().add_learner(id, BasicNode::new(address), true);
     added.await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Makes these servers the voters, as leader, and waits until that is committed. Operators cannot yet.
+/// On the leader, makes exactly these servers the voters, and waits until that is committed.
 ///
 /// # Errors
-/// It is not known to be committed.
+/// The change is not known to be committed.
 pub async fn change_voters(node: &Node, servers: BTreeMap<u64, String>) -> Result<(), String> {
     let known = node.standing().servers;
     let voters: BTreeSet<u64> = servers.keys().copied().collect();

@@ -12,7 +12,7 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Suits round trips of up to 150 ms.
+    /// The default timers, which suit round trips of up to 150 ms.
     pub const DEFAULT: Self = Self {
         heartbeat_ms: 100,
         election_timeout_ms: 300,
@@ -22,7 +22,8 @@ impl Timing {
         Duration::from_millis(self.election_timeout_ms.into()) * count
     }
 
-    /// Short enough that the next heartbeat still arrives within the leader's lease.
+    /// The timeout of a heartbeat call. It is short enough that the next one still arrives within the
+    /// leader's lease.
     pub(super) fn heartbeat_timeout(self) -> Duration {
         self.elections(1)
     }
@@ -39,7 +40,7 @@ impl Timing {
         heartbeat / 4 + heartbeat * rank as u32
     }
 
-    /// Time for a new connection, one round trip and a disk sync.
+    /// The timeout of a vote request, which allows for a new connection, one round trip and a disk sync.
     #[must_use]
     pub fn vote_timeout(self) -> Duration {
         self.elections(2)

@@ -1,4 +1,4 @@
-//! openraft's type parameters, chosen once.
+//! openraft's type parameters, and aliases for the resulting types.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use openraft::impls::leader_id_std;
 use super::runtime::SeededTokio;
 
 openraft::declare_raft_types!(
-    /// Plain Raft ordering (`leader_id_std`): one leader a term, a log id is (term, index).
+    /// Uses standard Raft ordering (`leader_id_std`): one leader per term, and a log ID is (term, index).
     pub TypeConfig:
         D = LogEntry,
         R = Outcome,
@@ -23,8 +23,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = SeededTokio,
 );
 
-/// An [`Entry`] with its JSON: made once a server, where the entry is proposed or received, and
-/// never in raft's core, where a large one would hold up heartbeats.
+/// An [`Entry`] with its JSON. Each server converts between the two once, when it proposes or receives
+/// the entry. Doing so in openraft's core task would let a large entry delay heartbeats.
 #[derive(Clone, Debug)]
 pub struct LogEntry {
     entry: Arc<Entry>,
@@ -91,7 +91,7 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
     }
 }
 
-/// The answer to entries that decide nothing (raft's own).
+/// The outcome of Raft's own entries (blank and membership), which carry no command.
 pub(super) fn no_outcome() -> Outcome {
     Outcome::Applied(Applied {
         epoch: Epoch::default(),

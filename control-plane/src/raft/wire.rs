@@ -1,4 +1,5 @@
-//! openraft's messages <-> ours. openraft's own serde forms are no wire format.
+//! Converts between openraft's messages and protobuf. openraft's own serde forms are not a stable wire
+//! format.
 
 use annulus_proto::v1;
 use openraft::impls::leader_id_std::LeaderId;
@@ -9,10 +10,10 @@ use openraft::raft::{
 use super::types::{LogEntry, LogId, Payload, RaftEntry, TypeConfig, Vote, log_id};
 use super::{codec, stored};
 
-/// Most bytes of one raft message on either end: one entry at its limit, or many small ones.
+/// The size limit of a Raft message, sent or received. It fits one entry of the maximum size.
 pub(super) const MAX_MESSAGE_BYTES: usize = 12 << 20;
 
-/// A message that does not say what it must.
+/// A malformed Raft message.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WireError {
     #[error("{0} is missing")]
@@ -54,7 +55,7 @@ pub(super) fn vote_in(vote: Option<v1::RaftVote>) -> Result<Vote, WireError> {
     })
 }
 
-/// With plain Raft ordering a log id needs no node: the field stays 0.
+/// Encodes a log ID. Standard Raft ordering needs no node ID, so that field is always 0.
 pub(super) fn log_id_out(id: LogId) -> v1::LogId {
     v1::LogId {
         term: id.leader_id.term,
@@ -63,7 +64,7 @@ pub(super) fn log_id_out(id: LogId) -> v1::LogId {
     }
 }
 
-#[allow(clippy::needless_pass_by_value)] // reads as a conversion where it is mapped over an Option
+#[allow(clippy::needless_pass_by_value)] // Taken by value, so that it can be passed to `Option::map`.
 pub(super) fn log_id_in(id: v1::LogId) -> LogId {
     log_id(id.term, id.index)
 }
@@ -102,7 +103,7 @@ pub(super) fn append_in(
     for entry in request.entries {
         let entry = entry_in(entry)?;
         let found = entry.log_id.index;
-        // openraft takes this for granted, and would make a hole of it.
+        // openraft assumes that entries are consecutive, and would otherwise leave a gap in the log.
         let expected = before.map_or(0, |before| before.saturating_add(1));
         if found != expected {
             return Err(WireError::Order {

@@ -1,29 +1,28 @@
-//! The server's monotonic clock: budgets, silence and ticks are counted on it, never on a wall's.
+//! The server's monotonic clock. Timeouts and heartbeat ages use it, never the wall clock.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Counts ms since the server was started. On tokio's timer, so that a simulation drives it.
+/// Measures the time since the server started. It uses tokio's timer, which a simulation can control.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    /// Starts at 0.
     pub(crate) fn start() -> Self {
         Self {
             start: Instant::now(),
         }
     }
 
-    /// Since the start.
+    /// The time since the server started.
     pub(crate) fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Since the start, in ms.
+    /// The time since the server started, in ms.
     pub(crate) fn now_ms(&self) -> u64 {
         whole_ms(self.elapsed())
     }

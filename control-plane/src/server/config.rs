@@ -1,4 +1,4 @@
-//! One server's settings: units, defaults, and what goes together.
+//! A server's settings, with their defaults and validation.
 
 use std::{
     net::SocketAddr,
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub use super::initial_cluster::InitialCluster;
 use crate::raft::Timing;
 
-/// Settings of one control-plane server, as a TOML file holds them.
+/// The settings of one control-plane server, in the form of its TOML file.
 ///
 /// Only `server_id`, `listen` and `data_dir` have no default:
 ///
@@ -29,23 +29,23 @@ use crate::raft::Timing;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// This server's number, 1 or more. Never reused: a server whose directory is lost comes
-    /// back under a new one.
+    /// This server's ID, 1 or more. IDs are never reused: a server that loses its data directory must
+    /// rejoin with a new one.
     pub server_id: NonZeroU64,
-    /// Where to listen. Port 0 takes a free one, which `Server::local_addr` tells.
+    /// The address to listen on. Port 0 picks a free port, which `Server::local_addr` returns.
     pub listen: SocketAddr,
-    /// Where others reach this server, as `host:port`; absent: the address it listens on.
-    /// Needed when it listens on an address that others cannot dial, such as `0.0.0.0`.
+    /// The `host:port` at which others reach this server; default: the listen address. Required if the
+    /// listen address cannot be dialed, such as `0.0.0.0`.
     #[serde(default)]
     pub advertise: Option<Endpoint>,
-    /// The folder of log, votes and log snapshots. One server each.
+    /// The directory for the Raft log, vote and log snapshots. Each server needs its own.
     pub data_dir: PathBuf,
     /// Initialize a cluster of these servers once all of them are running and empty. Has no effect
     /// on a server that belongs to a cluster or is not listed.
     #[serde(default)]
     pub initial_cluster: Option<InitialCluster>,
-    /// Allow listening on addresses that others than this machine reach, without TLS: whoever
-    /// reaches the port may then change every ring. Default false.
+    /// Allow listening on a non-loopback address without TLS. Anyone who can reach the port can then
+    /// change every ring. Default false.
     #[serde(default)]
     pub insecure: bool,
     /// The trusted CA certificates, in PEM. Set all three TLS files or none.
@@ -60,19 +60,19 @@ pub struct Config {
     /// The stage of a migration from plaintext; default `require`.
     #[serde(default, with = "super::security::mode_name")]
     pub tls_mode: Option<Mode>,
-    /// Where to serve `/metrics` over plain HTTP; absent: nowhere.
+    /// The address at which to serve `/metrics` over plain HTTP; by default it is not served.
     #[serde(default)]
     pub metrics_listen: Option<SocketAddr>,
-    /// Compaction of the log.
+    /// Settings of Raft log compaction.
     #[serde(default)]
     pub log: LogConfig,
-    /// Watch streams.
+    /// Settings of watch streams.
     #[serde(default)]
     pub watch: WatchConfig,
-    /// Data nodes' links.
+    /// Settings of agents' control streams.
     #[serde(default)]
     pub link: LinkConfig,
-    /// Bounds on what callers may cost.
+    /// Limits on the resources that callers may use.
     #[serde(default)]
     pub limits: LimitConfig,
     /// Raft's timers.
@@ -100,15 +100,15 @@ impl RaftConfig {
     }
 }
 
-/// Settings of the log.
+/// Settings of Raft log compaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
-    /// Entries between two log snapshots; default 5,000. Lower: less disk and a faster start;
-    /// the price is writing the whole state more often.
+    /// Entries between two log snapshots; default 5,000. A lower value saves disk space and startup time,
+    /// but writes the whole state more often.
     pub snapshot_every: NonZeroU64,
-    /// Entries kept behind a log snapshot, so that a server that was away for a short time
-    /// catches up from the log; default 10,000, and not below.
+    /// Entries kept from before the newest log snapshot, so that a server can catch up from the log after
+    /// a short outage; default and minimum 10,000.
     pub keep_entries: NonZeroU64,
 }
 
@@ -116,43 +116,42 @@ pub struct LogConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct WatchConfig {
-    /// Between two signs of life on a stream, in ms; default 5,000. Readers give up after 15 s
-    /// of silence, so not above 10,000.
+    /// Time between keepalive messages on a watch stream, in ms; default 5,000. At most 10,000, because
+    /// watchers time out after 15 s without a message.
     pub progress_ms: NonZeroU32,
-    /// How long this server may hear no leader before it sends its readers elsewhere, in ms;
-    /// default 5,000, at least 1,200: an election takes 600 and is no reason to leave.
+    /// How long this server may have no contact with a leader before it redirects its watchers, in ms;
+    /// default 5,000. At least 1,200, so that an election (about 600) does not disconnect them.
     pub behind_ms: NonZeroU32,
-    /// How long a reader that is ahead of this server is kept waiting, in ms; default 5,000.
+    /// How long a watcher with a newer epoch waits for this server to catch up, in ms; default 5,000.
     pub ahead_ms: NonZeroU32,
 }
 
-/// Settings of data nodes' links.
+/// Settings of agents' control streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LinkConfig {
-    /// A link heard within this many ms is fresh: a second process under the same id is
-    /// refused; default 3,000. Agents renew every second.
+    /// While a stream's last heartbeat is at most this many ms old, a second process with the same node
+    /// ID is rejected; default 3,000. Agents send a heartbeat every second.
     pub fresh_ms: NonZeroU32,
-    /// A link silent for this many ms is closed; default 15,000. Above `fresh_ms`.
+    /// A stream without a message for this many ms is closed; default 15,000. At least `fresh_ms`.
     pub silent_ms: NonZeroU32,
 }
 
-/// Bounds on what callers may cost. The offender suffers first.
+/// Limits on the resources that callers may use. They throttle the caller that exceeds them first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitConfig {
-    /// Watch streams open at once at this server; default 20,000.
+    /// Most watch streams open on this server; default 20,000.
     pub watch_streams: NonZeroU32,
-    /// Of these, from one address; default 0: as many as all together.
+    /// Most watch streams from one address; default 0, which means no separate limit.
     pub watch_streams_per_address: u32,
-    /// Calls and streams open at once on one connection; default 1,000.
+    /// Most calls and streams open on one connection; default 1,000.
     pub streams_per_connection: NonZeroU32,
-    /// Longest a call of an operator may take here, in ms; default 10,000. Its own deadline
-    /// applies where that is shorter.
+    /// The timeout of an admin call, in ms; default 10,000. The caller's deadline applies if it is
+    /// shorter.
     pub call_ms: NonZeroU32,
-    /// Least time between two epochs of one ring that the leader makes by itself, in ms;
-    /// default 250, which is four a second. Lower: changes end sooner; the price is every
-    /// watcher taking in more snapshots.
+    /// The shortest time between two epochs that the leader starts by itself on one ring, in ms; default 250.
+    /// A lower value finishes changes sooner, but sends every watcher more snapshots.
     pub epoch_interval_ms: NonZeroU32,
     /// With TLS: time from accepting a connection to its first call, in ms; default 10,000.
     pub handshake_timeout_ms: NonZeroU32,
@@ -252,9 +251,9 @@ impl Default for LimitConfig {
 const MIN_KEEP_ENTRIES: u64 = 10_000;
 /// Raft ticks about five times per heartbeat, and timers have a resolution of 1 ms.
 const MIN_HEARTBEAT_MS: u32 = 10;
-/// The longest election, and room for a lost round.
+/// Covers the longest election plus one failed round.
 const MIN_BEHIND_MS: u32 = 1_200;
-/// Readers call a stream dead after 15 s of silence.
+/// Leaves a margin below the 15 s after which watchers time out.
 const MAX_PROGRESS_MS: u32 = 10_000;
 
 /// Every key that a configuration file may hold; tables as `table.key`.
@@ -299,49 +298,49 @@ pub const KEYS: &[&str] = &[
     "raft.election_timeout_ms",
 ];
 
-/// Why a configuration was refused.
+/// Why a configuration was rejected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A key nobody reads: a typing error that would otherwise be a silent default.
+    /// An unknown key. Ignoring it would let a typo silently select the default.
     #[error("unknown key `{found}`; did you mean `{nearest}`?")]
     UnknownKey {
-        /// As written, with its table.
+        /// The key as written, prefixed with its table.
         found: String,
-        /// The known key most like it.
+        /// The most similar known key.
         nearest: &'static str,
     },
-    /// Not TOML, a missing key, or a value of another type.
+    /// The text is not valid TOML, lacks a required key, or has a value of the wrong type.
     #[error("{0}")]
     Toml(#[from] toml::de::Error),
-    /// Two fields that do not go together.
+    /// Two settings conflict.
     #[error("{first} = {first_value} and {second} = {second_value}: {rule}")]
     Conflict {
-        /// One field.
+        /// The name of the first setting.
         first: &'static str,
-        /// Its value.
+        /// The value of the first setting.
         first_value: String,
-        /// The other field.
+        /// The name of the second setting.
         second: &'static str,
-        /// Its value.
+        /// The value of the second setting.
         second_value: String,
-        /// What must hold between them.
+        /// The rule that the two values break.
         rule: &'static str,
     },
-    /// One field that is out of bounds by itself.
+    /// A setting is outside its allowed range.
     #[error("{field} = {value}: {rule}")]
     OutOfBounds {
-        /// Which.
+        /// The name of the setting.
         field: &'static str,
-        /// Its value.
+        /// The rejected value.
         value: String,
-        /// What must hold.
+        /// The rule that the value breaks.
         rule: String,
     },
-    /// The address to advertise is no endpoint.
+    /// The address to advertise is not a valid endpoint.
     #[error("advertise: {0}")]
     Advertise(#[from] NameError),
-    /// A TLS setting is given, but this file is not.
+    /// TLS is partly configured: the named file setting is missing.
     #[error("{0} is not set: TLS needs tls_ca, tls_cert and tls_key")]
     MissingTlsFile(&'static str),
 }
@@ -370,10 +369,11 @@ impl Config {
         }
     }
 
-    /// Reads a configuration file's text. Does not validate: flags may still change it.
+    /// Parses a configuration file's text. Does not validate it, because flags may still override values.
     ///
     /// # Errors
-    /// [`ConfigError::UnknownKey`] names the nearest known key; [`ConfigError::Toml`] the line.
+    /// [`ConfigError::UnknownKey`] suggests the nearest known key, and [`ConfigError::Toml`] names the
+    /// line.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let table: toml::Table = toml::from_str(text)?;
         refuse_unknown(&table, "")?;
@@ -402,7 +402,7 @@ impl Config {
         }
     }
 
-    /// The bounds of watch streams.
+    /// The timers and limits of watch streams.
     pub(crate) fn publishing(&self) -> annulus_publish::Settings {
         annulus_publish::Settings {
             progress: ms(self.watch.progress_ms),
@@ -413,7 +413,7 @@ impl Config {
         }
     }
 
-    /// Refuses impossible sets, naming both fields.
+    /// Checks that each setting is in range and that no two conflict.
     ///
     /// # Errors
     /// [`ConfigError::Conflict`], [`ConfigError::OutOfBounds`] or [`ConfigError::MissingTlsFile`].
@@ -560,7 +560,7 @@ impl Config {
         }
     }
 
-    /// Where others reach this server, once it is known where it listens.
+    /// The endpoint to advertise, given the address that the listener is bound to.
     pub(crate) fn endpoint(&self, local: SocketAddr) -> Result<Endpoint, ConfigError> {
         match &self.advertise {
             Some(endpoint) => Ok(endpoint.clone()),
@@ -569,7 +569,7 @@ impl Config {
     }
 }
 
-/// `what`'s value is at least the bound, or a conflict with the field that the bound is of.
+/// Checks that the value in `what` is at least the one in `bound`. The error names both settings.
 fn at_least(
     what: (&'static str, u32),
     bound: (&'static str, u32),
@@ -608,14 +608,14 @@ fn refuse_unknown(table: &toml::Table, prefix: &str) -> Result<(), ConfigError> 
     Ok(())
 }
 
-/// The known key most like `path`; a bare key is compared with keys of tables too.
+/// The known key most similar to `path`. A key without a table is also compared with keys inside tables.
 fn nearest(path: &str) -> &'static str {
     annulus_util::nearest_key(path, KEYS)
         .expect("there are known keys")
         .0
 }
 
-/// A field in ms as a duration.
+/// Converts a setting in ms to a duration.
 pub(crate) fn ms(value: NonZeroU32) -> Duration {
     Duration::from_millis(u64::from(value.get()))
 }

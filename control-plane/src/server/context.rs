@@ -1,4 +1,4 @@
-//! What every call and every loop of one server works with.
+//! The state that one server's gRPC services and background tasks share.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,11 +17,11 @@ use crate::{
     },
 };
 
-/// Shared by the services, the hub's task and the driver.
+/// Shared by the gRPC services, the publisher and the reconciler.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) config: Config,
-    /// Where others reach this server.
+    /// The advertised address of this server.
     pub(crate) endpoint: Endpoint,
     pub(crate) node: Node,
     pub(crate) dial: Dial,
@@ -33,26 +33,25 @@ pub(crate) struct Context {
     pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,
     pub(crate) metrics: Metrics,
-    /// The server ends.
+    /// Cancelled when the server stops.
     pub(crate) stop: CancellationToken,
 }
 
 impl Context {
-    /// How long this server has not known that its state is the cluster's. A server that never
-    /// knew counts from its start.
+    /// The time since this server last had contact with a leader, or since its start if it never had.
     pub(crate) fn behind(&self) -> Duration {
         self.node
             .last_heard()
             .unwrap_or_else(|| self.clock.elapsed())
     }
 
-    /// The same in ms.
+    /// [`Self::behind`] in ms.
     pub(crate) fn behind_ms(&self) -> u64 {
         whole_ms(self.behind())
     }
 
-    /// The other servers' endpoints. None is better than another: whoever is sent away from here asks them
-    /// in an order of its own, or one that stops would send all its watchers to the leader.
+    /// The other servers' endpoints, for redirecting watchers. The leader is not put first and each
+    /// watcher shuffles them, so a stopping server does not send all its watchers to one place.
     pub(crate) fn other_endpoints(&self) -> Vec<String> {
         let standing = self.node.standing();
         let servers = standing.servers.iter();
@@ -60,7 +59,7 @@ impl Context {
         others.map(|(_, server)| server.endpoint.clone()).collect()
     }
 
-    /// The ring's newest epoch here.
+    /// The ring's newest epoch on this server.
     pub(crate) fn epoch(&self, ring: &RingName) -> Option<Epoch> {
         self.node
             .shared()

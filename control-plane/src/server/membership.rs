@@ -11,7 +11,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same problem.
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// Runs until it is dropped.
+/// Bootstraps the cluster if configured, and monitors the membership until the future is dropped.
 pub(super) async fn run(context: Arc<Context>) {
     let bootstrap = async {
         if let Some(servers) = &context.config.initial_cluster {
@@ -25,7 +25,7 @@ async fn monitor(context: &Context) {
     let node = &context.node;
     let mut logged: Option<(String, Instant)> = None;
     loop {
-        // The next round tries again.
+        // Ignore a timeout, because the next iteration tries again.
         let _ = timeout(node.timing().leader_wait(), node.finish_joint_consensus()).await;
         if let Some(problem) = problem(context).await
             && logged

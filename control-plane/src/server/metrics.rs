@@ -1,4 +1,5 @@
-//! One server's counters, in a registry of its own: several servers may live in one process.
+//! One server's Prometheus metrics. Each server has its own registry, because several may share a
+//! process.
 
 mod rings;
 
@@ -44,19 +45,19 @@ struct LeaderLabel {
 
 type Numbers<L> = Family<L, Gauge<u64, AtomicU64>>;
 
-/// Counters that are raised where things happen, and gauges that are set when they are read.
+/// The registry of all metrics, and the gauges that are computed at each scrape.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
-    /// Reports of data nodes taken in.
+    /// Reports received from agents.
     pub(crate) reports: Counter,
-    /// Links refused.
+    /// Control streams that were rejected.
     pub(crate) links_refused: Counter,
     proposals: Family<ProposalLabel, Counter>,
     read: Read,
 }
 
-/// Set from the state each time somebody reads.
+/// Gauges that are computed from the state at each scrape.
 #[derive(Debug, Default)]
 struct Read {
     leader: Numbers<LeaderLabel>,
@@ -86,7 +87,7 @@ struct Read {
 }
 
 impl Metrics {
-    /// Those of watch streams are theirs.
+    /// Registers the server's gauges together with the metrics that other components maintain.
     pub(crate) fn new(watch: &annulus_publish::Metrics, raft: &raft::Metrics, gate: &Gate) -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("annulus")),
@@ -156,7 +157,7 @@ impl Metrics {
         );
     }
 
-    /// A proposal of this server came back.
+    /// Counts a proposal of this server by its kind and outcome.
     pub(crate) fn proposed(&self, kind: &'static str, answer: &Result<Outcome, ProposeError>) {
         let outcome = match answer {
             Ok(Outcome::Applied(_)) => "applied",
@@ -175,7 +176,7 @@ impl Metrics {
             .inc();
     }
 
-    /// Everything, in the OpenMetrics text form.
+    /// Encodes all metrics in the OpenMetrics text format.
     pub(crate) fn text(&self, context: &Arc<Context>) -> String {
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
         self.read.refresh(context);
@@ -220,7 +221,7 @@ impl Read {
         self.applied.set(standing.applied_index.unwrap_or(0));
         self.behind.set(context.behind_ms());
         self.links.set(context.links.count() as u64);
-        // What ended must not go on being shown.
+        // Clear labelled gauges, so that series of deleted rings and old epochs disappear.
         self.watchers.clear();
         self.nodes.clear();
         self.rings.clear();

@@ -1,4 +1,4 @@
-//! A running server: started from its configuration, stopped in order.
+//! Starts a server from its configuration, and shuts it down in order.
 
 pub(crate) mod clock;
 pub mod config;
@@ -46,13 +46,13 @@ use crate::{
     server::{clock::Clock, context::Context, metrics::Metrics},
 };
 
-/// A server that answered within this may take the leadership over.
+/// A stopping leader transfers leadership only to a server that responded within this time.
 const LIVES: Duration = Duration::from_secs(5);
-/// How long another server may take to lead in place of one that stops.
+/// How long a stopping leader waits for its successor to be elected.
 const HAND_OVER: Duration = Duration::from_secs(2);
 /// How long open calls may take to end once the server stops.
 const GOODBYE: Duration = Duration::from_secs(3);
-/// How long a dead task waits for a Raft failure that would explain it.
+/// After a task dies, how long to wait for a Raft failure to report as the root cause.
 const ROOT_CAUSE: Duration = Duration::from_secs(1);
 
 /// Serves the given services on some source of connections, until the token is cancelled.
@@ -65,14 +65,14 @@ type Transport = Box<
         + Send,
 >;
 
-/// What a server is given from outside, so that a simulation can give its own.
+/// A server's network, storage and clock, which a simulation can replace.
 #[derive(Clone, Debug)]
 pub struct Wiring {
     /// Makes channels to the other servers.
     pub dial: Dial,
-    /// Where the log lives; absent: in the configuration's `data_dir`.
+    /// Where the Raft log is stored; by default in the configuration's `data_dir`.
     pub storage: Option<Storage>,
-    /// Stamps entries.
+    /// The clock that timestamps log entries.
     pub wall_clock: WallClock,
 }
 
@@ -90,18 +90,18 @@ impl Default for Wiring {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The configuration is refused.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An address cannot be listened on.
+    /// The server cannot listen on an address.
     #[error("cannot listen on {address}: {source}; free the address or choose another")]
     Listen {
-        /// Which.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The log cannot be opened.
+    /// Raft cannot start, usually because its log cannot be opened.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
     /// The TLS files are unreadable or do not suit this server.
@@ -115,10 +115,10 @@ pub enum StartError {
 /// How a server ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was asked to.
+    /// The server was asked to stop.
     Stopped,
-    /// Raft, its storage or a core task failed for good: the process must end, non-zero, with
-    /// this as its last log line, so that a supervisor starts it again.
+    /// Raft, its storage or a core task failed permanently. The process must log this reason last and
+    /// exit with a nonzero status, so that a supervisor restarts it.
     Failed(String),
 }
 
@@ -134,10 +134,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server on TCP. One that belongs to no cluster yet waits to be initialised.
+    /// Starts a server on TCP. A server that belongs to no cluster yet waits to be initialized.
     ///
     /// # Errors
-    /// See [`StartError`]: each names the place and the remedy.
+    /// See [`StartError`].
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::listen(config).boxed()
     }
@@ -306,31 +306,31 @@ impl Server {
         })
     }
 
-    /// Where it listens.
+    /// The address that the gRPC listener is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
-    /// Where it serves `/metrics`, if anywhere.
+    /// The address at which `/metrics` is served, if it is enabled.
     #[must_use]
     pub fn metrics_addr(&self) -> Option<SocketAddr> {
         self.metrics_addr
     }
 
-    /// Its raft, for tests and for status of the process itself.
+    /// This server's Raft node, for tests and status reports.
     #[must_use]
     pub fn node(&self) -> &Node {
         &self.context.node
     }
 
-    /// What `/metrics` would answer.
+    /// The text that `/metrics` would return.
     #[must_use]
     pub fn metrics(&self) -> String {
         self.context.metrics.text(&self.context)
     }
 
-    /// Comes back when the server has ended by itself or was asked to.
+    /// Completes when the server has failed or was asked to stop.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
         let mut ended = self.ended.clone();
         async move {
@@ -341,8 +341,10 @@ impl Server {
         }
     }
 
-    /// Is not ready any more, hands the leadership over, ends streams with a word, waits a little for open
-    /// calls, and closes the log. When this returns, within ten seconds, the directory is unlocked.
+    /// Shuts down gracefully: reports not ready, transfers the leadership, ends streams with a redirect,
+    /// waits briefly for open calls, and closes the log.
+    ///
+    /// Completes within ten seconds, and the data directory is then unlocked.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         self.leave().boxed()
     }
@@ -362,7 +364,7 @@ impl Server {
 }
 
 impl Server {
-    /// Without this the others would wait for an election timeout before anything goes on.
+    /// Transfers the leadership, so that the other servers need not wait for an election timeout.
     async fn stop_leading(&self) {
         let node = &self.context.node;
         let standing = node.standing();
@@ -391,7 +393,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // A server that is merely dropped must not go on serving, nor voting.
+        // A server that is dropped without `shutdown` must stop serving and voting too.
         self.context.stop.cancel();
         let dropped = !self.tasks.is_empty();
         if let (true, Ok(runtime)) = (dropped, tokio::runtime::Handle::try_current()) {
@@ -469,7 +471,7 @@ fn fail(context: &Context, ending: &watch::Sender<Option<Ended>>, reason: String
     context.stop.cancel();
 }
 
-/// The first end counts.
+/// Records how the server ended. Only the first call has an effect.
 fn end(ending: &watch::Sender<Option<Ended>>, how: Ended) {
     ending.send_if_modified(|ended| {
         let first = ended.is_none();

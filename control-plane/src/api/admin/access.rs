@@ -19,7 +19,7 @@ pub(super) async fn revoke(admin: &Admin, call: &Call, request: v1::IdentityRequ
     let context = &admin.context;
     let identity = identity(&request.identity)?;
     if identity.role() == Role::Server {
-        // Only the leader is certain to reach a majority.
+        // The check below probes the other servers, and only the leader is certain to reach a majority.
         if let Place::Leader(leader) = call.place(context).await? {
             return forward!(
                 context,
@@ -81,7 +81,8 @@ fn identity(text: &str) -> Result<Identity, ApiError> {
     Ok(identity)
 }
 
-/// Revoking a running server could cost the quorum that is needed to restore it.
+/// Fails if a server may be using `identity`. Revoking a running server could cost the quorum that is
+/// needed to undo the revocation.
 async fn check_unused(admin: &Admin, identity: String) -> Result<(), ApiError> {
     let probes = probe_others(&admin.context).await;
     let servers = tls_by_server(admin, &probes);
@@ -122,7 +123,8 @@ async fn submit(
         Outcome::Applied(applied) => applied.notes,
         Outcome::Rejected(rejection) => return Err(rejection.into()),
     };
-    // Enforce the change here before responding. It is committed, so a failed read only delays that.
+    // Enforce the change on this server before responding. The change is already committed, so a failed
+    // read only delays enforcement.
     let _ = context.node.linearize(call.patience()).await;
     apply_revocations(context);
     Ok(v1::MutationResponse {

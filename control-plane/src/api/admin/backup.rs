@@ -30,7 +30,8 @@ pub(super) async fn save(
     })?;
     tracing::info!(index = backup.index(), "sending a backup");
     let context = admin.context.clone();
-    // This follows the response headers, so the client does not try other servers meanwhile.
+    // Encode after the response headers are sent, so that the client does not try other servers
+    // meanwhile.
     let encoded = stream::once(async move {
         audit::record(&context, &call, Verdict::DONE).await;
         raft::spawn_blocking(move || Bytes::from(backup.encode())).await

@@ -14,7 +14,7 @@ use crate::api::{
     status::ApiError,
 };
 
-/// A waiting server that applies nothing for this long checks that it still has a leader.
+/// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
 const RECHECK: Duration = Duration::from_secs(5);
 
 pub(super) async fn list(
@@ -98,7 +98,7 @@ pub(super) async fn abort(
         }
         let now_ms = context.clock.now_ms();
         context.node.shared().read(|state, _| {
-            // The proposal answers a retry, and rejects an unknown ring.
+            // Skip the check for a retry or an unknown ring. The proposal below handles both.
             let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
                 return Ok(());
             };

@@ -72,7 +72,7 @@ pub(super) async fn init(
     tracing::info!(%cluster_id, "cluster initialized");
     audit::record(&admin.context, call, Verdict::DONE).await;
     let all_know = every_server_knows(admin, &others);
-    // A server that is gone meanwhile does not hold up the answer.
+    // Ignore a timeout: a server that has failed meanwhile must not block the response.
     let _ = tokio::time::timeout(call.patience(), all_know).await;
     Ok(v1::InitClusterResponse {
         feature_level: admin.context.node.shared().level().0,
@@ -80,9 +80,8 @@ pub(super) async fn init(
     })
 }
 
-/// Every server named must answer under its id and belong to no cluster: a group founded
-/// with a member of another would be two clusters at once, or none. Gives one that is a member
-/// of this very group already, if there is one.
+/// Checks that every listed server responds with the expected ID and belongs to no other cluster. Returns
+/// a server that is already a member of this same cluster, if there is one.
 async fn look_at_peers(
     admin: &Admin,
     servers: &BTreeMap<u64, String>,
@@ -110,7 +109,7 @@ async fn look_at_peers(
                 false,
             ));
         }
-        // Being a member of this very group is what a repeated call finds.
+        // A repeated call finds that the peer is already a member of this same cluster.
         let group: BTreeMap<u64, String> = status
             .servers
             .into_iter()
@@ -129,7 +128,8 @@ async fn look_at_peers(
     Ok(member)
 }
 
-/// Waits until every server knows its cluster: whichever is asked next must not deny it.
+/// Waits until every server has learned of the new cluster, so that the client's next request succeeds at
+/// any of them.
 async fn every_server_knows(admin: &Admin, others: &[String]) {
     const ASK_AGAIN: Duration = Duration::from_millis(20);
     for endpoint in others {
@@ -143,9 +143,10 @@ async fn every_server_knows(admin: &Admin, others: &[String]) {
     }
 }
 
-/// `member` is in the group and this server is not: it hears of it in a moment when the group
-/// was founded just now, and never when its data directory is not the one it had. Founding it
-/// here would give a vote to a server that has forgotten its votes.
+/// Waits until this server learns that it belongs to the same cluster as `member`.
+///
+/// That takes a moment if the cluster was just created, and never happens if this server lost its data
+/// directory. Initializing it again would give a vote to a server that has forgotten its votes.
 async fn wait_to_be_told(admin: &Admin, call: &Call, member: u64) -> Result<(), ApiError> {
     let mut standings = admin.context.node.standings();
     let told = standings.wait_for(Standing::initialised);

@@ -1,5 +1,5 @@
-//! Why things are as they are: where a key lives and what moved it, how far a change is, and why
-//! a copy is still kept. Told from the state, the kept epochs and, at the leader, what nodes said.
+//! Explains where a key is stored and what moved it, how far a change has progressed, and why a replica
+//! is still retained. Uses the state, the snapshot store and, on the leader, the nodes' reports.
 
 use std::collections::BTreeSet;
 
@@ -108,7 +108,8 @@ pub(super) async fn change(
         let (waiting_for, running) = links.while_leading(&name, |reports| {
             let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
             let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
-            // Its sentences are told once, for the change.
+            // The response lists the wait reasons once, under the change, so omit them from the
+            // transition.
             let running =
                 running.map(|running| show::transition(ring, running, reports, Vec::new()));
             (waits, running)
@@ -132,7 +133,7 @@ pub(super) async fn change(
         let began = first.and_then(|epoch| shelf.get(&name, epoch));
         Ok::<_, ApiError>((answer, nodes_of(&record.change), began))
     })?;
-    // Its first epoch has the lists of before and those to be.
+    // The transition's first snapshot holds both the old and the new replica sets.
     if let Some(bytes) = began {
         answer.moves = moves(&name, &bytes, &nodes);
     }
@@ -164,7 +165,7 @@ pub(super) async fn retained(
             .slot
             .map(|slot| known_slot(ring, "slot", slot))
             .transpose()?;
-        // Without reports every member counts as not linked, which a local answer says.
+        // A follower has no reports, so a local read shows every member as disconnected.
         let silent = annulus_membership::Reports::default();
         Ok::<_, ApiError>(admin.context.links.while_leading(&name, |reports| {
             let reports = reports.unwrap_or(&silent);
@@ -196,14 +197,14 @@ fn names(ring: &RingState, list: &[Handle]) -> Vec<String> {
     members.map(|member| member.node_id.to_string()).collect()
 }
 
-/// What made each list, as far as that is kept.
+/// A slot's past replica sets and the cause of each, as far back as the snapshot store goes.
 fn history(ring: &RingState, lists: &[KeptList]) -> Vec<v1::RangeEvent> {
     let mut before: Option<&KeptList> = None;
     let mut events = Vec::new();
     for kept in lists {
         let (cause, transition) = cause(before, kept);
         let was = before.replace(kept);
-        // Before founding nobody holds anything, which is no list.
+        // Skip the empty replica set that a slot has before the ring is bootstrapped.
         if kept.nodes.is_empty() && was.is_none() {
             continue;
         }
@@ -257,7 +258,7 @@ fn together(ring: &RingState, transition: Option<TransitionId>, id: ChangeId) ->
         .collect()
 }
 
-/// Changes that go before a queued one, or with it.
+/// The changes ahead of a queued change: those that are running or were queued earlier.
 fn behind(ring: &RingState, id: ChangeId, phase: &ChangePhase) -> Vec<u64> {
     if *phase != ChangePhase::Queued {
         return Vec::new();

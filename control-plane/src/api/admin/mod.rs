@@ -1,4 +1,4 @@
-//! Operators' calls: decode, check, propose or read, encode.
+//! The `Admin` gRPC service, which serves operators' requests.
 //!
 //! [`service`] maps each RPC to its handler. This file has what the handlers share.
 
@@ -34,17 +34,17 @@ use super::{
 };
 use crate::server::context::Context;
 
-/// The service; every server answers it.
+/// The `Admin` service. Every server accepts its calls.
 #[derive(Clone, Debug)]
 pub(crate) struct Admin {
     pub(crate) context: Arc<Context>,
 }
 
-/// The command that a request asks for.
+/// The result of decoding a request into a ring command.
 type Decoded = Result<RingCommand, ApiError>;
 
 impl Admin {
-    /// Has a command about `ring` decided.
+    /// Validates the request ID and the ring name, and proposes `command`.
     async fn change(
         &self,
         call: &Call,
@@ -95,7 +95,8 @@ impl Admin {
         Ok(response)
     }
 
-    /// Brings this server's state up to the call, where it asks for that.
+    /// Returns how current this server's state is. For a linearizable read, first waits until every
+    /// committed entry is applied.
     async fn freshness(&self, call: &Call, mode: i32) -> Result<v1::Freshness, ApiError> {
         let linearizable = linearizable(mode)?;
         if linearizable {
@@ -120,7 +121,8 @@ impl Admin {
         }
     }
 
-    /// For reads that show what only the leader knows: where they are to be answered.
+    /// Chooses the server for a read that needs the leader's in-memory state: the leader for a
+    /// linearizable read, and this server otherwise.
     async fn place(&self, call: &Call, mode: &mut i32) -> Result<(Place, v1::Freshness), ApiError> {
         let linearizable = linearizable(*mode)?;
         let place = if linearizable {
@@ -150,7 +152,7 @@ fn change_command(change: Change, steps: Option<u32>, layout_epoch: Option<u64>)
     }
 }
 
-/// What became of a command, for its caller.
+/// Converts a command's outcome into the response for the caller.
 fn answer(outcome: Outcome, ring: &RingName) -> Result<v1::MutationResponse, ApiError> {
     match outcome {
         Outcome::Applied(applied) => Ok(v1::MutationResponse {

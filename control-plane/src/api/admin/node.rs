@@ -113,7 +113,7 @@ pub(super) async fn ok_to_restart(
         .iter()
         .map(|node| convert::node_id("nodes", node))
         .collect::<Result<_, _>>()?;
-    // Who is there only the leader hears.
+    // Only the leader receives heartbeats.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         return forward!(
             &admin.context,

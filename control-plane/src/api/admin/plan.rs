@@ -1,4 +1,5 @@
-//! Plans: made by the leader, who has heard what nodes hold; kept by everybody.
+//! Calls about plans. The leader creates them and estimates their cost from node reports. Every server
+//! stores them.
 
 use annulus_membership::{
     Change, Held, Plan, PlanId, Rejection, RingCommand, RingState,
@@ -21,7 +22,7 @@ use crate::api::{
     status::ApiError,
 };
 
-/// Where the row of undoing by a new change stands: step 8, settled, is the end.
+/// The number of the last transition step (end). After it, only a new change can undo the plan.
 const SETTLED: u32 = 8;
 
 pub(super) async fn make(
@@ -37,7 +38,7 @@ pub(super) async fn make(
         .cloned()
         .map(changes::change)
         .collect::<Result<_, _>>()?;
-    // The leader has applied everything: what it plans on is what it commits on.
+    // Plan on the leader, whose state includes every committed entry.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         // A 0.1.0 leader requires an ID.
         request.request_id = convert::id128_bytes(request_id.0);
@@ -52,7 +53,8 @@ pub(super) async fn make(
         if let Some(outcome) = state.answer(request_id) {
             return Err(answer(outcome.clone(), &ring));
         }
-        // A target takes a while: it is computed beside the log, and refused if that went on.
+        // Computing the target is slow, so it runs on a copy of the ring. The state machine rejects the
+        // plan if the layout changes meanwhile.
         let base = state.rings.get(&ring).cloned();
         base.ok_or_else(|| Err(unknown_ring(&ring)))
     });
@@ -117,7 +119,8 @@ pub(super) async fn get(
             .plans
             .get(&id)
             .ok_or(Rejection::UnknownPlan { plan: id })?;
-        // What the ring has become says nothing of what it was.
+        // If the layout has changed since the plan was made, read the plan's base from the snapshot
+        // store.
         let moved_on = plan.base_layout_epoch != ring.layout_epoch;
         let kept = moved_on.then(|| shelf.get(&name, plan.base_layout_epoch));
         Ok::<_, ApiError>((ring.clone(), kept))
@@ -144,7 +147,7 @@ pub(super) async fn get(
     })
 }
 
-/// What every view of a plan has.
+/// The fields that both `ListPlans` and `GetPlan` return.
 fn head(ring: &RingState, id: PlanId, plan: &Plan) -> v1::PlanStatus {
     v1::PlanStatus {
         id: id.0,
@@ -160,7 +163,8 @@ fn head(ring: &RingState, id: PlanId, plan: &Plan) -> v1::PlanStatus {
     }
 }
 
-/// `moved_on`: the ring has another layout by now; its snapshot of the plan's, if that is kept.
+/// A plan's full status. `moved_on` is `Some` if the layout has changed since the plan was made, and then
+/// holds the snapshot of the plan's base epoch, if that is still stored.
 fn status(
     ring: &RingState,
     id: PlanId,

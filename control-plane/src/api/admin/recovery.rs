@@ -34,7 +34,7 @@ struct Findings {
     nodes: Vec<NodeState>,
 }
 
-/// `None` if the ring is not in recovery.
+/// Assesses the nodes' reports. Returns `None` if the ring is not in recovery.
 async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Findings>, ApiError> {
     let deadline = Instant::now() + VIEW_TIMEOUT;
     while Instant::now() < deadline
@@ -136,7 +136,8 @@ pub(super) async fn adopt(
     }
     let found = findings(context, &ring).await?;
     let found = found.ok_or_else(|| Rejection::NotRecovering { ring: ring.clone() })?;
-    // Nodes ignore a generation below a restore that they have seen, even if this clock is behind.
+    // The new generation is derived from this time. Nodes ignore a generation below a restore that they
+    // have seen, so stay above that even if this server's clock is behind.
     let now_ms = context
         .node
         .wall_ms()

@@ -22,9 +22,9 @@ pub(super) fn abort(_: &v1::AbortRepartitionRequest) -> Decoded {
 /// What the leader knows of a repartition that has not started.
 struct Preview {
     command: RingCommand,
-    /// What the state machine would say now.
+    /// Whether the state machine would accept `command` now.
     verdict: Result<(), Rejection>,
-    /// The hash and seed afterward.
+    /// The hash and seed after the repartition.
     target: (HashName, u64),
     costs: Vec<NodeCost>,
     /// Whether every member has reported to this leader.
@@ -32,7 +32,7 @@ struct Preview {
 }
 
 impl Preview {
-    /// Gives a new leader time to hear from the members.
+    /// Builds the preview. On a newly elected leader, first waits briefly for the members' reports.
     async fn of(
         admin: &Admin,
         call: &Call,
@@ -127,7 +127,7 @@ pub(super) async fn start(
             "cannot be combined with a durable ring's new hash or seed; convert in two steps";
         return Err(ApiError::field("double", reason));
     }
-    // Only the leader has the agents' declarations.
+    // Only the leader knows which agents support repartitioning.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         request.request_id = convert::id128_bytes(request_id.0);
         return forward!(

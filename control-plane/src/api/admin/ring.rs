@@ -155,7 +155,7 @@ pub(super) async fn bootstrap(
         .iter()
         .map(|node| convert::node_id("nodes", node))
         .collect::<Result<_, _>>()?;
-    // The evidence is what the leader's links say, so the leader makes the command.
+    // The command needs the nodes' reports, which only the leader has.
     if let Place::Leader(leader) = call.place(&admin.context).await? {
         // A 0.1.0 leader requires an ID.
         request.request_id = convert::id128_bytes(request_id.0);
@@ -166,7 +166,7 @@ pub(super) async fn bootstrap(
             mutates = true
         );
     }
-    // A fresh leader has heard nobody yet: who is linked elsewhere is given time to come here.
+    // A new leader has no reports yet, so give the agents time to connect to it.
     let patience = Instant::now() + call.patience();
     let mut looks = admin.context.links.looks();
     let (state, founders) = loop {
@@ -331,7 +331,7 @@ pub(super) fn show_rings(admin: &Admin, freshness: v1::Freshness) -> Vec<v1::Rin
     })
 }
 
-/// Settings of a new ring; 0 and empty are defaults.
+/// The settings of a new ring. Fields that are 0 or empty get their defaults.
 fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
     let small = |field: &'static str, value: u32| {
         u8::try_from(value)
@@ -345,7 +345,7 @@ fn config_of(request: &v1::CreateRingRequest) -> Result<RingConfig, ApiError> {
     };
     let defaults = match kind {
         RingKind::Durable => RingConfig::default(),
-        // There is nothing to lose in them, so nothing is kept longer than it must be.
+        // A cache can afford to lose data, so by default it has no soak or grace period.
         RingKind::Cache => RingConfig {
             kind,
             soak_ms: 0,

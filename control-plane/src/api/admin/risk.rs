@@ -52,7 +52,8 @@ pub(super) async fn slots_at_risk(
     })
 }
 
-/// Replaces a rejection that asks to give up data if a running node holds that data.
+/// If `error` asks the operator to accept data loss while a running node still holds that data, returns
+/// an error that says to wait for that node instead.
 pub(super) async fn unless_held(
     admin: &Admin,
     call: &Call,
@@ -74,7 +75,7 @@ pub(super) async fn unless_held(
     match slots_at_risk(admin, call, request).await {
         Ok(risk) if risk.running.is_empty() => error,
         Ok(v1::SlotsAtRisk { running, .. }) => ApiError::ReplicasRunning { node, running },
-        // Without the leader's answer, the advice might destroy data.
+        // Without the leader's response, the advice in the original error might destroy data.
         Err(error) => error,
     }
 }

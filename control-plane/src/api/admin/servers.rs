@@ -88,7 +88,7 @@ pub(super) async fn transfer_leadership(
 
 async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
     let node = &admin.context.node;
-    // A server may be added only at a level that can also remove it.
+    // Adding a server needs the same feature level as removing one, so that it can be undone.
     if let ServerChange::Add { id, .. } | ServerChange::Remove { id } = change {
         node.shared()
             .read(|state, _| state.check_level(&Command::RetireServer { id }))?;

@@ -73,7 +73,7 @@ macro_rules! service {
 }
 
 service! {
-    // async fn(&Admin, &Call, Request) -> Result<Response, ApiError>
+    // Handlers are `async fn(&Admin, &Call, Request) -> Result<Response, ApiError>`.
     cluster_reads {
         get_cluster_status(ClusterStatusRequest) -> ClusterStatus = cluster::status;
         get_upgrade_status(UpgradeStatusRequest) -> UpgradeStatus = upgrade::status;
@@ -82,7 +82,7 @@ service! {
         list_revoked(ListRevokedRequest) -> ListRevokedResponse = access::list;
         list_audit(ListAuditRequest) -> ListAuditResponse = audit::list;
     }
-    // The same signature, for requests that name a ring.
+    // Handlers as for `cluster_reads`, for requests that name a ring.
     ring_reads {
         get_ring(GetRingRequest) -> RingStatus = ring::get;
         get_snapshot(GetSnapshotRequest) -> GetSnapshotResponse = ring::snapshot;
@@ -99,7 +99,7 @@ service! {
         why_kept(WhyKeptRequest) -> WhyKeptResponse = explain::retained;
         plan_repartition(PlanRepartitionRequest) -> RepartitionPlan = repartition::plan;
     }
-    // The same signature. The service audits rejections, and the handler audits success.
+    // Handlers as for `cluster_reads`. The service audits rejections, and the handler audits success.
     changes {
         init_cluster(InitClusterRequest) -> InitClusterResponse = cluster::init;
         finalize_upgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse = upgrade::finalize;
@@ -116,7 +116,7 @@ service! {
         revoke_identity(IdentityRequest) -> MutationResponse = access::revoke;
         restore_identity(IdentityRequest) -> MutationResponse = access::restore;
     }
-    // fn(&Request) -> Decoded. The service proposes the command under the request's ID.
+    // Handlers are `fn(&Request) -> Decoded`. The service proposes the command with the request's ID.
     ring_commands {
         create_ring(CreateRingRequest) = ring::create;
         set_replication(SetReplicationRequest) = ring::set_replication;

@@ -20,7 +20,7 @@ use crate::{
 
 /// Longest version string of an agent, in bytes.
 const MAX_VERSION: usize = 64;
-/// Blockers quoted in an error, which must fit in gRPC trailers.
+/// Most blockers quoted in an error message, which must fit in the gRPC trailers.
 const QUOTED: usize = 3;
 
 /// Whether an agent may connect to a cluster at `level`.
@@ -39,7 +39,8 @@ pub(crate) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), 
     Ok(())
 }
 
-/// Asks the leader, because agents connect to it. Answers here if the leader is too old for that.
+/// Forwards to the leader, which knows the agents' versions. Responds locally if the leader's version
+/// lacks this RPC.
 pub(super) async fn status(
     admin: &Admin,
     call: &Call,
@@ -226,7 +227,8 @@ fn problem(build: Option<&v1::Build>, target: FeatureLevel) -> Option<String> {
     })
 }
 
-/// Covers the seconds before a diverged server's own comparison notices.
+/// Whether two servers report different state hashes at one log index. Detects a divergence in the
+/// seconds before the diverged server notices it.
 fn hashes_differ(reports: &Reports) -> bool {
     let mut newest = reports.values().filter_map(|report| report.hashes.last());
     newest.any(|hash| {

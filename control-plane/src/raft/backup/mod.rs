@@ -20,13 +20,13 @@ use super::{Node, StartError, codec::CodecError};
 
 pub use restore::Target;
 
-/// The replicated state at one log index. It holds no stored records of data nodes.
+/// The replicated state at one log index. It contains none of the data that nodes store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Backup {
     cluster_id: ClusterId,
     created_at_ms: u64,
     index: u64,
-    /// Raft members, which the state may not list.
+    /// The IDs of the Raft members, which `state` may not list.
     servers: BTreeSet<u64>,
     state: State,
     shelf: Shelf,
@@ -47,7 +47,7 @@ pub enum BackupError {
         /// Bytes declared.
         expected: u64,
     },
-    /// The input is not what was written.
+    /// The input fails its checksum or is malformed.
     #[error("the data is damaged: {0}")]
     Damaged(String),
     /// The input needs a newer version.
@@ -59,7 +59,7 @@ pub enum BackupError {
     /// The source's state is known to be wrong.
     #[error("the server's state diverged from the cluster's at log entry {0}")]
     Diverged(u64),
-    /// Server IDs are never reused.
+    /// The requested server ID was used before, and IDs are never reused.
     #[error("server ID {id} was already used in this cluster; the highest known ID is {highest}")]
     ServerIdUsed {
         /// The requested ID.
@@ -67,7 +67,7 @@ pub enum BackupError {
         /// The highest ID in the backup.
         highest: u64,
     },
-    /// A restore never overwrites.
+    /// The target directory is not empty, and a restore never overwrites data.
     #[error("{} is not empty", .0.display())]
     NotEmpty(PathBuf),
     /// A data directory cannot be opened.
@@ -108,25 +108,25 @@ impl Backup {
         })
     }
 
-    /// The cluster that it came from.
+    /// The ID of the cluster that was backed up.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
 
-    /// When it was taken, in Unix milliseconds. For a stopped server, the time of its last entry.
+    /// When the backup was taken, in Unix milliseconds. For a stopped server, the time of its last entry.
     #[must_use]
     pub fn created_at_ms(&self) -> u64 {
         self.created_at_ms
     }
 
-    /// The last log entry that it includes.
+    /// The index of the last log entry that the backup includes.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The state at that entry.
+    /// The replicated state at [`Self::index`].
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state

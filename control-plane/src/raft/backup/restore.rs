@@ -12,13 +12,14 @@ use crate::raft::log_snapshot::{self, LogSnapshots};
 use crate::raft::log_store::{Change, Store, open_directory};
 use crate::raft::types::{SnapshotMeta, StoredMembership, Vote, log_id};
 
-/// Terms start again, because servers of different histories never exchange Raft messages.
+/// Raft terms restart at 1, which is safe because servers from before a restore never exchange Raft
+/// messages with the restored ones.
 const TERM: u64 = 1;
 
 /// The server that a restore creates.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Must be empty. A missing directory is created with its parents.
+    /// The new server's storage, which must be empty. A missing directory is created with its parents.
     pub storage: Storage,
     /// An ID that the cluster has never used.
     pub server_id: u64,

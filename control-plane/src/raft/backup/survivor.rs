@@ -58,7 +58,7 @@ fn replay(loaded: &Loaded, snapshots: &LogSnapshots) -> Result<Backup, BackupErr
         let reason = "no log snapshot covers the start of the log";
         return Err(BackupError::Damaged(reason.to_owned()));
     }
-    // Log IDs order by term first, which also skips a stale tail that the snapshot superseded.
+    // Log IDs compare by term first, so this also skips stale entries that the log snapshot superseded.
     let entries = loaded.entries.values().map(|(entry, _)| entry);
     for entry in entries.filter(|entry| Some(entry.log_id) > covered) {
         inner.index = entry.log_id.index;

@@ -1,12 +1,12 @@
 //! Makes sled's log writes durable on Linux. See `docs/decisions/0001-sled-made-durable.md`.
 //!
-//! As shipped, sled 0.34 ends each log write in `sync_file_range`, which flushes neither the
-//! disk's cache nor the file's metadata: acknowledged writes are lost with the power. Where the
-//! kernel does not know that call (ENOSYS) sled falls back to `fsync`. So this crate, the only
-//! one that may use sled, defines the C symbol itself and answers ENOSYS.
+//! sled 0.34 ends each log write with `sync_file_range`, which flushes neither the disk's cache nor the
+//! file's metadata, so a power cut loses acknowledged writes. If that call returns `ENOSYS`, sled falls
+//! back to `fsync`. This crate, the only one that may use sled, therefore defines the C symbol itself and
+//! returns `ENOSYS`.
 //!
-//! It can be lost silently in two ways, and [`verify`] refuses to open a store in both: a
-//! binary in which another definition won, and one that was linked without this file.
+//! The override is silently lost if the linker picks another definition or omits this file. [`verify`]
+//! detects both cases, and the store then refuses to open.
 
 #![allow(unsafe_code)]
 
@@ -14,14 +14,14 @@ use std::os::fd::AsRawFd;
 
 use crate::raft::StartError;
 
-/// What sled calls after each write to its log, on Linux.
+/// Overrides the libc function that sled calls after each log write on Linux. Always fails with `ENOSYS`.
 ///
 /// # Safety
-/// Nothing is asked of the caller: no argument is looked at.
+/// The caller has no obligations, because no argument is used.
 #[cfg(target_os = "linux")]
-// SAFETY: the name is libc's, on purpose. The signature is that of sync_file_range(2) on every
-// Linux target of libc (off64_t is 64 bits wide); a caller meets the documented behaviour of a
-// kernel without the call, which sets errno to ENOSYS and returns -1.
+// SAFETY: the name deliberately overrides libc's. The signature matches sync_file_range(2) on every Linux
+// target of libc (off64_t is 64 bits wide). Callers see the documented behavior of a kernel without this
+// call: errno is set to ENOSYS and the result is -1.
 #[unsafe(no_mangle)]
 pub extern "C" fn sync_file_range(
     _fd: libc::c_int,
@@ -34,15 +34,14 @@ pub extern "C" fn sync_file_range(
     -1
 }
 
-/// Calls the symbol as sled would, on a scratch descriptor. Errors unless it answers ENOSYS.
+/// Calls `sync_file_range` as sled would, on a scratch file. Fails unless the call returns `ENOSYS`.
 #[cfg(target_os = "linux")]
 pub(super) fn verify(scratch: &std::fs::File) -> Result<(), StartError> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: a plain system call signature; the descriptor is open for as long as `scratch` is
-    // borrowed. Declared by libc and not called through this module's path on purpose: what
-    // counts is which definition the linker chose for sled.
+    // SAFETY: the call takes only integers, and the descriptor is open while `scratch` is borrowed. It
+    // goes through libc's declaration on purpose, to test which definition the linker chose for sled.
     let answer = unsafe { libc::sync_file_range(scratch.as_raw_fd(), 0, 0, flags) };
     let error = std::io::Error::last_os_error();
     if answer == -1 && error.raw_os_error() == Some(libc::ENOSYS) {
@@ -53,7 +52,7 @@ pub(super) fn verify(scratch: &std::fs::File) -> Result<(), StartError> {
     })
 }
 
-/// Elsewhere sled syncs by itself.
+/// On other systems sled syncs correctly, so there is nothing to check.
 #[cfg(not(target_os = "linux"))]
 pub(super) fn verify(_scratch: &std::fs::File) -> Result<(), StartError> {
     Ok(())

@@ -1,8 +1,8 @@
-//! Whose directory this is: a lock, and a small file that outlives a lost store.
+//! The data directory's lock, and the identity file that names the server that owns it.
 //!
-//! A server whose store vanished must never begin empty under its old id (it would vote twice):
-//! so the identity is written last when a directory is made, and a directory with an identity
-//! but without a whole store is refused.
+//! A server that lost its store must not restart empty with its old ID, because it could vote twice in
+//! one term. The identity file is therefore written last when a directory is created, and a directory
+//! that has the file but no complete store is rejected.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::{StartError, codec::CodecError};
 
-/// How long a quick restart waits for its predecessor to let go.
+/// How long a restarting server waits for the previous process to release the lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Whose directory this is.
+/// The owner and format of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::raft) struct Identity {
-    /// The highest level of any entry or log snapshot that was stored here.
+    /// The highest feature level of any entry or log snapshot that was stored in the directory.
     pub(super) format: FeatureLevel,
     pub(in crate::raft) server_id: u64,
 }
@@ -49,7 +49,7 @@ impl Identity {
         Ok(())
     }
 
-    /// `None` where there is no such file.
+    /// Reads the identity file. Returns `None` if it does not exist.
     pub(in crate::raft) fn read(path: &Path) -> Result<Option<Self>, StartError> {
         let text = match fs::read(path) {
             Ok(text) => text,
@@ -73,14 +73,14 @@ impl Identity {
         Ok(serde_json::from_slice(text).map_err(damaged)?)
     }
 
-    /// Whole and durable, or not there.
+    /// Writes the identity file atomically and durably.
     pub(super) fn write(self, path: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(&self)?;
         write_durably(path, &text)
     }
 }
 
-/// Temporary name, sync, rename, sync of the directory.
+/// Replaces a file atomically: writes and syncs a temporary file, renames it, and syncs the directory.
 pub(in crate::raft) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     annulus_util::write_atomically(path, &temporary, |file| file.write_all(bytes)).map(drop)
@@ -93,14 +93,14 @@ pub(super) fn failed(path: &Path, error: &io::Error) -> StartError {
     }
 }
 
-/// Held for as long as the store is open; the kernel lets go when the process ends.
+/// The directory's lock, held while the store is open. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
     _file: File,
 }
 
 impl DirectoryLock {
-    /// Waits a few seconds for a predecessor that is ending. Blocks.
+    /// Takes the lock, waiting a few seconds for a previous process to exit. Blocks.
     pub(super) fn take(dir: &Path) -> Result<Self, StartError> {
         let path: PathBuf = dir.join("lock");
         let file = OpenOptions::new()

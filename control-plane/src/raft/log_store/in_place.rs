@@ -1,6 +1,6 @@
-//! The writer of a store in memory: no thread, and a disk as slow as a simulation wants it.
+//! The log writer for in-memory storage. It uses no thread, and can simulate a slow disk.
 //!
-//! What waits for its sync is lost with the server, as it would be with a process.
+//! Writes that await their sync are lost when the server is dropped, as in a real crash.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ pub(in crate::raft) struct InPlace {
 #[derive(Default)]
 struct Waiting {
     operations: VecDeque<(Vec<Change>, Done)>,
-    /// A task will carry them out.
+    /// Whether a task is scheduled to write the queued operations.
     under_way: bool,
 }
 
@@ -56,7 +56,7 @@ impl InPlace {
         });
     }
 
-    /// One sync for all that waits.
+    /// Writes all queued operations, as if they shared one sync.
     fn carry_out(&self) {
         let operations = std::mem::take(&mut self.waiting().operations);
         let mut storage = self.storage.clone();

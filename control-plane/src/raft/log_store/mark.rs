@@ -1,10 +1,11 @@
-//! A witness outside sled of how far sled had got: a store that lost its tail and opens as if
-//! nothing were missing is found by it.
+//! A write counter kept outside sled, to detect a store that opens cleanly but has lost recent writes.
 //!
-//! Every group of writes raises a number inside the store; when the group is durable the number
-//! is put into this file, and only then is anybody told. So the store's number is never behind
-//! the file's, unless the store was truncated, damaged or put back from a copy. Two slots are
-//! written in turn: a power cut spoils at most the newer, which nobody was told of.
+//! Each group of writes increments a counter inside the store. Once the group is durable, the counter is
+//! copied to this file, and only then are the writes acknowledged. The store's counter is therefore never
+//! below the file's, unless the store was truncated, damaged or restored from an old copy.
+//!
+//! The file has two copies that are written alternately, so a power cut can corrupt only the newer one,
+//! whose writes were not yet acknowledged.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const MAGIC: [u8; 8] = *b"annmark1";
-/// Slots lie on sectors of their own, even on disks with large ones.
+/// The distance between the two copies, so that each has its own sector even on disks with 4 KiB sectors.
 const SLOT: u64 = 4_096;
 const LENGTH: usize = 8 + 8 + 4;
 
@@ -21,7 +22,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// Makes and syncs the file; the caller syncs the directory.
+    /// Creates and syncs the file. The caller must sync the directory.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -37,7 +38,7 @@ impl Mark {
         Ok(mark)
     }
 
-    /// Opens it and reads the newer number.
+    /// Opens the file and returns the highest intact counter.
     pub(super) fn open(path: &Path) -> io::Result<(Self, u64)> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots = [read_slot(&file, 0), read_slot(&file, 1)];
@@ -51,7 +52,7 @@ impl Mark {
         Ok((Self { file }, newest))
     }
 
-    /// Durable when it returns.
+    /// Durably stores the counter.
     pub(super) fn set(&self, number: u64) -> io::Result<()> {
         self.write_slot(number % 2, number)?;
         self.file.sync_data()
@@ -88,7 +89,7 @@ mod tests {
         mark.set(7).unwrap();
         mark.set(8).unwrap();
         assert_eq!(Mark::open(&path).unwrap().1, 8);
-        // A torn write of 9 spoils the slot of 7.
+        // A torn write of 9 corrupts the copy that held 7.
         mark.file.write_all_at(&[0xff; 10], SLOT).unwrap();
         assert_eq!(Mark::open(&path).unwrap().1, 8);
         mark.file.write_all_at(&[0xff; 10], 0).unwrap();

@@ -1,4 +1,4 @@
-//! A store in memory, for simulations and tests: what it holds lives as long as the handle.
+//! An in-memory log store for simulations and tests. Its data lives as long as any clone of the handle.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::raft::codec;
 use crate::raft::divergence::Attestation;
 use crate::raft::types::{LogId, Vote};
 
-/// One server's "disk" in memory. Clones are the same disk: keep one to restart a server.
+/// One server's simulated disk. Clones share the data, so keep a clone to restart a server from it.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage(Arc<Mutex<Held>>);
 
@@ -26,7 +26,7 @@ struct Held {
     cluster_id: Option<ClusterId>,
     history: Option<u64>,
     attestation: Option<Attestation>,
-    /// The newest log snapshot, as its file would be.
+    /// The newest log snapshot, encoded as in a file.
     snapshot: Option<Bytes>,
     sync_takes: Duration,
     fails: bool,
@@ -37,7 +37,7 @@ impl MemoryStorage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long each sync takes from now on; what waits for one is lost with the server. Default 0.
+    /// Sets how long each sync takes; default 0. Writes that await a sync are lost if the server stops.
     pub fn set_sync(&self, takes: Duration) {
         self.held().sync_takes = takes;
     }
@@ -46,7 +46,7 @@ impl MemoryStorage {
         self.held().sync_takes
     }
 
-    /// Whether writes fail from now on.
+    /// Makes all later writes fail, or succeed again.
     pub fn set_failing(&self, fails: bool) {
         self.held().fails = fails;
     }
@@ -117,7 +117,7 @@ impl Store for MemoryStorage {
                 Change::Cluster(id) => held.cluster_id = Some(*id),
                 Change::History(history) => held.history = Some(*history),
                 Change::Attest(attestation) => held.attestation = Some(attestation.clone()),
-                // No other binary opens this store.
+                // The level only keeps older binaries out, and no other binary opens an in-memory store.
                 Change::Level(_) => {}
             }
         }

@@ -1,13 +1,13 @@
-//! What "on disk" means here: openraft's log storage over our own small seam.
+//! Implements openraft's log storage on top of the small [`Store`] trait.
 //!
 //! ```text
 //!   openraft core --> LogStore --(ops, in order)--> writer thread --> Store (sled | memory)
 //!   readers     <---  cache (a BTreeMap of every entry that is not purged)
 //! ```
 //!
-//! Reads never leave memory, so an entry is readable before `append` returns; it is *completed*
-//! only after the store synced it (DURABLE-ACK). One thread owns the store and takes what waits
-//! in one go: group commit and order for free. See `docs/decisions/0001-sled-made-durable.md`.
+//! Reads are served from memory, so an entry is readable before `append` returns. It is acknowledged only
+//! after the store has synced it. One thread owns the store and writes all queued operations together,
+//! which keeps their order and gives group commit. See `docs/decisions/0001-sled-made-durable.md`.
 
 mod durable;
 mod identity;
@@ -42,10 +42,10 @@ use super::codec;
 use super::divergence::Attestation;
 use super::types::{LogId, Payload, RaftEntry, TypeConfig, Vote};
 
-/// Most bytes of entries in one raft message, if there is more than one entry.
+/// Most bytes of entries in one Raft message, unless the message holds a single entry.
 const MAX_APPEND_BYTES: usize = 1 << 20;
 
-/// openraft's log, vote and committed index. Cheap to clone; all clones are one.
+/// openraft's log, vote and committed index. Clones are cheap and share their state.
 #[derive(Clone)]
 pub struct LogStore {
     cache: Arc<Mutex<Cache>>,
@@ -53,7 +53,7 @@ pub struct LogStore {
     name: Name,
 }
 
-/// The cluster that the store belongs to, once it is known; all clones are one.
+/// The ID and history of the cluster that the store belongs to, once known. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Name(Arc<Mutex<Lineage>>);
 
@@ -72,8 +72,8 @@ impl Name {
         self.lock().cluster_id
     }
 
-    /// Tells apart the Raft logs of one cluster: 0 at first, and a new number after each restore.
-    /// The cluster's initial servers store none, which counts as 0.
+    /// Distinguishes a cluster's Raft logs before and after a restore: 0 at first, and a new number after
+    /// each restore. The cluster's initial servers store no value, which counts as 0.
     pub(super) fn history(&self) -> Option<u64> {
         self.lock().history
     }
@@ -84,7 +84,7 @@ struct Cache {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// With the size of the encoded payload in bytes.
+    /// Entries by index, each with the size of its encoded payload in bytes.
     entries: BTreeMap<u64, (RaftEntry, usize)>,
 }
 
@@ -115,13 +115,13 @@ impl LogStore {
         }
     }
 
-    /// Whose log this is.
+    /// The cluster that this log belongs to.
     pub(super) fn name(&self) -> &Name {
         &self.name
     }
 
-    /// Nothing was ever voted for or appended here: a new server's store, or one whose directory
-    /// was lost. The two differ in that a new one was named before its cluster began.
+    /// Whether this store has never held a vote or an entry. The server is then either new or has lost
+    /// its directory. Only a new server has a cluster ID stored.
     pub(super) fn is_pristine(&self) -> bool {
         let cache = self.cache();
         cache.vote.is_none() && cache.entries.is_empty() && cache.purged.is_none()
@@ -131,7 +131,7 @@ impl LogStore {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers the cluster's name beside the log. Comes back when it is durable.
+    /// Durably stores the cluster's ID and history beside the log.
     pub(super) async fn name_cluster(&self, id: ClusterId, history: Option<u64>) -> io::Result<()> {
         let mut changes = Vec::from_iter(history.map(Change::History));
         changes.push(Change::Cluster(id));
@@ -142,23 +142,24 @@ impl LogStore {
         Ok(())
     }
 
-    /// Durably closes the store to binaries below `level`.
+    /// Durably marks the store so that binaries below feature level `level` refuse to open it.
     pub(super) async fn require_level(&self, level: FeatureLevel) -> io::Result<()> {
         self.writer.durable(vec![Change::Level(level)]).await
     }
 
-    /// Not synced: after a crash, replay is checked against a slightly older attestation.
+    /// Stores an attestation without a sync. After a crash, replay may be checked against a slightly
+    /// older one.
     pub(super) async fn attest(&self, attestation: Attestation) {
         // This fails only once the writer has stopped, and the writer reports its own errors.
         let _ = self.writer.lazy(vec![Change::Attest(attestation)]).await;
     }
 
-    /// Ends the writer and closes the store; what is in the queue is written first.
+    /// Writes all queued operations, then stops the writer and closes the store.
     pub(super) async fn close(&self) {
         self.writer.close().await;
     }
 
-    /// First and last index in the log, and the purged one: for tests and status.
+    /// The first, last and last purged index of the log, for tests and status.
     #[must_use]
     pub fn range(&self) -> (Option<u64>, Option<u64>, Option<u64>) {
         let cache = self.cache();
@@ -220,7 +221,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// `BTreeMap::range` panics on these.
+/// Whether `range` is empty. `BTreeMap::range` panics on some empty ranges.
 fn is_empty(range: &impl RangeBounds<u64>) -> bool {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -261,8 +262,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Not synced: the core waits for it at every commit, and losing it costs a few entries
-    /// that are applied after the next leader's first heartbeat instead of at start.
+    /// Does not sync, because openraft waits for this at every commit. If the value is lost, a few
+    /// entries are applied after the next leader's first heartbeat instead of at startup.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.cache().committed = committed;
         self.writer.lazy(vec![Change::Committed(committed)]).await
@@ -296,7 +297,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let committed = self.cache().committed;
         if committed > last {
-            // Some server forgot what it had acknowledged. To go on would make two histories of one.
+            // Some server lost entries that it had acknowledged. Truncating would fork the committed
+            // history.
             return Err(io::Error::other(format!(
                 "the leader's log lacks entry {}, which was committed here: a server has lost \
                  its history; stop all servers, keep this directory, and check which server \
@@ -309,8 +311,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.writer.durable(vec![Change::TruncateFrom(from)]).await
     }
 
-    /// Queued only: what was purged may be there again after a crash, which is harmless, and
-    /// every later append is behind it in the queue, so there is never a hole.
+    /// Only queues the purge. Purged entries may reappear after a crash, which is harmless. Later appends
+    /// are queued after the purge, so the log never has a gap.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         {
             let mut cache = self.cache();

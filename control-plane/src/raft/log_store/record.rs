@@ -1,12 +1,12 @@
-//! An entry in a key-value store: parts under (index, part), each with its own checksum.
+//! Splits a log entry into key-value records, keyed by (index, part), each with its own checksum.
 //!
 //! ```text
 //!   key    index 8 | part 2                                   big-endian, so order is log order
 //!   value  index 8 | term 8 | length 4 | parts 2 | part 2 | crc 4 | bytes
 //! ```
 //!
-//! `length` is the whole payload's; `crc` is CRC-32 over the rest of the header and the bytes.
-//! Repeating the key in the value finds records that ended up under another's key.
+//! `length` is the size of the whole payload, and `crc` is a CRC-32 of the rest of the header and the
+//! bytes. The value repeats the key, which detects a record that is stored under the wrong key.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::raft::types::{LogId, log_id};
 
-/// Payload bytes of one part. Small, because a sled leaf gathers
-/// up to 20 values before it splits, and a page over 128 KiB (a quarter of a segment) would go
-/// to a blob file, which sled never syncs.
+/// Payload bytes per part. A sled leaf holds up to 20 values before it splits, and a page over 128 KiB (a
+/// quarter of a segment) would go to a blob file, which sled never syncs.
 pub(super) const PART_BYTES: usize = 6 * 1024;
 
-/// Most bytes of one payload: parts are counted in 16 bits, and an entry is refused long before.
+/// The size limit of a payload. It keeps the part count within 16 bits, and is well above the limit on
+/// proposals.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 
 const HEADER: usize = 8 + 8 + 4 + 2 + 2 + 4;
@@ -33,18 +33,18 @@ pub(super) fn key(index: u64, part: u16) -> Key {
     key
 }
 
-/// Index and part of a key.
+/// Splits a key into the entry's index and the part number.
 pub(super) fn split(key: Key) -> (u64, u16) {
     let mut fields = key.as_slice();
     (fields.get_u64(), fields.get_u16())
 }
 
-/// How many parts a payload of so many bytes has; at least one.
+/// The number of parts for a payload of this size; at least one.
 pub(super) fn parts(bytes: usize) -> u16 {
     u16::try_from(bytes.div_ceil(PART_BYTES).max(1)).unwrap_or(u16::MAX)
 }
 
-/// The payload's parts, in order.
+/// Encodes a payload as its key-value records, in order.
 pub(super) fn encode(id: LogId, payload: &[u8]) -> impl Iterator<Item = (Key, Vec<u8>)> {
     let count = parts(payload.len());
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
@@ -70,7 +70,7 @@ fn crc(header: &[u8], bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Puts parts together again, in key order, and says what does not fit.
+/// Reassembles entries from their parts, in key order, and detects corrupt or missing parts.
 #[derive(Default)]
 pub(super) struct Assembler {
     entries: BTreeMap<u64, (LogId, Bytes)>,
@@ -79,7 +79,7 @@ pub(super) struct Assembler {
 }
 
 impl Assembler {
-    /// Takes the next part.
+    /// Verifies and adds the next part.
     pub(super) fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         let mut fields = value;
         if value.len() < HEADER {
@@ -146,7 +146,8 @@ impl Assembler {
         Ok(())
     }
 
-    /// All entries, contiguous behind `purged`, terms never falling.
+    /// Returns all entries, after checking that they follow `purged` without a gap and that terms never
+    /// decrease.
     pub(super) fn finish(
         self,
         purged: Option<LogId>,

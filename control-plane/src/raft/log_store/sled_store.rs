@@ -1,9 +1,9 @@
-//! The store on sled, in a directory of ours. No other file knows sled.
+//! The sled implementation of [`Store`], and the layout of the data directory. Only this file uses sled.
 //!
 //! ```text
-//!   DIR/identity   whose directory this is; written last when it is made
-//!   DIR/lock       held while the store is open
-//!   DIR/mark       how far the store had got (`mark`)
+//!   DIR/identity   the ID of the owning server; written last when the directory is created
+//!   DIR/lock       locked while the store is open
+//!   DIR/mark       a copy of the store's write counter (`mark`)
 //!   DIR/store/     sled: tree `log` (`record`), tree `meta` (checksummed JSON by name)
 //!   DIR/snapshots/ log snapshots (`raft::log_snapshot`)
 //! ```
@@ -35,14 +35,14 @@ const HISTORY: &str = "history";
 /// Version 0.1.0 ignores this key.
 const ATTESTATION: &str = "attestation";
 const IDENTITY: &str = "identity";
-/// The number that the mark witnesses.
+/// The key of the write counter, which the `mark` file duplicates.
 const SEQUENCE: &str = "sequence";
 
-/// Keys of one batch of removals; removed from the end backwards, so a crash between two
-/// batches leaves no hole.
+/// Keys removed per batch. Truncation works backward from the end of the log, so a crash between two
+/// batches leaves no gap.
 const BATCH: usize = 1_000;
 
-/// What is written to one tree, in this order; no value: the key is removed.
+/// Ordered writes to one tree. A value of `None` removes the key.
 type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 pub(in crate::raft) struct SledStore {
@@ -53,17 +53,17 @@ pub(in crate::raft) struct SledStore {
     mark: Mark,
     sequence: u64,
     dir: PathBuf,
-    /// Parts of every entry that is in the tree, purged ones included until they are swept.
+    /// The part count of every entry in the tree, including purged entries that are not deleted yet.
     parts: BTreeMap<u64, u16>,
     purged: Option<u64>,
-    /// Last field: let go of after the database is closed.
+    /// Declared last, so that the lock is released after the database is closed.
     _lock: DirectoryLock,
 }
 
-/// Opens or makes the directory. Blocks, up to some seconds.
+/// Opens or creates the data directory. May block for a few seconds.
 pub(in crate::raft) fn open(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartError> {
     let dir = dir.to_owned();
-    // sled may panic at damage it does not expect: in a thread that is joined it is an error.
+    // sled may panic on corrupt data. Opening it on a separate thread turns that panic into an error.
     let name = "annulus-log-open".to_owned();
     let opening = {
         let dir = dir.clone();
@@ -130,7 +130,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     })?;
     clear_half_written(&store)?;
     let db = open_sled(&store)?;
-    // sled has just renamed a snapshot of its own, and syncs no directory.
+    // sled has just renamed one of its own snapshot files, and does not sync the directory.
     sync_directory(&store).map_err(|error| failed(&store, &error))?;
     let damaged = |reason: String| StartError::Damaged {
         path: store.clone(),
@@ -159,7 +159,8 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     }
     let (loaded, parts) = load(&log, &meta).map_err(unreadable)?;
     if identity.is_none() {
-        // The power went between the rename of the store and this line; nothing is in it yet.
+        // The store is new, or the server crashed before it wrote the identity file. Either way the store
+        // must be empty.
         if loaded.vote.is_some() || !loaded.entries.is_empty() || loaded.purged.is_some() {
             return Err(StartError::Damaged {
                 path: identity_path,
@@ -186,9 +187,11 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
     Ok((store, loaded))
 }
 
-/// sled writes `snap.<lsn>.generating` at each opening and renames it when it is whole; one that
-/// the power cut short makes sled refuse the whole store, though it is only a short cut through
-/// a log that is all there (<https://github.com/spacejam/sled/issues/1527>).
+/// Removes any `snap.<lsn>.generating` file that a power cut left behind.
+///
+/// sled writes this file at each start and renames it when it is complete. A partial one makes sled
+/// reject the whole store, although the file only speeds up recovery from sled's intact log
+/// (<https://github.com/spacejam/sled/issues/1527>).
 fn clear_half_written(store: &Path) -> Result<(), StartError> {
     let files = fs::read_dir(store).map_err(|error| failed(store, &error))?;
     for file in files {
@@ -212,8 +215,8 @@ fn config(path: &Path) -> sled::Config {
         .use_compression(false)
 }
 
-/// A closed sled lets go of its file a little later than it returns, so a lock held is waited
-/// for; our own lock says that nobody else can be the holder.
+/// Opens sled, retrying while its file is locked. A closed sled releases that lock slightly late, and the
+/// directory lock guarantees that no other server holds it.
 fn open_sled(path: &Path) -> Result<sled::Db, StartError> {
     let began = std::time::Instant::now();
     loop {
@@ -238,8 +241,8 @@ fn open_sled(path: &Path) -> Result<sled::Db, StartError> {
     }
 }
 
-/// Makes a store under a temporary name, syncs all of it and only then gives it its name: what
-/// a power cut leaves of a store that was being made is thrown away, for nobody relied on it.
+/// Creates a store under a temporary name, syncs it and then renames it. A partial store left by a power
+/// cut is discarded, because it never acknowledged a write.
 fn make(dir: &Path, store: &Path, mark: &Path, server_id: u64) -> Result<(), StartError> {
     if store.exists() {
         return Ok(());
@@ -303,7 +306,7 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
         let (index, part) = record::split(key);
         let count = parts.entry(index).or_default();
         *count = (*count).max(part.saturating_add(1));
-        // Below lies what a sweep had not deleted yet, whole or not.
+        // Entries below `kept` are purged but not yet deleted, and may lack some parts.
         if index >= kept {
             assembler.take(&key, &value)?;
         }
@@ -334,7 +337,7 @@ fn load(log: &sled::Tree, meta: &sled::Tree) -> Result<(Loaded, Parts), CodecErr
     Ok((loaded, parts))
 }
 
-/// CRC-32 of the rest, then JSON.
+/// Encodes a metadata value as the CRC-32 of its JSON, followed by the JSON.
 fn meta_value(value: &impl Serialize) -> Result<Vec<u8>, String> {
     let json = serde_json::to_vec(value).map_err(|error| error.to_string())?;
     let mut bytes = crc32fast::hash(&json).to_be_bytes().to_vec();
@@ -364,7 +367,8 @@ impl SledStore {
         }
     }
 
-    /// Durable before the first record of `level` is written, so an older binary never sees one.
+    /// Durably raises the directory's format before the first record of `level` is written, so that an
+    /// older binary never reads such a record.
     fn raise_format(&mut self, level: FeatureLevel) -> Result<(), StoreError> {
         if level <= self.identity.format {
             return Ok(());
@@ -388,7 +392,7 @@ impl SledStore {
         Ok(())
     }
 
-    /// Each in its turn. Of what was not synced a crash leaves the first ones.
+    /// Applies the writes one at a time. A crash before the next sync keeps a prefix of them.
     fn apply_in_turn(&self, tree: &sled::Tree, writes: Writes) -> Result<(), StoreError> {
         for (key, value) in writes {
             let done = match value {
@@ -400,8 +404,8 @@ impl SledStore {
         Ok(())
     }
 
-    /// All or nothing, which one write is by itself. A batch of sled's costs two syncs of the disk of its own,
-    /// and whoever changes a ring waits for them.
+    /// Applies the writes atomically. A single write skips sled's batch, which costs two extra disk syncs
+    /// and would delay every commit.
     fn apply(&self, tree: &sled::Tree, writes: Writes) -> Result<(), StoreError> {
         if writes.len() < 2 {
             return self.apply_in_turn(tree, writes);
@@ -416,7 +420,8 @@ impl SledStore {
         tree.apply_batch(batch).map_err(|error| self.failed(error))
     }
 
-    /// Any prefix of unacknowledged entries is a valid log, so only multi-part entries need a batch.
+    /// Appends log records. Any prefix of unacknowledged entries is a valid log, so only entries with
+    /// several parts need an atomic batch.
     fn append(&self, records: Writes) -> Result<(), StoreError> {
         let is_first_part = |key: &[u8]| key.try_into().is_ok_and(|key| record::split(key).1 == 0);
         if records.iter().all(|(key, _)| is_first_part(key)) {
@@ -426,7 +431,7 @@ impl SledStore {
         }
     }
 
-    /// Removes entries from `from` on, from the end backwards.
+    /// Removes the entries at index `from` and later, last entry first.
     fn truncate(&mut self, from: u64) -> Result<(), StoreError> {
         let removed = self.parts.split_off(&from);
         let keys: Vec<record::Key> = removed
@@ -457,13 +462,13 @@ impl Store for SledStore {
                         .insert(log_id.index, record::parts(payload.len()));
                 }
                 Change::TruncateFrom(from) => {
-                    // What came before it in this group goes first.
+                    // Write this group's earlier entries before truncating.
                     self.append(std::mem::take(&mut log))?;
                     self.truncate(*from)?;
                 }
-                // A vote goes before the entries that follow it, and a purge too, as they may
-                // begin behind a gap that only the purge explains. Two trees are not written at once, so
-                // the order is kept by writing them in order.
+                // A vote must be stored before the entries that follow it. So must a purge, because those
+                // entries may start after a gap. The two trees are not written atomically, so write them
+                // in order.
                 Change::Vote(_) | Change::Purged(_) => {
                     self.append(std::mem::take(&mut log))?;
                     match change {
@@ -500,7 +505,7 @@ impl Store for SledStore {
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
-        // Written last, so a store that has this number has every write before it.
+        // The counter is written last, so a store that has this value also has every earlier write.
         self.sequence += 1;
         let mut meta = Writes::new();
         self.put_meta(&mut meta, SEQUENCE, &self.sequence)?;

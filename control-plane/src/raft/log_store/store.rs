@@ -1,4 +1,4 @@
-//! The seam: all that the log asks of whatever keeps it.
+//! The interface between the Raft log and its storage backends.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,48 +9,49 @@ use bytes::Bytes;
 use crate::raft::divergence::Attestation;
 use crate::raft::types::{LogId, RaftEntry, Vote};
 
-/// One change; a store makes them in the order given.
+/// One change to a store. Changes are applied in order.
 #[derive(Clone, Debug)]
 pub(in crate::raft) enum Change {
-    /// Adds an entry behind the last, or replaces one that a truncation before it removed.
+    /// Appends an entry, possibly at an index that an earlier truncation freed.
     Put {
-        /// Where.
+        /// The entry's term and index.
         log_id: LogId,
         /// The encoded payload.
         payload: Bytes,
     },
     /// This server's vote.
     Vote(Vote),
-    /// What is known to be committed.
+    /// The last entry that is known to be committed.
     Committed(Option<LogId>),
-    /// Removes every entry from this index on.
+    /// Removes every entry at this index or later.
     TruncateFrom(u64),
     /// Entries up to here are no longer needed; [`Store::sweep`] deletes them later.
     Purged(LogId),
-    /// The cluster's name.
+    /// The ID of the cluster that the store belongs to.
     Cluster(ClusterId),
     /// See [`super::Name::history`].
     History(u64),
-    /// Data of this level follows, so binaries below it must refuse the store.
+    /// Data of this feature level follows, so binaries below that level must refuse to open the store.
     Level(FeatureLevel),
-    /// What the next start checks its replay against.
+    /// A summary of the state, against which the next startup checks its replay of the log.
     Attest(Attestation),
 }
 
-/// What a store held when it was opened, checked.
+/// The validated contents of a store at the time it was opened.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Loaded {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
     pub purged: Option<LogId>,
-    /// Contiguous, behind `purged`; with the size of the encoded payload in bytes.
+    /// The entries that follow `purged`, without gaps, each with the size of its encoded payload in
+    /// bytes.
     pub entries: BTreeMap<u64, (RaftEntry, usize)>,
     pub cluster_id: Option<ClusterId>,
     pub history: Option<u64>,
     pub attestation: Option<Attestation>,
 }
 
-/// A store that failed; it is not asked again.
+/// A storage failure. The store is not used again afterward.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}: {reason}", path = path.display())]
 pub(in crate::raft) struct StoreError {
@@ -58,15 +59,15 @@ pub(in crate::raft) struct StoreError {
     pub reason: String,
 }
 
-/// Keeps the log. Owned by one thread; calls block.
+/// A storage backend for the Raft log. One thread owns it, and its calls block.
 pub(in crate::raft) trait Store: Send + 'static {
-    /// Makes the changes, in order, all or none of each. They need not be durable yet.
+    /// Applies the changes in order, each one atomically. They need not be durable yet.
     fn write(&mut self, changes: &[Change]) -> Result<(), StoreError>;
 
-    /// When this returns, every change so far survives the loss of power.
+    /// Makes every change so far durable against a power cut.
     fn sync(&mut self) -> Result<(), StoreError>;
 
-    /// Deletes at most `most` keys of purged entries, whose `Purged` must be durable. Whether
-    /// there are more.
+    /// Deletes about `most` keys of purged entries, and returns whether more remain. The `Purged` change
+    /// must already be durable.
     fn sweep(&mut self, most: usize) -> Result<bool, StoreError>;
 }

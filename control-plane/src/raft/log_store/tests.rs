@@ -1,4 +1,4 @@
-//! openraft's own suite on both stores, and what it does not ask.
+//! Runs openraft's storage test suite on both stores, and tests what that suite does not cover.
 
 use std::sync::Arc;
 
@@ -68,7 +68,7 @@ async fn what_was_acknowledged_is_there_when_opened_again() {
     let dir = dir.path().join("data");
     let mut log = Log::open(&dir, 1).unwrap();
     log.vote(3, 2).await.unwrap();
-    // An entry of several parts among small ones.
+    // The middle entry is large enough to be split into several parts.
     log.append(3, 0, 7, &[10, 100_000, 10])
         .await
         .unwrap()
@@ -101,7 +101,7 @@ async fn what_was_acknowledged_is_there_when_opened_again() {
     assert_eq!(log.held().await.unwrap(), held);
     assert_eq!((held.purged, held.entries[0].0), (Some(1), 2));
 
-    // As after installing a log snapshot: the log begins again behind a gap.
+    // As after installing a log snapshot, the log resumes after a gap.
     log.purge_beyond(3, 99).await.unwrap();
     log.append(3, 100, 9, &[10])
         .await
@@ -184,7 +184,7 @@ async fn a_second_process_waits_and_is_then_refused() {
     assert!(matches!(error, StartError::Locked { .. }), "{error}");
     assert!(error.to_string().contains(dir.to_str().unwrap()), "{error}");
 
-    // One that comes while the first is ending gets in.
+    // A second process succeeds if the first releases the lock while it waits.
     let second = tokio::task::spawn_blocking(move || Log::open(&dir, 1));
     log.close().await;
     second.await.unwrap().unwrap().close().await;

@@ -9,7 +9,7 @@ const SLOW: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(250);
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// Holds the start of the write in progress. Its thread ends after it is dropped.
+/// Holds the start time of the write in progress. The polling thread exits after this is dropped.
 pub(super) struct Watchdog(Arc<Mutex<Option<Instant>>>);
 
 impl Watchdog {

@@ -1,4 +1,4 @@
-//! The one thread that owns a store: takes all that waits, writes it, syncs once, completes it.
+//! The thread that owns a store. It writes all queued operations, syncs once, and acknowledges them.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,13 +16,13 @@ use crate::raft::Metrics;
 use crate::raft::fatal::FatalBell;
 use crate::raft::types::TypeConfig;
 
-/// Operations that may wait; the next caller waits for room.
+/// The capacity of the operation queue. Callers wait when it is full.
 const QUEUE: usize = 1_024;
-/// Operations taken into one sync.
+/// Most operations that share one sync.
 const GROUP: usize = 1_024;
-/// Payload bytes after which a group is not filled further.
+/// A group accepts no more operations once it has this many payload bytes.
 const GROUP_BYTES: usize = 16 << 20;
-/// Keys deleted between two groups: 10,000 at once stalled appends for up to 0.4 s.
+/// Purged keys deleted between two groups. Deleting 10,000 at once stalled appends for up to 0.4 s.
 const SWEEP: usize = 1_000;
 
 enum Op {
@@ -30,9 +30,9 @@ enum Op {
     Stop(oneshot::Sender<()>),
 }
 
-/// Who is told, and of what.
+/// How to report that an operation is durable.
 pub(super) enum Done {
-    /// Nobody; need not be synced.
+    /// No caller waits, so the operation needs no sync.
     Lazy,
     Flushed(IOFlushed<TypeConfig>),
     Durable(oneshot::Sender<io::Result<()>>),
@@ -44,7 +44,7 @@ impl Done {
         match self {
             Self::Lazy => {}
             Self::Flushed(callback) => callback.io_completed(result),
-            // A caller that no longer waits has been cancelled; the change stands.
+            // The send fails if the caller was cancelled. The change is still written.
             Self::Durable(waiting) => {
                 let _ = waiting.send(result);
             }
@@ -52,12 +52,11 @@ impl Done {
     }
 }
 
-/// Where changes go.
+/// Sends changes to a store.
 pub(in crate::raft) enum Writer {
-    /// To a thread of their own: stores that block.
+    /// Writes on a dedicated thread, for stores that block.
     Thread(mpsc::Sender<Op_>),
-    /// On the caller's thread: memory, where a second thread would make a simulation's order
-    /// depend on the machine.
+    /// Writes to memory on the caller's thread. A second thread would make simulations nondeterministic.
     Inline(Arc<InPlace>),
 }
 
@@ -69,7 +68,7 @@ fn closed() -> io::Error {
 }
 
 impl Writer {
-    /// Starts the thread. A store that fails rings `bell`, once, and is never asked again.
+    /// Starts the writer thread. If the store fails, the thread raises the fatal signal and exits.
     pub(in crate::raft) fn spawn(
         store: impl Store,
         bell: FatalBell,
@@ -112,14 +111,14 @@ impl Writer {
         }
     }
 
-    /// Comes back when the changes are durable.
+    /// Writes the changes and waits until they are durable.
     pub(in crate::raft) async fn durable(&self, changes: Vec<Change>) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
         self.send(changes, Done::Durable(sender)).await?;
         receiver.await.map_err(|_| closed())?
     }
 
-    /// Comes back when the changes are queued; `callback` is told when they are durable.
+    /// Queues the changes. `callback` is called when they are durable.
     pub(super) async fn flushed(
         &self,
         changes: Vec<Change>,
@@ -128,7 +127,7 @@ impl Writer {
         self.send(changes, Done::Flushed(callback)).await
     }
 
-    /// Comes back when the changes are queued.
+    /// Queues the changes without requesting a sync.
     pub(super) async fn lazy(&self, changes: Vec<Change>) -> io::Result<()> {
         self.send(changes, Done::Lazy).await
     }
@@ -137,7 +136,7 @@ impl Writer {
         if let Self::Thread(sender) = self {
             let (done, closed) = oneshot::channel();
             if sender.send(Op_(Op::Stop(done))).await.is_ok() {
-                // An error means that the thread ended by itself: closed all the same.
+                // An error means that the thread has already exited, which also closed the store.
                 drop(closed.await);
             }
         }
@@ -157,7 +156,7 @@ fn run(
     watchdog: &Watchdog,
     metrics: &Metrics,
 ) {
-    // Left-overs of a purge before the last stop are swept too.
+    // Start with a sweep, in case the last shutdown interrupted one.
     let mut sweeping = true;
     loop {
         let first = if sweeping {
@@ -180,7 +179,7 @@ fn run(
         }
         if let Some(stopped) = group.stop {
             drop(store);
-            // Whoever asked may have given up; the store is closed either way.
+            // The send fails if the caller stopped waiting. The store is closed either way.
             let _ = stopped.send(());
             return;
         }

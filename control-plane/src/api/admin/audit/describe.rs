@@ -1,4 +1,5 @@
-//! A request's arguments as `name=value` text. Requests are not validated yet, so all text is bounded.
+//! Formats a request's arguments as `name=value` text for the audit trail. The request is not validated
+//! yet, so the length of all text is limited.
 
 use annulus_proto::v1;
 
@@ -6,19 +7,19 @@ use crate::api::changes;
 
 /// Longest text in a record, in bytes.
 const MAX_TEXT: usize = 512;
-/// Items shown of a list.
+/// Most items shown of a repeated field.
 const MAX_ITEMS: usize = 16;
 
 /// A request that the audit trail records.
 pub(crate) trait Describe {
     fn details(&self) -> String;
 
-    /// Empty for a request about the cluster.
+    /// The ring that the request names; empty for a request about the whole cluster.
     fn ring(&self) -> &str {
         ""
     }
 
-    /// Empty if the request has no ID.
+    /// The request's ID; empty if it has none.
     fn request_id(&self) -> &[u8] {
         &[]
     }
@@ -45,7 +46,7 @@ pub(super) fn printable(text: &str) -> String {
     line
 }
 
-/// A protobuf field.
+/// A protobuf field that can be formatted for an audit record.
 trait Value {
     fn text(&self) -> String;
 
@@ -101,7 +102,7 @@ fn join(fields: &[(&str, &dyn Value)]) -> String {
     pairs.join(" ")
 }
 
-/// The fields that are set. `field or "text"` shows the text for an unset field.
+/// Formats the fields that are set. `field or "text"` shows the text if the field is unset.
 macro_rules! fields {
     ($message:ident: $($field:ident $(or $unset:literal)?),*) => {
         join(&[$((stringify!($field), match &$message.$field {

@@ -44,7 +44,8 @@ pub(crate) async fn list(
     };
     let freshness = Some(admin.freshness(call, request.mode).await?);
     admin.context.node.shared().read(|state, _| {
-        // An empty list would suggest that nothing was changed.
+        // Fail if the feature level has no audit trail. An empty list would suggest that nothing was
+        // changed.
         state.check_level(&Command::Record {
             action: Action::default(),
             verdict: Verdict::DONE,

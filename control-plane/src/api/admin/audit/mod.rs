@@ -28,10 +28,10 @@ use crate::{
 use describe::{Describe, printable};
 pub(super) use list::list;
 
-/// The longest that a separate record delays a response.
+/// The longest time that committing a separate audit record may delay a response.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The call of an audited RPC.
+/// Builds the [`Call`] of an audited RPC, including the action to record.
 pub(super) fn call(
     context: &Context,
     name: &str,
@@ -102,8 +102,8 @@ pub(super) async fn submit(
     }
 }
 
-/// Records that an action of several steps begins, so that an interrupted one leaves a trace.
-/// Callers repeat such a request until it is done, and only the first is recorded.
+/// Records the start of a multi-step action, so that an interrupted one leaves a trace. Clients repeat
+/// such a request until it is done, and only the first request is recorded.
 pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError> {
     let Some(action) = call.action.clone().filter(|_| is_enabled(context)) else {
         return Ok(());
@@ -121,7 +121,8 @@ pub(super) async fn start(context: &Context, call: &Call) -> Result<(), ApiError
     commit(context, call, "audit", Command::Record { action, verdict }).await
 }
 
-/// Records a result that is already final. Without quorum it reaches only this server's log.
+/// Records the final result of an action. Without a quorum, the record appears only in this server's log
+/// output.
 pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
     let Some(action) = call.action.clone() else {
         return;
@@ -147,7 +148,7 @@ pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
 /// Records `error` if this server rejected a well-formed request, and returns its status.
 pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> Status {
     let rejected = match &error {
-        // The leader has recorded it.
+        // The call was forwarded, and the leader has recorded the error.
         ApiError::Passed(_) => false,
         ApiError::Rejected(_) | ApiError::Recovering { .. } => true,
         other => other.code() == Code::FailedPrecondition,
@@ -164,7 +165,8 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
     status
 }
 
-/// Adds a record to a command of the leader if it is a change, such as an automatic removal.
+/// Attaches an audit record to a change that the leader starts by itself, such as an automatic removal.
+/// Other commands are returned unchanged.
 pub(crate) fn automatic(context: &Context, command: Command) -> Command {
     match &command {
         Command::Ring {
