@@ -23,6 +23,7 @@
 //! [`config`] and [`raft`] (the log).
 
 mod api;
+pub mod hints;
 mod leader;
 mod publish;
 pub mod raft;

@@ -8,7 +8,8 @@ use annulus_membership::{
 use annulus_proto::v1;
 use annulus_ring::RingName;
 
-use super::{changes::span_messages, hints};
+use super::changes::span_messages;
+use crate::hints;
 
 /// Encodes a condition. `wall_ms` is the current time in ms since the Unix epoch.
 pub(super) fn message(condition: &Condition, ring: &RingName, wall_ms: u64) -> v1::Condition {

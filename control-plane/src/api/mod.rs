@@ -8,7 +8,6 @@ pub(crate) mod agent;
 mod availability;
 mod changes;
 mod conditions;
-mod hints;
 mod layout;
 mod lineage;
 mod load;

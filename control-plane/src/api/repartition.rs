@@ -7,7 +7,8 @@ use annulus_membership::{
 use annulus_proto::v1;
 use annulus_ring::{Epoch, SessionId};
 
-use super::{hints, reports::printable};
+use super::reports::printable;
+use crate::hints;
 
 pub(super) fn target(running: &Repartition) -> v1::Repartition {
     v1::Repartition {

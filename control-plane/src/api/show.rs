@@ -10,9 +10,10 @@ use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
 
 use super::{
-    AffectedSlots, RingLoad, changes::span_messages, conditions, hints, layout, pass_on::Trouble,
+    AffectedSlots, RingLoad, changes::span_messages, conditions, layout, pass_on::Trouble,
 };
 use crate::{
+    hints,
     leader::recovery,
     server::{clock::whole_ms, context::Context},
 };

@@ -28,7 +28,7 @@ use tonic::{
     metadata::{AsciiMetadataKey, MetadataMap},
 };
 
-use super::hints;
+use crate::hints;
 use crate::raft::{Divergence, InitError, ProposeError, ReadError, ServerChangeError};
 
 /// Why a call failed.

@@ -20,7 +20,7 @@ const ROUNDS: usize = 3;
 pub(crate) struct Welcome {
     /// The incarnation under which the agent runs.
     pub(crate) incarnation: Incarnation,
-    /// Whether the node must discard its data, which belongs to no current member.
+    /// Whether the node must set its data aside and register again with a new data-directory ID.
     pub(crate) discard: bool,
 }
 

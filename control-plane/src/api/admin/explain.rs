@@ -16,11 +16,11 @@ use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
 
 use super::{Admin, unknown_ring};
 use crate::api::{
-    hints,
     pass_on::{Call, Place, forward},
     show,
     status::ApiError,
 };
+use crate::hints;
 
 pub(super) async fn range(
     admin: &Admin,

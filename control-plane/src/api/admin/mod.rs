@@ -27,12 +27,11 @@ use annulus_ring::{Epoch, RingName};
 use rand::RngExt as _;
 
 use super::{
-    hints,
     pass_on::{Call, Place, explain},
     show,
     status::ApiError,
 };
-use crate::server::context::Context;
+use crate::{hints, server::context::Context};
 
 /// The `Admin` service. Every server accepts its calls.
 #[derive(Clone, Debug)]

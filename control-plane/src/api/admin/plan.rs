@@ -17,10 +17,11 @@ use annulus_ring::{Handle, NodeId, Snapshot};
 
 use super::{Admin, Decoded, answer, request_id_of, unknown_ring};
 use crate::api::{
-    changes, computed, hints,
+    changes, computed,
     pass_on::{Call, Place, forward},
     status::ApiError,
 };
+use crate::hints;
 
 /// The number of the last transition step (end). After it, only a new change can undo the plan.
 const SETTLED: u32 = 8;

@@ -10,10 +10,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Admin, Decoded, unknown_ring};
 use crate::api::{
-    hints,
     pass_on::{Call, Place, forward},
     status::ApiError,
 };
+use crate::hints;
 
 pub(super) fn abort(_: &v1::AbortRepartitionRequest) -> Decoded {
     Ok(RingCommand::AbortRepartition)

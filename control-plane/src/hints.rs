@@ -1,7 +1,10 @@
-//! Completes the commands that messages suggest. The rules that write them do not know the ring's name.
+//! Completes the commands that messages suggest, for both the server and the CLI.
+//!
+//! Lower layers write the placeholder `RING` when they do not know the ring's name.
 
 /// Replaces the argument `RING` of each backticked `annulus` command in `text`.
-pub(super) fn fill(text: &str, ring: &str) -> String {
+#[must_use]
+pub fn fill(text: &str, ring: &str) -> String {
     let parts = text.split('`').map(|part| {
         if !part.starts_with("annulus ") {
             return part.to_owned();
@@ -15,7 +18,7 @@ pub(super) fn fill(text: &str, ring: &str) -> String {
 }
 
 /// Applies [`fill`] to each text.
-pub(super) fn fill_all(texts: &[String], ring: &str) -> Vec<String> {
+pub(crate) fn fill_all(texts: &[String], ring: &str) -> Vec<String> {
     texts.iter().map(|text| fill(text, ring)).collect()
 }
 
@@ -26,6 +29,17 @@ mod tests {
         assert_eq!(
             super::fill("RING : `annulus node drain RING SPRING`, `RING`", "shop"),
             "RING : `annulus node drain shop SPRING`, `RING`"
+        );
+    }
+
+    #[test]
+    fn only_the_placeholder_in_a_command_is_replaced() {
+        assert_eq!(
+            super::fill(
+                "RING `annulus node join RING SPRING`, `annulus status RING`",
+                "users"
+            ),
+            "RING `annulus node join users SPRING`, `annulus status users`"
         );
     }
 }
