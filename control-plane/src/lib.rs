@@ -23,12 +23,13 @@
 //! [`config`] and [`raft`] (the log).
 
 mod api;
+pub mod config;
+mod context;
 pub mod hints;
 mod leader;
-mod publish;
 pub mod raft;
 mod server;
 
 pub use annulus_membership::SLOT_BITS;
 pub use config::{Config, ConfigError};
-pub use server::{Ended, Server, StartError, Wiring, config};
+pub use server::{Ended, Server, StartError, Wiring};

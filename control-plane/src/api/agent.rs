@@ -40,23 +40,24 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     admin::upgrade::check_agent,
+    check_not_recovering,
     lineage::{self, Claim, Screened},
     load,
     pass_on::{Call, explain},
-    repartition, reports,
+    publish, repartition, reports, security,
     status::ApiError,
 };
 use crate::{
     config::ms,
+    context::{
+        Context,
+        confirmer::Confirmed,
+        streams::{Link as Entered, LinkError},
+    },
     leader::{
         STALL,
-        confirm::Confirmed,
         greeting::{self, GreetError},
-        links::{Link as Entered, LinkError},
-        recovery,
     },
-    publish,
-    server::{context::Context, security},
 };
 
 /// The `Link` service. A follower redirects agents to the leader.
@@ -152,7 +153,7 @@ async fn serve(
                 reason = refused.message,
                 "rejected agent connection"
             );
-            context.metrics.links_refused.inc();
+            context.counters.links_refused.inc();
             to_agent::Message::Refused(refused)
         }
     };
@@ -716,7 +717,7 @@ impl Session {
                     .set_problem(report.problem.take().map(reports::problem), now_ms);
                 match self.decode(report) {
                     Ok(report) => {
-                        self.context.metrics.reports.inc();
+                        self.context.counters.reports.inc();
                         self.entered.report(report, now_ms)
                     }
                     Err(error) => return Some(End::refused(error, true)),
@@ -843,7 +844,7 @@ impl Link {
             return Err(explain(&self.context, error.into()).await);
         }
         lineage::check_cluster(&self.context, request.cluster_id.as_deref())?;
-        recovery::check(&self.context, &ring)?;
+        check_not_recovering(&self.context, &ring)?;
         self.context.node.shared().read(|state, _| {
             let known = state.rings.get(&ring);
             let known = known.ok_or_else(|| Rejection::UnknownRing { ring: ring.clone() })?;

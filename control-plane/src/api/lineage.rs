@@ -11,14 +11,10 @@ use annulus_proto::{
 };
 use annulus_ring::{Epoch, Generation, RingName, SessionId, Slot};
 
-use super::status::ApiError;
+use super::{publish, status::ApiError};
 use crate::{
-    leader::{
-        greeting::{self, GreetError},
-        recovery::{self, Report},
-    },
-    publish,
-    server::context::Context,
+    context::{Context, recovery::Report},
+    leader::greeting::{self, GreetError},
 };
 
 /// The cluster ID, generation and server endpoints to send to an agent of `ring`.
@@ -167,7 +163,7 @@ impl Claim {
         let generation = self.report.node.mark.generation.max(self.report.history);
         let (screened, begins) = shared.read(|state, _| {
             let known = state.rings.get(ring);
-            let (ahead, running) = (self.ahead(state, ring)?, recovery::reason(context, state, ring));
+            let (ahead, running) = (self.ahead(state, ring)?, context.recoveries.reason(state, ring));
             if let (Some(reason), None) = (&ahead, &running) {
                 tracing::error!(%ring, reason, "stopped changing the ring; run `annulus ring recover {ring}`");
             }

@@ -6,7 +6,7 @@ use annulus_membership::RingState;
 use annulus_proto::v1;
 use annulus_ring::{MemberState, NodeId, RingName};
 
-use crate::server::context::Context;
+use crate::context::Context;
 
 const MAX_HOT_RANGES: usize = 8;
 /// Far above any real request rate, and low enough that sums of squares stay finite.

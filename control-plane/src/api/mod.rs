@@ -12,17 +12,21 @@ mod layout;
 mod lineage;
 mod load;
 pub(crate) mod pass_on;
+pub(crate) mod publish;
 mod repartition;
 mod reports;
+pub(crate) mod security;
 mod show;
 pub(crate) mod status;
 
 pub(crate) use availability::AffectedSlots;
 pub(crate) use load::RingLoad;
-pub(crate) use show::{Progress, adopted, kind, liveness, progress};
+pub(crate) use show::{Progress, adopted, liveness, progress};
+
+use annulus_ring::RingName;
 
 use self::status::ApiError;
-use crate::raft;
+use crate::{context::Context, raft};
 
 /// Runs CPU-heavy work on a blocking thread.
 async fn computed<T: Send + 'static>(
@@ -30,4 +34,19 @@ async fn computed<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let done = raft::spawn_blocking(work).await;
     done.map_err(|error| ApiError::Stopping(error.to_string()))
+}
+
+/// Fails if `ring` is in recovery.
+fn check_not_recovering(context: &Context, ring: &RingName) -> Result<(), ApiError> {
+    match context
+        .node
+        .shared()
+        .read(|state, _| context.recoveries.reason(state, ring))
+    {
+        Some(reason) => Err(ApiError::Recovering {
+            ring: ring.clone(),
+            reason,
+        }),
+        None => Ok(()),
+    }
 }

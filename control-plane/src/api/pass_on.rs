@@ -24,8 +24,8 @@ use tonic::{
 use super::status::ApiError;
 use crate::{
     config::ms,
+    context::Context,
     raft::{Leader, dial::was_not_delivered},
-    server::context::Context,
 };
 
 /// Metadata that marks a forwarded call, which must not be forwarded again.

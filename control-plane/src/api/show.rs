@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use annulus_membership::{
-    Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingCommand, RingState, Spans,
-    State, TransitionState, condition,
+    Change, ChangePhase, ChangeRecord, NodeReport, PinKind, Reports, RingState, Spans, State,
+    TransitionState, condition,
 };
 use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
@@ -13,9 +13,8 @@ use super::{
     AffectedSlots, RingLoad, changes::span_messages, conditions, layout, pass_on::Trouble,
 };
 use crate::{
+    context::{Context, clock::whole_ms},
     hints,
-    leader::recovery,
-    server::{clock::whole_ms, context::Context},
 };
 
 /// The status of one ring. A follower omits the fields that only the leader knows.
@@ -27,7 +26,7 @@ pub(super) fn ring(
     freshness: v1::Freshness,
 ) -> v1::RingStatus {
     let now_ms = context.clock.now_ms();
-    let recovery = recovery::reason(context, state, name);
+    let recovery = context.recoveries.reason(state, name);
     let load = RingLoad::of(context, name, ring);
     let wall_ms = context.node.wall_ms();
     let mut status = context.links.while_leading(name, |reports| {
@@ -504,53 +503,6 @@ pub(super) fn cluster(
         feature_level: context.node.shared().level().0,
         last_log_index: standing.last_log_index.unwrap_or(0),
         watchers: context.publisher.watchers.count(),
-    }
-}
-
-/// A command's name, for logs and counters.
-pub(crate) fn kind(command: &RingCommand) -> &'static str {
-    match command {
-        RingCommand::Create { .. } => "create",
-        RingCommand::Delete { .. } => "delete",
-        RingCommand::Forget { .. } => "forget",
-        RingCommand::SetTimes { .. } => "set_retention",
-        RingCommand::BeginRecovery { .. } => "begin_recovery",
-        RingCommand::Adopt(_) => "adopt",
-        RingCommand::Found { .. } => "found",
-        RingCommand::Register(_) => "register",
-        RingCommand::SetEndpoint { .. } => "set_endpoint",
-        RingCommand::SetService { .. } => "set_service",
-        RingCommand::Change { change, .. } => change.kind(),
-        RingCommand::ChangeBySteps { change, .. } => change.kind(),
-        RingCommand::Convert { .. } => "convert",
-        RingCommand::FinishConversion { .. } => "finish_conversion",
-        RingCommand::AbortConversion { .. } => "abort_conversion",
-        RingCommand::Repartition { .. } => "repartition",
-        RingCommand::BeginCutover { .. } => "begin_cutover",
-        RingCommand::AbortRepartition => "abort_repartition",
-        RingCommand::Unseal { .. } => "unseal",
-        RingCommand::Requeue { .. } => "requeue",
-        RingCommand::Start { .. } => "start",
-        RingCommand::Realign { .. } => "realign",
-        RingCommand::Advance { .. } => "advance",
-        RingCommand::SetLiveness { .. } => "liveness",
-        RingCommand::HandOver(_) | RingCommand::HandOvers(_) => "hand_over",
-        RingCommand::Abort { .. } => "abort",
-        RingCommand::Availability { .. } => "availability",
-        RingCommand::Maintain { .. } => "maintain",
-        RingCommand::Pause { .. } => "pause",
-        RingCommand::Hold { .. } => "hold",
-        RingCommand::AutoRemove { .. } => "auto_remove",
-        RingCommand::DiscardRetained { .. } => "discard_retained",
-        RingCommand::Settle => "settle",
-        RingCommand::Replan { .. } => "replan",
-        RingCommand::Permit { .. } => "permit",
-        RingCommand::Released { .. } => "released",
-        RingCommand::WindowRanOut { .. } => "window_ran_out",
-        RingCommand::BeginEmpty { .. } => "begin_empty",
-        RingCommand::StorePlan { .. } => "store_plan",
-        RingCommand::CommitPlan { .. } => "commit_plan",
-        RingCommand::DropPlan { .. } => "drop_plan",
     }
 }
 

@@ -5,43 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    sync::{Notify, watch},
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use crate::server::context::Context;
+use crate::context::{Context, confirmer::Confirmed};
 
 /// The delay between confirmation rounds. One round covers all heartbeats that arrived before it.
 const PAUSE: Duration = Duration::from_millis(50);
-
-/// A round in which a majority confirmed that this server is the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Confirmed {
-    /// The Raft term of the round.
-    pub(crate) term: u64,
-    /// When the round began. It confirms the heartbeats that arrived before this time.
-    pub(crate) since: Instant,
-}
-
-/// Lets control streams request confirmation rounds and receive the results.
-#[derive(Debug, Default)]
-pub(crate) struct Confirmer {
-    wanted: Notify,
-    last: watch::Sender<Option<Confirmed>>,
-}
-
-impl Confirmer {
-    /// Requests a round that begins after this call.
-    pub(crate) fn want(&self) {
-        self.wanted.notify_one();
-    }
-
-    /// A receiver that is notified after each successful round.
-    pub(crate) fn rounds(&self) -> watch::Receiver<Option<Confirmed>> {
-        self.last.subscribe()
-    }
-}
 
 /// Runs confirmation rounds on request, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {

@@ -10,18 +10,18 @@ use std::{
 };
 
 use annulus_membership::{
-    Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State, next, starting,
-    tick_due,
+    Command, HandOver, MAX_TICK_MS, Next, Outcome, Request, RingCommand, State,
+    audit::{Action, SYSTEM},
+    next, starting, tick_due,
 };
 use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
+use super::STALL;
 use crate::{
-    api,
     config::ms,
-    leader::{STALL, recovery},
+    context::{Context, clock::whole_ms, counters},
     raft::{self, ProposeError, ReadError},
-    server::{clock::whole_ms, context::Context},
 };
 
 /// The longest time between two reconcile passes.
@@ -241,7 +241,7 @@ impl Driver {
             state
                 .rings
                 .iter()
-                .filter(|(name, _)| recovery::reason(context, state, name).is_none())
+                .filter(|(name, _)| context.recoveries.reason(state, name).is_none())
                 .map(|(name, ring)| (name.clone(), (ring.generation, ring.epoch)))
                 .collect()
         });
@@ -355,13 +355,13 @@ impl Driver {
         if let Some(pace) = self.rings.get_mut(&name) {
             pace.in_flight = true;
         }
-        let kind = api::kind(&command);
+        let kind = counters::kind(&command);
         let node = self.context.node.clone();
         let command = Command::Ring {
             ring: name.clone(),
             command,
         };
-        let command = api::admin::audit::automatic(&self.context, command);
+        let command = audit_automatic(&self.context, command);
         self.tasks.spawn(async move {
             // No request ID is needed: the state machine rejects a step that was already taken.
             let request = Request {
@@ -419,7 +419,7 @@ impl Driver {
                 }
             },
             Ok(Done::Ring(ring, kind, answer)) => {
-                self.context.metrics.proposed(kind, &answer);
+                self.context.counters.proposed(kind, &answer);
                 let pause = report(&ring, kind, &answer);
                 if let Some(pace) = self.rings.get_mut(&ring) {
                     pace.in_flight = false;
@@ -439,7 +439,7 @@ impl Driver {
                 pace.planned = planned;
             }
             Ok(Done::Tick(until, answer)) => {
-                self.context.metrics.proposed("tick", &answer);
+                self.context.counters.proposed("tick", &answer);
                 self.ticking = false;
                 if let Ok(Outcome::Applied(_)) = answer {
                     self.counted = until;
@@ -447,6 +447,30 @@ impl Driver {
             }
             Err(error) => tracing::error!(%error, "reconciler task failed"),
         }
+    }
+}
+
+/// Attaches an audit record to a change that the leader starts by itself, such as an automatic removal.
+/// Other commands are returned unchanged.
+fn audit_automatic(context: &Context, command: Command) -> Command {
+    match &command {
+        Command::Ring {
+            ring,
+            command: RingCommand::Change { change, .. },
+        } if !context.node.shared().level().is_first() => {
+            let action = Action {
+                actor: SYSTEM.to_owned(),
+                name: format!("auto_{}", change.kind()),
+                ring: Some(ring.clone()),
+                details: change
+                    .node()
+                    .map(|node| format!("node={node}"))
+                    .unwrap_or_default(),
+                ..Action::default()
+            };
+            command.audited(action)
+        }
+        _ => command,
     }
 }
 

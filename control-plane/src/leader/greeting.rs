@@ -8,7 +8,10 @@ use annulus_membership::{
 };
 use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
-use crate::{api, raft::ProposeError, server::context::Context};
+use crate::{
+    context::{Context, counters},
+    raft::ProposeError,
+};
 
 /// How long a handshake waits for each of its log entries to commit.
 const RECORD: Duration = Duration::from_secs(5);
@@ -109,7 +112,7 @@ pub(crate) async fn record(
     ring: &RingName,
     command: RingCommand,
 ) -> Result<(), GreetError> {
-    let kind = api::kind(&command);
+    let kind = counters::kind(&command);
     let command = Command::Ring {
         ring: ring.clone(),
         command,
@@ -125,7 +128,7 @@ pub(crate) async fn record(
             RECORD,
         )
         .await;
-    context.metrics.proposed(kind, &outcome);
+    context.counters.proposed(kind, &outcome);
     match outcome.map_err(GreetError::Unavailable)? {
         Outcome::Applied(_) => Ok(()),
         Outcome::Rejected(rejection) => Err(GreetError::Refused(rejection)),

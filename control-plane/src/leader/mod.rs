@@ -5,10 +5,6 @@
 pub(crate) mod confirm;
 pub(crate) mod drive;
 pub(crate) mod greeting;
-pub(crate) mod links;
-pub(crate) mod manifests;
-mod migration;
-pub(crate) mod recovery;
 
 /// A timer that fires this late shows that this server was stalled.
 pub(crate) const STALL: std::time::Duration = std::time::Duration::from_secs(1);

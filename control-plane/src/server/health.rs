@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use annulus_daemon::{Health, Readiness};
 
-use crate::server::context::Context;
+use crate::context::Context;
 
 const POLL: Duration = Duration::from_millis(500);
 

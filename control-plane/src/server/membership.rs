@@ -4,8 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::context::Context;
-use crate::raft::bootstrap;
+use crate::{context::Context, raft::bootstrap};
 
 const POLL: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same problem.

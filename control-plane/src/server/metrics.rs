@@ -5,21 +5,15 @@ mod rings;
 
 use std::sync::{Arc, Mutex, PoisonError, atomic::AtomicU64};
 
-use annulus_membership::Outcome;
 use annulus_ring::{Endpoint, FeatureLevel, RingName};
-use annulus_security::Gate;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    metrics::{family::Family, gauge::Gauge},
     registry::{Registry, Unit},
 };
 
 use self::rings::RingGauges;
-use crate::{
-    api,
-    raft::{self, ProposeError},
-    server::context::Context,
-};
+use crate::{api, context::Context};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct RingLabel {
@@ -33,12 +27,6 @@ struct EpochLabel {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct ProposalLabel {
-    kind: &'static str,
-    outcome: &'static str,
-}
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct LeaderLabel {
     endpoint: String,
 }
@@ -49,11 +37,6 @@ type Numbers<L> = Family<L, Gauge<u64, AtomicU64>>;
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
-    /// Reports received from agents.
-    pub(crate) reports: Counter,
-    /// Control streams that were rejected.
-    pub(crate) links_refused: Counter,
-    proposals: Family<ProposalLabel, Counter>,
     read: Read,
 }
 
@@ -88,24 +71,21 @@ struct Read {
 
 impl Metrics {
     /// Registers the server's gauges together with the metrics that other components maintain.
-    pub(crate) fn new(watch: &annulus_publish::Metrics, raft: &raft::Metrics, gate: &Gate) -> Self {
+    pub(crate) fn new(context: &Context) -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("annulus")),
-            reports: Counter::default(),
-            links_refused: Counter::default(),
-            proposals: Family::default(),
             read: Read::default(),
         };
-        metrics.register(watch, raft, gate);
+        metrics.register(context);
         metrics
     }
 
-    fn register(&self, watch: &annulus_publish::Metrics, raft: &raft::Metrics, gate: &Gate) {
+    fn register(&self, context: &Context) {
         let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        watch.register(&mut registry);
-        gate.register(&mut registry);
-        raft.register(&mut registry);
-        let read = &self.read;
+        context.publisher.metrics.register(&mut registry);
+        context.gate.register(&mut registry);
+        context.node.metrics().register(&mut registry);
+        let (counters, read) = (&context.counters, &self.read);
         read.rings.register(&mut registry);
         let build = Numbers::default();
         build
@@ -117,9 +97,9 @@ impl Metrics {
             };
         }
         register! {
-            "link_reports", "Reports received from agents", self.reports;
-            "links_refused", "Agent connections rejected", self.links_refused;
-            "proposals", "Commands proposed by this server, by kind and outcome", self.proposals;
+            "link_reports", "Reports received from agents", counters.reports;
+            "links_refused", "Agent connections rejected", counters.links_refused;
+            "proposals", "Commands proposed by this server, by kind and outcome", counters.proposals;
             "leader", "1 for the endpoint of the leader known to this server", read.leader;
             "leads", "1 if this server is the leader", read.leads;
             "has_leader", "1 if this server is in contact with a leader or, as leader, with a majority", read.has_leader;
@@ -155,25 +135,6 @@ impl Metrics {
             Unit::Bytes,
             read.moved_bytes.clone(),
         );
-    }
-
-    /// Counts a proposal of this server by its kind and outcome.
-    pub(crate) fn proposed(&self, kind: &'static str, answer: &Result<Outcome, ProposeError>) {
-        let outcome = match answer {
-            Ok(Outcome::Applied(_)) => "applied",
-            Ok(Outcome::Rejected(_)) => "rejected",
-            Err(ProposeError::Unknown { .. }) => "unknown",
-            Err(
-                ProposeError::NoLeader { .. }
-                | ProposeError::NotInitialised
-                | ProposeError::Unavailable { .. }
-                | ProposeError::TooLarge { .. }
-                | ProposeError::Fatal { .. },
-            ) => "unavailable",
-        };
-        self.proposals
-            .get_or_create(&ProposalLabel { kind, outcome })
-            .inc();
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
@@ -256,7 +217,7 @@ impl Read {
                     family.get_or_create(&label).set(count.into());
                 };
                 set(&self.epoch, ring.epoch.0);
-                let recovery = crate::leader::recovery::reason(context, state, name);
+                let recovery = context.recoveries.reason(state, name);
                 set(&self.recovering, recovery.is_some().into());
                 set(&self.short, ring.shortfall().short.into());
                 let retained = ring.retained.iter();

@@ -1,13 +1,8 @@
 //! Starts a server from its configuration, and shuts it down in order.
 
-pub(crate) mod clock;
-pub mod config;
-pub(crate) mod context;
 mod health;
-mod initial_cluster;
 mod membership;
-pub(crate) mod metrics;
-pub(crate) mod security;
+mod metrics;
 
 use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,7 +12,8 @@ use annulus_proto::{
     v1::{self, admin_server::AdminServer, link_server::LinkServer},
 };
 use annulus_publish::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Publisher};
-use annulus_security::Gate;
+use annulus_ring::Endpoint;
+use annulus_security::{Gate, Role, Tls};
 use futures::{FutureExt, Stream, future::BoxFuture};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -31,19 +27,16 @@ use tonic::{
     transport::server::{Connected, Router},
 };
 
+use self::metrics::Metrics;
 use crate::{
-    Config, ConfigError,
-    api::{admin::Admin, agent::Link},
-    leader::{
-        confirm::{self, Confirmer},
-        drive,
-        links::Links,
-        manifests::Manifests,
-        recovery::Recoveries,
+    api::{admin::Admin, agent::Link, publish, security},
+    config::{Config, ConfigError},
+    context::{
+        Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
+        recovery::Recoveries, streams::Links,
     },
-    publish,
+    leader::{confirm, drive},
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
-    server::{clock::Clock, context::Context, metrics::Metrics},
 };
 
 /// A stopping leader transfers leadership only to a server that responded within this time.
@@ -128,6 +121,7 @@ pub struct Server {
     local_addr: SocketAddr,
     metrics_addr: Option<SocketAddr>,
     context: Arc<Context>,
+    metrics: Arc<Metrics>,
     ended: watch::Receiver<Option<Ended>>,
     health: Health,
     tasks: Vec<JoinHandle<()>>,
@@ -149,7 +143,7 @@ impl Server {
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let local_addr = listener.local_addr().map_err(listen)?;
         let incoming = annulus_publish::incoming(listener).map_err(listen)?;
-        let gate = security::gate(&config, &config.endpoint(local_addr)?)?;
+        let gate = load_gate(&config, &config.endpoint(local_addr)?)?;
         let wiring = Wiring {
             dial: gate.tls().cloned().map_or_else(Dial::tcp, Dial::tls),
             ..Wiring::default()
@@ -227,7 +221,6 @@ impl Server {
         }
         let stop = CancellationToken::new();
         let publisher = Publisher::new(config.publishing(), stop.clone());
-        let metrics = Metrics::new(&publisher.metrics, node.metrics(), &gate);
         let context = Arc::new(Context {
             endpoint,
             node,
@@ -237,12 +230,13 @@ impl Server {
             manifests: Manifests::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
-            metrics,
+            counters: Counters::default(),
             gate,
             publisher,
             stop,
             config,
         });
+        let metrics = Arc::new(Metrics::new(&context));
         security::apply_revocations(&context);
         let (ending, ended) = watch::channel(None);
         let ending = Arc::new(ending);
@@ -250,8 +244,8 @@ impl Server {
         let mut tasks = Vec::new();
         let metrics_addr = match context.config.metrics_listen {
             Some(address) => {
-                let read = Arc::clone(&context);
-                let text = move || read.metrics.text(&read);
+                let (metrics, context) = (Arc::clone(&metrics), Arc::clone(&context));
+                let text = move || metrics.text(&context);
                 let listen = |source| StartError::Listen { address, source };
                 let listener = TcpListener::bind(address).await.map_err(listen)?;
                 let bound = listener.local_addr().map_err(listen)?;
@@ -300,6 +294,7 @@ impl Server {
             local_addr,
             metrics_addr,
             context,
+            metrics,
             ended,
             health,
             tasks,
@@ -327,7 +322,7 @@ impl Server {
     /// The text that `/metrics` would return.
     #[must_use]
     pub fn metrics(&self) -> String {
-        self.context.metrics.text(&self.context)
+        self.metrics.text(&self.context)
     }
 
     /// Completes when the server has failed or was asked to stop.
@@ -401,6 +396,17 @@ impl Drop for Server {
             runtime.spawn(async move { node.shutdown().await });
         }
     }
+}
+
+/// Loads the TLS files, if any, and checks that they suit a server at `advertised`.
+fn load_gate(config: &Config, advertised: &Endpoint) -> Result<Gate, StartError> {
+    let Some(files) = config.tls_files()? else {
+        return Ok(Gate::default());
+    };
+    let tls = Tls::load_with_mode(files, config.tls_mode.unwrap_or_default())?;
+    let host = advertised.as_str().rsplit_once(':').map(|(host, _)| host);
+    tls.check_listener(&[Role::Server], host)?;
+    Ok(Gate::new(Some(tls), config.limits.gate()))
 }
 
 /// Serves every gRPC service until the server stops.

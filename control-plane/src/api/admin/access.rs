@@ -8,9 +8,10 @@ use super::{Admin, audit, cluster::tls_by_server, request_id_of};
 use crate::{
     api::{
         pass_on::{Call, Place, forward, probe_others},
+        security::apply_revocations,
         status::ApiError,
     },
-    server::{context::Context, security::apply_revocations},
+    context::Context,
 };
 
 type Reply = Result<v1::MutationResponse, ApiError>;

@@ -10,11 +10,10 @@ use super::{Admin, audit, ring::show_rings};
 use crate::{
     api::{
         pass_on::{Call, Place, Probes, forward, probe, probe_others, troubles},
-        show,
+        security, show,
         status::ApiError,
     },
     raft::{InitError, Standing},
-    server::security,
 };
 
 pub(super) async fn init(

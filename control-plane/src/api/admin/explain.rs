@@ -16,6 +16,7 @@ use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
 
 use super::{Admin, unknown_ring};
 use crate::api::{
+    check_not_recovering,
     pass_on::{Call, Place, forward},
     show,
     status::ApiError,
@@ -30,7 +31,7 @@ pub(super) async fn range(
     let name = convert::ring_name("ring", &request.ring)?;
     let what = convert::required("what", request.what)?;
     let freshness = admin.freshness(call, request.mode).await?;
-    crate::leader::recovery::check(&admin.context, &name)?;
+    check_not_recovering(&admin.context, &name)?;
     admin.context.node.shared().read(|state, shelf| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (hash, slot) = match &what {

@@ -3,7 +3,7 @@
 //! [`service`] maps each RPC to its handler. This file has what the handlers share.
 
 mod access;
-pub(crate) mod audit;
+mod audit;
 mod backup;
 mod change;
 mod cluster;
@@ -27,11 +27,15 @@ use annulus_ring::{Epoch, RingName};
 use rand::RngExt as _;
 
 use super::{
+    check_not_recovering,
     pass_on::{Call, Place, explain},
     show,
     status::ApiError,
 };
-use crate::{hints, server::context::Context};
+use crate::{
+    context::{Context, counters},
+    hints,
+};
 
 /// The `Admin` service. Every server accepts its calls.
 #[derive(Clone, Debug)]
@@ -63,7 +67,7 @@ impl Admin {
         ring: RingName,
         command: RingCommand,
     ) -> Result<v1::MutationResponse, ApiError> {
-        let kind = show::kind(&command);
+        let kind = counters::kind(&command);
         let joins = matches!(
             command,
             RingCommand::Change {
@@ -74,7 +78,7 @@ impl Admin {
         tracing::info!(%ring, %request_id, kind, "received admin command");
         // Above level 1 the state machine rejects commands during a recovery.
         if self.context.node.shared().level().is_first() {
-            crate::leader::recovery::check(&self.context, &ring)?;
+            check_not_recovering(&self.context, &ring)?;
         }
         let command = Command::Ring {
             ring: ring.clone(),

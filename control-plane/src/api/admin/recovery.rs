@@ -18,8 +18,7 @@ use crate::{
         pass_on::{Call, Place, forward},
         status::ApiError,
     },
-    leader::recovery,
-    server::context::Context,
+    context::Context,
 };
 
 /// How long to wait for a view that a node is about to send, and how often to check.
@@ -50,7 +49,7 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
         context
             .node
             .shared()
-            .read(|state, _| match recovery::reason(&context, state, &ring) {
+            .read(|state, _| match context.recoveries.reason(state, &ring) {
                 Some(reason) => {
                     let (assessment, nodes) = context.recoveries.assess(state, &ring)?;
                     Ok(Some(Findings {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Admin, Decoded, answer, change_command, request_id_of, unknown_ring};
 use crate::api::{
     changes::checked,
-    computed, layout,
+    check_not_recovering, computed, layout,
     pass_on::{Call, Place, forward},
     show,
     status::ApiError,
@@ -254,7 +254,7 @@ pub(super) async fn snapshot(
 ) -> Result<v1::GetSnapshotResponse, ApiError> {
     let name = convert::ring_name("ring", &request.ring)?;
     let freshness = admin.freshness(call, request.mode).await?;
-    crate::leader::recovery::check(&admin.context, &name)?;
+    check_not_recovering(&admin.context, &name)?;
     let snapshot = admin.context.node.shared().read(|state, shelf| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let epoch = if request.epoch == 0 {

@@ -14,8 +14,8 @@ use crate::{
         pass_on::{Call, Place, explain, forward},
         status::ApiError,
     },
+    context::Context,
     raft::inspect::{Reports, hash_at},
-    server::context::Context,
 };
 
 /// Longest version string of an agent, in bytes.
@@ -127,7 +127,7 @@ pub(super) async fn commit(
         command,
     };
     let outcome = context.node.propose(request, call.work()).await;
-    context.metrics.proposed(kind, &outcome);
+    context.counters.proposed(kind, &outcome);
     match outcome {
         Ok(Outcome::Applied(_)) => Ok(()),
         Ok(Outcome::Rejected(rejection)) => Err(rejection.into()),

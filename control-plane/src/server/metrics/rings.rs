@@ -11,7 +11,7 @@ use prometheus_client::{
 
 use crate::{
     api::{self, AffectedSlots, Progress, RingLoad},
-    server::context::Context,
+    context::Context,
 };
 
 type Labels = Vec<(&'static str, String)>;

@@ -9,8 +9,8 @@ mod list;
 use std::time::Duration;
 
 use annulus_membership::{
-    Command, MAX_REASON, Outcome, Rejection, Request as Proposal, RequestId, RingCommand,
-    audit::{Action, SYSTEM, Verdict},
+    Command, MAX_REASON, Outcome, Rejection, Request as Proposal, RequestId,
+    audit::{Action, Verdict},
 };
 use annulus_proto::convert;
 use annulus_ring::RingName;
@@ -22,8 +22,8 @@ use crate::{
         pass_on::{Call, explain},
         status::ApiError,
     },
+    context::Context,
     raft::ReadError,
-    server::context::Context,
 };
 use describe::{Describe, printable};
 pub(super) use list::list;
@@ -92,7 +92,7 @@ pub(super) async fn submit(
         command,
     };
     let outcome = context.node.propose(proposal, call.work()).await;
-    context.metrics.proposed(kind, &outcome);
+    context.counters.proposed(kind, &outcome);
     if let (Some(action), Ok(Outcome::Applied(_))) = (&call.action, &outcome) {
         log(action, &Verdict::DONE);
     }
@@ -139,7 +139,7 @@ pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
         .node
         .propose(proposal, call.work().min(RECORD_TIMEOUT))
         .await;
-    context.metrics.proposed("audit", &outcome);
+    context.counters.proposed("audit", &outcome);
     if let Err(error) = outcome {
         tracing::warn!(%error, "cannot confirm that the audit record was replicated");
     }
@@ -163,30 +163,6 @@ pub(super) async fn failed(context: &Context, call: &Call, error: ApiError) -> S
         record(context, call, Verdict::Rejected { name, message }).await;
     }
     status
-}
-
-/// Attaches an audit record to a change that the leader starts by itself, such as an automatic removal.
-/// Other commands are returned unchanged.
-pub(crate) fn automatic(context: &Context, command: Command) -> Command {
-    match &command {
-        Command::Ring {
-            ring,
-            command: RingCommand::Change { change, .. },
-        } if is_enabled(context) => {
-            let action = Action {
-                actor: SYSTEM.to_owned(),
-                name: format!("auto_{}", change.kind()),
-                ring: Some(ring.clone()),
-                details: change
-                    .node()
-                    .map(|node| format!("node={node}"))
-                    .unwrap_or_default(),
-                ..Action::default()
-            };
-            command.audited(action)
-        }
-        _ => command,
-    }
 }
 
 fn is_enabled(context: &Context) -> bool {

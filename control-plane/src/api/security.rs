@@ -1,24 +1,11 @@
-//! A server's credentials, TLS status and revocation list.
+//! The TLS status of servers and agents, and the enforcement of revocations.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use annulus_proto::v1;
-use annulus_ring::Endpoint;
-use annulus_security::{Gate, Role, Tls};
+use annulus_security::Gate;
 
-use super::{StartError, clock::whole_ms, context::Context};
-use crate::Config;
-
-/// Loads the TLS files, if any, and checks that they suit a server at `advertised`.
-pub(super) fn gate(config: &Config, advertised: &Endpoint) -> Result<Gate, StartError> {
-    let Some(files) = config.tls_files()? else {
-        return Ok(Gate::default());
-    };
-    let tls = Tls::load_with_mode(files, config.tls_mode.unwrap_or_default())?;
-    let host = advertised.as_str().rsplit_once(':').map(|(host, _)| host);
-    tls.check_listener(&[Role::Server], host)?;
-    Ok(Gate::new(Some(tls), config.limits.gate()))
-}
+use crate::context::{Context, clock::whole_ms};
 
 pub(crate) fn status(gate: &Gate) -> Option<v1::TlsStatus> {
     let unix_ms = |time: SystemTime| whole_ms(time.duration_since(UNIX_EPOCH).unwrap_or_default());
@@ -68,25 +55,4 @@ pub(crate) fn apply_revocations(context: &Context) {
             version,
         });
     });
-}
-
-/// Serializes an optional TLS mode by its name.
-pub(super) mod mode_name {
-    use annulus_security::Mode;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
-
-    pub(crate) fn serialize<S: Serializer>(
-        mode: &Option<Mode>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        mode.map(|mode| mode.to_string()).serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<Mode>, D::Error> {
-        Option::<String>::deserialize(deserializer)?
-            .map(|name| name.parse().map_err(Error::custom))
-            .transpose()
-    }
 }

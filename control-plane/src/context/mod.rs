@@ -1,4 +1,14 @@
 //! The state that one server's gRPC services and background tasks share.
+//!
+//! Only the Raft node is persistent. A new leader rebuilds the rest from agents' reports.
+
+pub(crate) mod clock;
+pub(crate) mod confirmer;
+pub(crate) mod counters;
+pub(crate) mod manifests;
+mod migration;
+pub(crate) mod recovery;
+pub(crate) mod streams;
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,14 +17,17 @@ use annulus_ring::{Endpoint, Epoch, RingName};
 use annulus_security::Gate;
 use tokio_util::sync::CancellationToken;
 
+use self::{
+    clock::{Clock, whole_ms},
+    confirmer::Confirmer,
+    counters::Counters,
+    manifests::Manifests,
+    recovery::Recoveries,
+    streams::Links,
+};
 use crate::{
-    Config,
-    leader::{confirm::Confirmer, links::Links, manifests::Manifests, recovery::Recoveries},
+    config::Config,
     raft::{Dial, Node},
-    server::{
-        clock::{Clock, whole_ms},
-        metrics::Metrics,
-    },
 };
 
 /// Shared by the gRPC services, the publisher and the reconciler.
@@ -32,7 +45,7 @@ pub(crate) struct Context {
     pub(crate) manifests: Manifests,
     pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,
-    pub(crate) metrics: Metrics,
+    pub(crate) counters: Counters,
     /// Cancelled when the server stops.
     pub(crate) stop: CancellationToken,
 }

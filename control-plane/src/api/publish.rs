@@ -9,15 +9,13 @@ use annulus_ring::{Checksum, Epoch, Generation, RingName};
 use tokio::{sync::watch::Receiver, task::JoinHandle};
 use tonic::{Status, metadata::MetadataMap};
 
-use crate::{
-    api::{
-        pass_on::{Call, explain},
-        status::ApiError,
-    },
-    leader::recovery,
-    raft,
-    server::{context::Context, security},
+use super::{
+    check_not_recovering,
+    pass_on::{Call, explain},
+    security,
+    status::ApiError,
 };
+use crate::{context::Context, raft};
 
 /// Publishes each ring's newest epoch to its streams, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
@@ -74,7 +72,7 @@ pub(crate) async fn delta(
 pub(crate) fn withdraw(context: &Context) {
     context.node.shared().read(|state, _| {
         context.publisher.hub.retain(|ring| {
-            state.rings.contains_key(ring) && recovery::reason(context, state, ring).is_none()
+            state.rings.contains_key(ring) && context.recoveries.reason(state, ring).is_none()
         });
     });
 }
@@ -89,7 +87,7 @@ fn refresh(context: &Context, ring: &RingName) {
         let known = state.rings.get(ring)?;
         let place = (known.generation, known.epoch);
         if held.is_some_and(|held| held >= place)
-            || recovery::reason(context, state, ring).is_some()
+            || context.recoveries.reason(state, ring).is_some()
         {
             return None;
         }
@@ -99,7 +97,7 @@ fn refresh(context: &Context, ring: &RingName) {
         let decoded = context.node.shared().newest(ring);
         context.publisher.hub.offer(ring, place, bytes, decoded);
         // The ring may have been withdrawn since the state was read.
-        if context.epoch(ring).is_none() || recovery::check(context, ring).is_err() {
+        if context.epoch(ring).is_none() || check_not_recovering(context, ring).is_err() {
             withdraw(context);
         }
     }
@@ -154,7 +152,7 @@ impl Source for Context {
             if let Err(error) = self.node.linearize(call.patience()).await {
                 return Err(explain(self, error.into()).await.into());
             }
-            recovery::check(self, ring)?;
+            check_not_recovering(self, ring)?;
             // If the ring exists, its creation is applied by now, and subscribing publishes it.
             let _known = subscribe(self, ring);
             Ok(())

@@ -15,39 +15,10 @@ use annulus_membership::{
 use annulus_proto::v1;
 use annulus_ring::{Generation, NodeId, RingName};
 
-use crate::{api::status::ApiError, server::context::Context};
-
 /// A node that has not repeated its report for this long counts as absent.
 const REPORT_TTL_MS: u64 = 10_000;
 /// The shortest time between two assessments made to renew safety windows. Each costs O(slots).
 const ASSESS_EVERY_MS: u64 = 200;
-
-/// Why `ring` is in recovery, if it is.
-pub(crate) fn reason(context: &Context, state: &State, ring: &RingName) -> Option<String> {
-    let committed = state
-        .rings
-        .get(ring)
-        .and_then(|known| known.recovery.as_ref());
-    match committed {
-        Some(recovery) => Some(recovery.reason.clone()),
-        None => context.recoveries.frozen(state, ring),
-    }
-}
-
-/// Fails if `ring` is in recovery.
-pub(crate) fn check(context: &Context, ring: &RingName) -> Result<(), ApiError> {
-    match context
-        .node
-        .shared()
-        .read(|state, _| reason(context, state, ring))
-    {
-        Some(reason) => Err(ApiError::Recovering {
-            ring: ring.clone(),
-            reason,
-        }),
-        None => Ok(()),
-    }
-}
 
 /// What a node reported in one handshake.
 pub(crate) struct Report {
@@ -147,6 +118,18 @@ impl Recoveries {
             .map(look)
     }
 
+    /// Why `ring` is in recovery, if it is.
+    pub(crate) fn reason(&self, state: &State, ring: &RingName) -> Option<String> {
+        let committed = state
+            .rings
+            .get(ring)
+            .and_then(|known| known.recovery.as_ref());
+        match committed {
+            Some(recovery) => Some(recovery.reason.clone()),
+            None => self.frozen(state, ring),
+        }
+    }
+
     fn frozen(&self, state: &State, ring: &RingName) -> Option<String> {
         self.look(state, ring, |survey| survey.reason.clone())
     }
@@ -237,7 +220,7 @@ impl Recoveries {
     }
 
     /// Drops old reports and finished recoveries.
-    pub(super) fn prune(&self, state: &State, now_ms: u64) {
+    pub(crate) fn prune(&self, state: &State, now_ms: u64) {
         self.lock().retain(|ring, survey| {
             survey.expire(now_ms);
             survey.generation == generation(state, ring)

@@ -254,7 +254,7 @@ impl Links {
     }
 
     /// See [`Migration::sample`].
-    pub(super) fn sample_migration(
+    pub(crate) fn sample_migration(
         &self,
         name: &RingName,
         ring: &RingState,

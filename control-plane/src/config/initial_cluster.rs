@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The first servers of a cluster, written as `1=HOST:PORT,2=HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct InitialCluster(pub(super) BTreeMap<u64, String>);
+pub struct InitialCluster(pub(crate) BTreeMap<u64, String>);
 
 impl FromStr for InitialCluster {
     type Err = String;

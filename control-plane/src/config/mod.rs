@@ -1,5 +1,7 @@
 //! A server's settings, with their defaults and validation.
 
+mod initial_cluster;
+
 use std::{
     net::SocketAddr,
     num::{NonZeroU32, NonZeroU64},
@@ -11,7 +13,7 @@ use annulus_ring::{Endpoint, NameError};
 use annulus_security::{Limits, Mode, TlsFiles};
 use serde::{Deserialize, Serialize};
 
-pub use super::initial_cluster::InitialCluster;
+pub use self::initial_cluster::InitialCluster;
 use crate::raft::Timing;
 
 /// The settings of one control-plane server, in the form of its TOML file.
@@ -58,7 +60,7 @@ pub struct Config {
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
     /// The stage of a migration from plaintext; default `require`.
-    #[serde(default, with = "super::security::mode_name")]
+    #[serde(default, with = "mode_name")]
     pub tls_mode: Option<Mode>,
     /// The address at which to serve `/metrics` over plain HTTP; by default it is not served.
     #[serde(default)]
@@ -172,7 +174,7 @@ pub struct LimitConfig {
 }
 
 impl LimitConfig {
-    pub(super) fn gate(&self) -> Limits {
+    pub(crate) fn gate(&self) -> Limits {
         Limits {
             handshake_timeout: ms(self.handshake_timeout_ms),
             pending_connections: self.pending_connections.get(),
@@ -388,7 +390,7 @@ impl Config {
     }
 
     /// The TLS files, unless TLS is off.
-    pub(super) fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
+    pub(crate) fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
         match (
             self.tls_ca.clone(),
             self.tls_cert.clone(),
@@ -544,7 +546,7 @@ impl Config {
     }
 
     /// Refuses an `initial_cluster` that lists this server at an address it does not advertise.
-    pub(super) fn check_initial_address(&self, advertised: &Endpoint) -> Result<(), ConfigError> {
+    pub(crate) fn check_initial_address(&self, advertised: &Endpoint) -> Result<(), ConfigError> {
         let Some(servers) = &self.initial_cluster else {
             return Ok(());
         };
@@ -618,6 +620,27 @@ fn nearest(path: &str) -> &'static str {
 /// Converts a setting in ms to a duration.
 pub(crate) fn ms(value: NonZeroU32) -> Duration {
     Duration::from_millis(u64::from(value.get()))
+}
+
+/// Serializes an optional TLS mode by its name.
+mod mode_name {
+    use annulus_security::Mode;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(
+        mode: &Option<Mode>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        mode.map(|mode| mode.to_string()).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Mode>, D::Error> {
+        Option::<String>::deserialize(deserializer)?
+            .map(|name| name.parse().map_err(Error::custom))
+            .transpose()
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,92 @@
+//! The counters that handlers and background tasks increment. The server exports them as metrics.
+
+use annulus_membership::{Outcome, RingCommand};
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family},
+};
+
+use crate::raft::ProposeError;
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+pub(crate) struct ProposalLabel {
+    kind: &'static str,
+    outcome: &'static str,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    /// Reports received from agents.
+    pub(crate) reports: Counter,
+    /// Control streams that were rejected.
+    pub(crate) links_refused: Counter,
+    pub(crate) proposals: Family<ProposalLabel, Counter>,
+}
+
+impl Counters {
+    /// Counts a proposal of this server by its kind and outcome.
+    pub(crate) fn proposed(&self, kind: &'static str, answer: &Result<Outcome, ProposeError>) {
+        let outcome = match answer {
+            Ok(Outcome::Applied(_)) => "applied",
+            Ok(Outcome::Rejected(_)) => "rejected",
+            Err(ProposeError::Unknown { .. }) => "unknown",
+            Err(
+                ProposeError::NoLeader { .. }
+                | ProposeError::NotInitialised
+                | ProposeError::Unavailable { .. }
+                | ProposeError::TooLarge { .. }
+                | ProposeError::Fatal { .. },
+            ) => "unavailable",
+        };
+        self.proposals
+            .get_or_create(&ProposalLabel { kind, outcome })
+            .inc();
+    }
+}
+
+/// A command's name, for logs and counters.
+pub(crate) fn kind(command: &RingCommand) -> &'static str {
+    match command {
+        RingCommand::Create { .. } => "create",
+        RingCommand::Delete { .. } => "delete",
+        RingCommand::Forget { .. } => "forget",
+        RingCommand::SetTimes { .. } => "set_retention",
+        RingCommand::BeginRecovery { .. } => "begin_recovery",
+        RingCommand::Adopt(_) => "adopt",
+        RingCommand::Found { .. } => "found",
+        RingCommand::Register(_) => "register",
+        RingCommand::SetEndpoint { .. } => "set_endpoint",
+        RingCommand::SetService { .. } => "set_service",
+        RingCommand::Change { change, .. } => change.kind(),
+        RingCommand::ChangeBySteps { change, .. } => change.kind(),
+        RingCommand::Convert { .. } => "convert",
+        RingCommand::FinishConversion { .. } => "finish_conversion",
+        RingCommand::AbortConversion { .. } => "abort_conversion",
+        RingCommand::Repartition { .. } => "repartition",
+        RingCommand::BeginCutover { .. } => "begin_cutover",
+        RingCommand::AbortRepartition => "abort_repartition",
+        RingCommand::Unseal { .. } => "unseal",
+        RingCommand::Requeue { .. } => "requeue",
+        RingCommand::Start { .. } => "start",
+        RingCommand::Realign { .. } => "realign",
+        RingCommand::Advance { .. } => "advance",
+        RingCommand::SetLiveness { .. } => "liveness",
+        RingCommand::HandOver(_) | RingCommand::HandOvers(_) => "hand_over",
+        RingCommand::Abort { .. } => "abort",
+        RingCommand::Availability { .. } => "availability",
+        RingCommand::Maintain { .. } => "maintain",
+        RingCommand::Pause { .. } => "pause",
+        RingCommand::Hold { .. } => "hold",
+        RingCommand::AutoRemove { .. } => "auto_remove",
+        RingCommand::DiscardRetained { .. } => "discard_retained",
+        RingCommand::Settle => "settle",
+        RingCommand::Replan { .. } => "replan",
+        RingCommand::Permit { .. } => "permit",
+        RingCommand::Released { .. } => "released",
+        RingCommand::WindowRanOut { .. } => "window_ran_out",
+        RingCommand::BeginEmpty { .. } => "begin_empty",
+        RingCommand::StorePlan { .. } => "store_plan",
+        RingCommand::CommitPlan { .. } => "commit_plan",
+        RingCommand::DropPlan { .. } => "drop_plan",
+    }
+}
