@@ -1,0 +1,61 @@
+//! The ways in which a control stream ends, and the rejections sent to agents.
+
+use annulus_membership::Rejection;
+use annulus_proto::{grpc::cause, v1};
+use annulus_ring::RingName;
+use tonic::Status;
+
+use crate::{api::status::ApiError, leader::greeting::GreetError};
+
+/// The reason that a control stream ends.
+pub(super) enum End {
+    /// The agent disconnected or became unresponsive.
+    Gone,
+    /// The agent must reconnect to the current leader.
+    Leader,
+    /// The server rejected the agent's handshake or one of its messages.
+    Refused(v1::LinkRefused),
+    /// The agent's certificate is for another node or ring.
+    Denied(Status),
+}
+
+impl End {
+    pub(super) fn refused(error: impl Into<Status>, last: bool) -> Self {
+        let status = error.into();
+        let name = cause(&status)
+            .map(|refused| refused.name)
+            .unwrap_or_default();
+        Self::Refused(v1::LinkRefused {
+            name,
+            message: status.message().to_owned(),
+            r#final: last,
+            recovery: None,
+        })
+    }
+
+    pub(super) fn recovering(ring: RingName, reason: String, ack: v1::RecoveryAck) -> Self {
+        Self::Refused(v1::LinkRefused {
+            name: "Recovering".to_owned(),
+            message: ApiError::Recovering { ring, reason }.to_string(),
+            r#final: false,
+            recovery: Some(ack),
+        })
+    }
+
+    pub(super) fn handshake_failed(error: GreetError, ring: &str) -> Self {
+        match error {
+            GreetError::Refused(rejection) => {
+                // The agent should retry if the ring may still be created or recovered.
+                let last = !matches!(
+                    rejection,
+                    Rejection::UnknownRing { .. } | Rejection::Recovering { .. }
+                );
+                Self::refused(ApiError::from(rejection).for_ring(ring), last)
+            }
+            GreetError::Unavailable(error) => {
+                tracing::warn!(%error, "cannot commit an agent's registration");
+                Self::Leader
+            }
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! The start of a control stream: validates the agent's `Hello`, registers the node and replies.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, reports::Problem};
+use annulus_proto::{
+    convert::{self, Hello},
+    v1::{self, from_agent, to_agent},
+};
+use annulus_ring::{Endpoint, Epoch, FeatureLevel, Generation, Incarnation, RingName};
+use annulus_security::Caller;
+use bytes::Bytes;
+use tokio::time::Instant;
+use tonic::Streaming;
+
+use super::{
+    end::End,
+    session::{Out, Session, with_revocations},
+};
+use crate::{
+    api::{
+        admin::upgrade::check_agent,
+        lineage::{self, Claim, Screened},
+        publish, reports, security,
+        status::ApiError,
+    },
+    context::{
+        Context,
+        streams::{Link as Entered, LinkError},
+    },
+    leader::greeting,
+};
+
+/// How long an agent may take to send its `Hello`, and to read the stream's last message.
+pub(super) const HELLO: Duration = Duration::from_secs(5);
+/// How long a handshake waits for a new leader's reconciler to start accepting streams.
+const OPENING: Duration = Duration::from_secs(1);
+
+/// Performs the handshake, then runs the session. Sets `ring` once the agent has named it.
+pub(super) async fn talk(
+    context: &Arc<Context>,
+    caller: &Caller,
+    mut inbound: Streaming<v1::FromAgent>,
+    out: &Out,
+    probes: bool,
+    ring: &mut Option<RingName>,
+) -> End {
+    let first = tokio::select! {
+        biased;
+        () = context.stop.cancelled() => return End::Leader,
+        first = tokio::time::timeout(HELLO, inbound.message()) => first,
+    };
+    let mut hello = match first {
+        Ok(Ok(Some(v1::FromAgent {
+            message: Some(from_agent::Message::Hello(hello)),
+        }))) => hello,
+        Ok(Ok(Some(_))) => {
+            let error = ApiError::field(
+                "message",
+                "the first message on a control stream must be Hello",
+            );
+            return End::refused(error, true);
+        }
+        Ok(Ok(None) | Err(_)) | Err(_) => return End::Gone,
+    };
+    if let Err(status) = caller.require_node(&hello.ring, &hello.node_id) {
+        return End::Denied(status);
+    }
+    // The session ends when the level changes, and the agent is checked again when it reconnects.
+    let level = context.node.shared().level();
+    let build = hello.build.clone().unwrap_or_else(v1::Build::unreported);
+    if let Err(error) = check_agent(&build, level) {
+        return End::refused(error, true);
+    }
+    let claimed = hello.lineage.take();
+    let tls = hello.tls.take();
+    let problem = hello.problem.take().map(reports::problem);
+    let service = (!hello.service.is_empty()).then(|| convert::endpoint("service", &hello.service));
+    let service = match service.transpose() {
+        Ok(service) => service,
+        Err(error) => return End::refused(ApiError::from(error), true),
+    };
+    let hello = match Hello::try_from(hello) {
+        Ok(hello) => hello,
+        Err(error) => return End::refused(ApiError::from(error), true),
+    };
+    *ring = Some(hello.ring.clone());
+    let manifest = claimed.is_some().then(Bytes::new);
+    let generation = match screen(context, &hello, build.clone(), claimed).await {
+        Ok(generation) => generation,
+        Err(end) => return end,
+    };
+    match open(context, &hello, probes, service, problem).await {
+        Ok((entered, term, incarnation, discard)) => {
+            if context.node.shared().level() != level {
+                return End::Leader;
+            }
+            entered.set_build(build);
+            if let Some(tls) = tls {
+                entered.set_tls(security::sanitized(tls));
+            }
+            let origin = lineage::origin(context, Some(&hello.ring));
+            security::apply_revocations(context);
+            let revocations_version = context.publisher.hub.revocations_version();
+            let welcome = welcome(
+                with_revocations(context, &origin),
+                level,
+                incarnation,
+                discard,
+            );
+            if out.send(Ok(welcome)).await.is_err() {
+                return End::Gone;
+            }
+            if discard {
+                return End::Gone;
+            }
+            let Some(snapshots) = publish::subscribe(context, &hello.ring) else {
+                return End::Leader;
+            };
+            let session = Session {
+                context: Arc::clone(context),
+                heard: Instant::now(),
+                entered,
+                hello,
+                generation,
+                origin,
+                revocations_version,
+                manifest,
+                view_due: true,
+                viewed: Epoch(0),
+                base: None,
+                directive_due: true,
+                directed: None,
+                ack_due: None,
+                acked: 0,
+                term,
+                level,
+                unconfirmed: VecDeque::new(),
+                confirmed_seq: 0,
+            };
+            session.run(inbound, out, snapshots).await
+        }
+        Err(end) => end,
+    }
+}
+
+fn greeted(hello: &Hello) -> Greeted {
+    let registration = Registration {
+        node: hello.node_id.clone(),
+        birth: annulus_membership::Birth(hello.birth),
+        endpoint: hello.endpoint.clone(),
+        zone: hello.zone.clone(),
+        weight: hello.weight,
+    };
+    Greeted {
+        registration,
+        incarnation: hello.incarnation,
+        empty: hello.empty,
+    }
+}
+
+/// Confirms that this server is the leader, and checks the agent's cluster and history. Returns the
+/// ring's generation.
+async fn screen(
+    context: &Context,
+    hello: &Hello,
+    build: v1::Build,
+    claimed: Option<v1::Lineage>,
+) -> Result<Generation, End> {
+    if !context.node.standing().is_leader() {
+        return Err(End::Leader);
+    }
+    // Apply all committed entries first, or a new leader could register a node twice.
+    context
+        .node
+        .linearize(context.node.timing().leader_wait())
+        .await
+        .map_err(|_| End::Leader)?;
+    let ring = &hello.ring;
+    let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
+    let claim = Claim::decode(context, ring, greeted(hello), build, claimed)
+        .map_err(|error| End::refused(error, true))?;
+    match claim.screen(context, ring).await {
+        Ok(Screened::Current(generation)) => Ok(generation),
+        Ok(Screened::Recovering { reason, ack }) => Err(End::recovering(ring.clone(), reason, ack)),
+        Err(error) => Err(End::handshake_failed(error, ring.as_str())),
+    }
+}
+
+/// Opens the stream and checks the node's registration. Returns the stream, the Raft term, the node's
+/// incarnation and whether the node must discard its data.
+async fn open(
+    context: &Arc<Context>,
+    hello: &Hello,
+    probes: bool,
+    service: Option<Endpoint>,
+    problem: Option<Problem>,
+) -> Result<(Entered, u64, Incarnation, bool), End> {
+    let (entered, term) = enter(context, hello).await?;
+    let welcome = greeting::greet(context, &hello.ring, &greeted(hello), service)
+        .await
+        .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
+    let probed_at = probes.then_some(&hello.endpoint);
+    entered.look(|reports| reports.probes().connected(&hello.node_id, probed_at));
+    let now_ms = context.clock.now_ms();
+    entered.set_problem(problem, now_ms);
+    if !welcome.discard
+        && !entered.welcome(
+            welcome.incarnation,
+            hello.empty,
+            hello.adopted_epoch,
+            now_ms,
+        )
+    {
+        return Err(End::Leader);
+    }
+    tracing::info!(
+        ring = %hello.ring, node = %hello.node_id, incarnation = %welcome.incarnation,
+        endpoint = %hello.endpoint, empty = hello.empty, adopted = %hello.adopted_epoch,
+        discard = welcome.discard, "agent connected"
+    );
+    Ok((entered, term, welcome.incarnation, welcome.discard))
+}
+
+async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), End> {
+    let (ring, node) = (&hello.ring, &hello.node_id);
+    let known = context
+        .node
+        .shared()
+        .read(|state, _| state.rings.contains_key(ring));
+    if !known {
+        let rejection = Rejection::UnknownRing { ring: ring.clone() };
+        let status = ApiError::from(rejection).for_ring(hello.ring.as_str());
+        return Err(End::refused(status, false));
+    }
+    let patience = Instant::now() + OPENING;
+    let mut looks = context.links.looks();
+    loop {
+        let standing = context.node.standing();
+        if !standing.is_leader() {
+            return Err(End::Leader);
+        }
+        let now_ms = context.clock.now_ms();
+        let boot = Boot(hello.boot);
+        match context
+            .links
+            .enter(standing.term, ring, node, boot, &hello.endpoint, now_ms)
+        {
+            Ok(entered) => return Ok((entered, standing.term)),
+            Err(error @ LinkError::SecondProcess { .. }) => {
+                return Err(End::Refused(v1::LinkRefused {
+                    name: "SecondProcess".to_owned(),
+                    message: error.to_string(),
+                    // Retryable: the first process may be dead, with a stream that has not timed out yet.
+                    r#final: false,
+                    recovery: None,
+                }));
+            }
+            // The reconciler has not seen the new term yet, so wait for its next pass.
+            Err(LinkError::NotLeading) => {
+                let woken = tokio::time::timeout_at(patience, looks.changed()).await;
+                if !matches!(woken, Ok(Ok(()))) {
+                    return Err(End::Leader);
+                }
+            }
+        }
+    }
+}
+
+fn welcome(
+    origin: v1::Origin,
+    level: FeatureLevel,
+    incarnation: Incarnation,
+    discard: bool,
+) -> v1::ToAgent {
+    let welcome = v1::Welcome {
+        cluster_id: origin.cluster_id.clone().unwrap_or_default(),
+        incarnation: incarnation.0,
+        discard,
+        feature_level: level.0,
+    };
+    v1::ToAgent {
+        message: Some(to_agent::Message::Welcome(welcome)),
+        origin: Some(origin),
+    }
+}

@@ -1,0 +1,330 @@
+//! An open control stream: receives heartbeats and reports, and sends acks, views and directives.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use annulus_membership::{Rejection, RingState, State};
+use annulus_proto::{
+    convert::{EpochRef, Hello},
+    v1::{self, from_agent, to_agent},
+};
+use annulus_publish::Published;
+use annulus_ring::{Epoch, FeatureLevel, Generation};
+use bytes::Bytes;
+use tokio::{
+    sync::{mpsc, watch::Receiver},
+    time::Instant,
+};
+use tonic::{Status, Streaming};
+
+use super::end::End;
+use crate::{
+    api::{lineage, load, reports, security, status::ApiError},
+    config::ms,
+    context::{Context, confirmer::Confirmed, streams::Link as Entered},
+    leader::STALL,
+};
+
+pub(super) type Out = mpsc::Sender<Result<v1::ToAgent, Status>>;
+
+/// An agent's control stream after a successful handshake.
+pub(super) struct Session {
+    pub(super) context: Arc<Context>,
+    pub(super) entered: Entered,
+    pub(super) hello: Hello,
+    pub(super) heard: Instant,
+    /// The ring's generation at the time of the handshake.
+    pub(super) generation: Generation,
+    /// The last `Origin` (cluster ID, generation and servers) sent to the agent, without its revocations.
+    pub(super) origin: v1::Origin,
+    pub(super) revocations_version: (u64, u64),
+    /// The last recovery manifest sent. `None` for an agent that does not save manifests.
+    pub(super) manifest: Option<Bytes>,
+    pub(super) view_due: bool,
+    /// Epoch of the last view sent.
+    pub(super) viewed: Epoch,
+    /// The last view sent, which is the base of the next delta. `None` if the agent does not accept
+    /// deltas.
+    pub(super) base: Option<EpochRef>,
+    pub(super) directive_due: bool,
+    /// The last directive sent.
+    pub(super) directed: Option<v1::Directive>,
+    pub(super) ack_due: Option<u64>,
+    /// The sequence number of the last acknowledged heartbeat.
+    pub(super) acked: u64,
+    /// The Raft term in which this stream was opened.
+    pub(super) term: u64,
+    /// The feature level that was sent to the agent in the handshake.
+    pub(super) level: FeatureLevel,
+    /// The sequence numbers and arrival times of heartbeats that await a leadership confirmation.
+    pub(super) unconfirmed: VecDeque<(u64, Instant)>,
+    pub(super) confirmed_seq: u64,
+}
+
+/// Most unconfirmed heartbeats to remember. The oldest is dropped first.
+const UNCONFIRMED: usize = 64;
+
+impl Session {
+    pub(super) async fn run(
+        mut self,
+        mut inbound: Streaming<v1::FromAgent>,
+        out: &Out,
+        mut snapshots: Receiver<Arc<Published>>,
+    ) -> End {
+        let silent = ms(self.context.config.link.silent_ms);
+        let mut looks = self.context.links.looks();
+        let mut rounds = self.context.confirmer.rounds();
+        let stop = self.context.stop.clone();
+        let cut = self.entered.cut.clone();
+        loop {
+            if self.context.node.shared().level() != self.level {
+                return End::Leader;
+            }
+            let due = self.view_due || self.directive_due || self.ack_due.is_some();
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return End::Leader,
+                () = cut.cancelled() => return End::Leader,
+                changed = snapshots.changed() => match changed {
+                    Ok(()) => self.view_due = true,
+                    Err(_) => return End::Leader,
+                },
+                room = out.reserve(), if due => match room {
+                    Ok(room) => {
+                        if let Some(message) = self.next_message().await {
+                            let is_ack = matches!(message, to_agent::Message::RenewAck(_));
+                            let origin = is_ack.then(|| self.changed_origin()).flatten();
+                            room.send(Ok(v1::ToAgent { message: Some(message), origin }));
+                        }
+                    }
+                    Err(_) => return End::Gone,
+                },
+                // The sender lives as long as the context.
+                Ok(()) = rounds.changed() => {
+                    let round = *rounds.borrow_and_update();
+                    self.confirmed(round);
+                }
+                looked = looks.changed() => match looked {
+                    Ok(()) => self.directive_due = true,
+                    Err(_) => return End::Leader,
+                },
+                message = inbound.message() => match message {
+                    Ok(Some(message)) => if let Some(end) = self.take(message) {
+                        return end;
+                    },
+                    Ok(None) | Err(_) => return End::Gone,
+                },
+                () = tokio::time::sleep_until(self.heard + silent) => {
+                    if self.heard.elapsed() > silent + STALL {
+                        // This server was stalled, and heartbeats may be waiting in the socket.
+                        self.heard = Instant::now();
+                        continue;
+                    }
+                    tracing::warn!(
+                        ring = %self.hello.ring, node = %self.hello.node_id,
+                        endpoint = %self.hello.endpoint,
+                        "closing control stream: agent is unresponsive"
+                    );
+                    return End::Gone;
+                }
+            }
+        }
+    }
+
+    fn changed_origin(&mut self) -> Option<v1::Origin> {
+        let origin = lineage::origin(&self.context, Some(&self.hello.ring));
+        let version = self.context.publisher.hub.revocations_version();
+        let changed = origin != self.origin || version != self.revocations_version;
+        (self.origin, self.revocations_version) = (origin, version);
+        changed.then(|| with_revocations(&self.context, &self.origin))
+    }
+
+    /// The ring's state, unless a deletion, a recovery or `node forget` has invalidated the handshake.
+    pub(super) fn ring<'a>(&self, state: &'a State) -> Option<&'a RingState> {
+        state.rings.get(&self.hello.ring).filter(|ring| {
+            ring.generation == self.generation
+                && ring.recovery.is_none()
+                && ring.roster.contains_key(&self.hello.node_id)
+        })
+    }
+
+    /// The next message to send, if any. Heartbeat acks go first, then the view, then the directive.
+    async fn next_message(&mut self) -> Option<to_agent::Message> {
+        let node = &self.hello.node_id;
+        let probes = self.entered.look(|reports| reports.probes().take(node));
+        let probes = probes.unwrap_or_default();
+        let repeated = (!probes.is_empty()).then_some(self.acked);
+        if let Some(seq) = self.ack_due.take().or(repeated) {
+            self.acked = seq;
+            let confirmed_seq = self.confirmed_seq;
+            return Some(to_agent::Message::RenewAck(v1::RenewAck {
+                seq,
+                confirmed_seq,
+                probes: probes.into_iter().map(reports::probe).collect(),
+            }));
+        }
+        if !self.view_due {
+            // A directive must not be newer than the agent's view, so send any newer view first.
+            let newest = self.context.epoch(&self.hello.ring);
+            self.view_due = newest.is_some_and(|newest| newest > self.viewed);
+        }
+        if std::mem::take(&mut self.view_due) {
+            let (at, mut view) = self.view().await?;
+            if at.epoch > self.viewed {
+                self.viewed = at.epoch;
+                if std::mem::replace(&mut self.manifest, view.manifest.clone()) == view.manifest {
+                    view.manifest = None;
+                }
+                self.base = self.hello.takes_deltas.then_some(at);
+                self.directive_due = true;
+                return Some(to_agent::Message::View(view));
+            }
+        }
+        if std::mem::take(&mut self.directive_due) {
+            let (epoch, directive) = self.directive()?;
+            if epoch > self.viewed {
+                // A new epoch was applied meanwhile. Its view must be sent before the directive.
+                self.view_due = true;
+                self.directive_due = true;
+                return None;
+            }
+            if self.directed.as_ref() != Some(&directive) {
+                self.directed = Some(directive.clone());
+                return Some(to_agent::Message::Directive(directive));
+            }
+        }
+        None
+    }
+
+    fn directive(&self) -> Option<(Epoch, v1::Directive)> {
+        self.context.node.shared().read(|state, _| {
+            let known = self.ring(state)?;
+            let node = &self.hello.node_id;
+            let directive = self
+                .entered
+                .look(|reports| annulus_membership::directive(state, known, reports, node))?;
+            Some((known.epoch, reports::directive(directive, known)))
+        })
+    }
+
+    /// Handles one message from the agent. Returns `Some` if the stream must end.
+    fn take(&mut self, message: v1::FromAgent) -> Option<End> {
+        self.heard = Instant::now();
+        if self
+            .context
+            .node
+            .shared()
+            .read(|state, _| self.ring(state).is_none())
+        {
+            return Some(End::Leader);
+        }
+        if self.is_taken_for_dead() {
+            let node = self.hello.node_id.clone();
+            let error = ApiError::from(Rejection::TakenForDead { node });
+            return Some(End::refused(
+                error.for_ring(self.hello.ring.as_str()),
+                false,
+            ));
+        }
+        let now_ms = self.context.clock.now_ms();
+        let stands = match message.message {
+            Some(from_agent::Message::Renew(renew)) => {
+                self.ack_due = Some(renew.seq);
+                self.await_round(renew.seq);
+                if let Some(tls) = renew.tls {
+                    self.entered.set_tls(security::sanitized(tls));
+                }
+                if let Some(reported) = renew.load {
+                    self.entered.set_load(load::sanitized(reported));
+                }
+                self.entered.renew(now_ms)
+            }
+            Some(from_agent::Message::Report(mut report)) => {
+                self.entered
+                    .set_problem(report.problem.take().map(reports::problem), now_ms);
+                match self.decode(report) {
+                    Ok(report) => {
+                        self.context.counters.reports.inc();
+                        self.entered.report(report, now_ms)
+                    }
+                    Err(error) => return Some(End::refused(error, true)),
+                }
+            }
+            Some(from_agent::Message::ProbeResult(result)) => {
+                let (target, result) = match reports::probe_result(result) {
+                    Ok(decoded) => decoded,
+                    Err(error) => return Some(End::refused(error, true)),
+                };
+                let witness = &self.hello.node_id;
+                let verified = self
+                    .entered
+                    .look(|reports| reports.probes().record(witness, &target, result, now_ms));
+                if verified == Some(true) {
+                    self.context.links.heard.notify_one();
+                }
+                verified.is_some()
+            }
+            Some(from_agent::Message::Hello(_)) | None => {
+                let reason = "only the first message on a control stream may be Hello";
+                return Some(End::refused(ApiError::field("message", reason), true));
+            }
+        };
+        (!stands).then_some(End::Leader)
+    }
+
+    /// Requests a leadership confirmation for a heartbeat, if the ring has a safety window. A heartbeat
+    /// extends the window only if a majority confirmed this leader after it arrived.
+    fn await_round(&mut self, seq: u64) {
+        let ring = &self.hello.ring;
+        let has_window = self.context.node.shared().read(|state, _| {
+            let known = state.rings.get(ring);
+            known.is_some_and(|known| known.config.safety_window_ms.is_some())
+        });
+        if !has_window {
+            return;
+        }
+        if self.unconfirmed.len() == UNCONFIRMED {
+            self.unconfirmed.pop_front();
+        }
+        self.unconfirmed.push_back((seq, self.heard));
+        self.context.confirmer.want();
+    }
+
+    /// Confirms the heartbeats that arrived before `round` began, if the round is from this stream's
+    /// term.
+    fn confirmed(&mut self, round: Option<Confirmed>) {
+        let Some(round) = round.filter(|round| round.term == self.term) else {
+            return;
+        };
+        let before = |(_, heard): &(u64, Instant)| *heard <= round.since;
+        let count = self.unconfirmed.partition_point(before);
+        if let Some((seq, _)) = self.unconfirmed.drain(..count).next_back() {
+            self.confirmed_seq = seq;
+            self.ack_due = self.ack_due.or(Some(seq));
+        }
+    }
+
+    /// Whether the node is subject to a forced removal, which may have begun after the handshake.
+    fn is_taken_for_dead(&self) -> bool {
+        let (ring, node) = (&self.hello.ring, &self.hello.node_id);
+        self.context.node.shared().read(|state, _| {
+            let known = state.rings.get(ring);
+            known.is_some_and(|known| known.buried(node))
+        })
+    }
+
+    fn decode(&self, report: v1::Report) -> Result<annulus_membership::Report, ApiError> {
+        let (ring, node) = (&self.hello.ring, &self.hello.node_id);
+        self.context.node.shared().read(|state, _| {
+            let known = state.rings.get(ring);
+            let known = known.ok_or_else(|| Rejection::UnknownRing { ring: ring.clone() })?;
+            reports::report(known, node, report)
+        })
+    }
+}
+
+pub(super) fn with_revocations(context: &Context, origin: &v1::Origin) -> v1::Origin {
+    v1::Origin {
+        revocations: context.publisher.hub.revocations(),
+        ..origin.clone()
+    }
+}

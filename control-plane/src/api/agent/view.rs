@@ -1,0 +1,94 @@
+//! Builds the view of a ring that the leader sends to one agent.
+
+use std::collections::BTreeSet;
+
+use annulus_membership::RingState;
+use annulus_proto::{
+    convert::{self, EpochRef},
+    v1,
+};
+use annulus_ring::{Epoch, NodeId, SessionId, Slot};
+
+use super::session::Session;
+use crate::api::{publish, repartition};
+
+impl Session {
+    /// Builds the newest view: the snapshot plus each slot's ownership term and last change, all from one
+    /// epoch. Uses a delta from the previous view if possible.
+    pub(super) async fn view(&self) -> Option<(EpochRef, v1::View)> {
+        let ring = &self.hello.ring;
+        let delta = match self.base {
+            Some(base) => publish::delta(&self.context, ring, base).await,
+            None => None,
+        };
+        self.context.node.shared().read(|state, shelf| {
+            let known = self.ring(state)?;
+            let mut view = v1::View {
+                terms: Some(v1::RingTerms {
+                    kind: known.config.kind.to_string(),
+                    copies: !known.config.is_cache() || !known.config.warm_up.is_none(),
+                    serves_when_isolated: known.config.serve_when_isolated,
+                    safety_window_ms: known.config.safety_window_ms,
+                }),
+                converting: known.conversion.is_some(),
+                converted_epoch: known.converted.0,
+                repartition: known.repartition.as_ref().map(repartition::target),
+                cutover: known.cutover.map(repartition::cutover),
+                begun_empty: begun_empty(known),
+                retained: retained(known, &self.hello.node_id),
+                manifest: self
+                    .manifest
+                    .as_ref()
+                    .and_then(|_| self.context.manifests.get(state, ring)),
+                ..v1::View::default()
+            };
+            // If a newer epoch was applied after the delta was computed, send the full snapshot.
+            let delta = delta.filter(|(to, _)| *to == known.epoch);
+            let since = match (delta, self.base) {
+                (Some((_, delta)), Some(base)) => {
+                    view.delta = Some(delta);
+                    Some(base.epoch)
+                }
+                _ => {
+                    view.snapshot = Some(shelf.get(ring, known.epoch)?);
+                    None
+                }
+            };
+            for slot in known.slots.slots() {
+                let (reign, change) =
+                    (known.reigns[slot.index()], known.last_changes[slot.index()]);
+                if since.is_some_and(|since| reign.max(change) <= since) {
+                    continue;
+                }
+                if since.is_some() {
+                    view.changed.push(slot.0);
+                }
+                view.reigns.push(reign.0);
+                view.last_changes.push(change.0);
+            }
+            let at = EpochRef {
+                generation: known.generation,
+                epoch: known.epoch,
+                checksum: known.checksum,
+            };
+            Some((at, view))
+        })
+    }
+}
+
+fn begun_empty(ring: &RingState) -> Vec<v1::BegunEmpty> {
+    let begun = ring.begun_empty.iter();
+    let message = |(slot, epoch): (&Slot, &Epoch)| v1::BegunEmpty {
+        slot: slot.0,
+        epoch: epoch.0,
+    };
+    begun.map(message).collect()
+}
+
+fn retained(ring: &RingState, node: &NodeId) -> Vec<v1::SlotSet> {
+    let message = |(session, slots): (SessionId, BTreeSet<Slot>)| {
+        let slots: Vec<Slot> = slots.into_iter().collect();
+        convert::slot_set_message(session, &slots)
+    };
+    ring.retained_by(node).into_iter().map(message).collect()
+}
