@@ -25,7 +25,7 @@ pub(crate) fn fill_all(texts: &[String], ring: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_whole_arguments_of_commands_are_replaced() {
+    fn ring_placeholder_is_replaced_only_as_a_whole_command_argument() {
         assert_eq!(
             super::fill("RING : `annulus node drain RING SPRING`, `RING`", "shop"),
             "RING : `annulus node drain shop SPRING`, `RING`"
@@ -33,7 +33,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_placeholder_in_a_command_is_replaced() {
+    fn ring_placeholder_is_replaced_in_every_suggested_command() {
         assert_eq!(
             super::fill(
                 "RING `annulus node join RING SPRING`, `annulus status RING`",

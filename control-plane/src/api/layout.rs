@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_count_alone_changes_a_token_ring() {
+    fn token_count_can_change_without_naming_the_layout() {
         let expected = RingCommand::Change {
             change: Change::Layout {
                 to: Strategy::Tokens { count: 9 },

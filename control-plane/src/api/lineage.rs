@@ -14,7 +14,7 @@ use annulus_ring::{Epoch, Generation, RingName, SessionId, Slot};
 use super::{publish, status::ApiError};
 use crate::{
     context::{Context, recovery::Report},
-    leader::greeting::{self, GreetError},
+    leader::registration::{self, HandshakeError},
 };
 
 /// The cluster ID, generation and server endpoints to send to an agent of `ring`.
@@ -120,7 +120,7 @@ impl Claim {
     }
 
     /// Describes the history that the node has seen and the servers lack, if there is any.
-    fn ahead(&self, state: &State, ring: &RingName) -> Result<Option<String>, GreetError> {
+    fn ahead(&self, state: &State, ring: &RingName) -> Result<Option<String>, HandshakeError> {
         let NodeState {
             hello,
             mark,
@@ -133,7 +133,7 @@ impl Claim {
             known.generation.max(state.generation_floor)
         });
         let seen = match state.standing(ring, hello, *mark, *published) {
-            Standing::Refused(rejection) => return Err(GreetError::Refused(rejection)),
+            Standing::Refused(rejection) => return Err(HandshakeError::Refused(rejection)),
             Standing::Ahead => format!("epoch {} of generation {}", mark.epoch, mark.generation),
             Standing::Known if known.is_some() && self.report.history > newest => {
                 "a restore".to_owned()
@@ -158,7 +158,7 @@ impl Claim {
         self,
         context: &Context,
         ring: &RingName,
-    ) -> Result<Screened, GreetError> {
+    ) -> Result<Screened, HandshakeError> {
         let shared = context.node.shared();
         let generation = self.report.node.mark.generation.max(self.report.history);
         let (screened, begins) = shared.read(|state, _| {
@@ -169,7 +169,7 @@ impl Claim {
             }
             let Some(reason) = running.or(ahead) else {
                 let generation = known.map_or(Generation(0), |known| known.generation);
-                return Ok::<_, GreetError>((Screened::Current(generation), None));
+                return Ok::<_, HandshakeError>((Screened::Current(generation), None));
             };
             let ack = context.recoveries.report(state, ring, &reason, self.report, context.clock.now_ms());
             let begins = known.is_none_or(|known| known.recovery.is_none()).then(|| reason.clone());
@@ -178,7 +178,7 @@ impl Claim {
         if let Some(reason) = begins {
             publish::withdraw(context);
             if !shared.level().is_first() {
-                greeting::record(
+                registration::record(
                     context,
                     ring,
                     RingCommand::BeginRecovery { reason, generation },

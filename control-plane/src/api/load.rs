@@ -44,7 +44,7 @@ impl RingLoad {
             .clock
             .now_ms()
             .saturating_sub(ring.config.liveness.down_ms);
-        let mut nodes = context.links.loads(name, heard_since_ms);
+        let mut nodes = context.streams.loads(name, heard_since_ms);
         nodes.retain(|node, _| ring.registered(node).is_some());
         for load in nodes.values_mut() {
             load.hot_ranges
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_rates_and_excess_ranges_are_dropped() {
+    fn load_report_drops_invalid_rates_and_excess_hot_slots() {
         for invalid in [f64::NAN, f64::INFINITY, f64::MAX, -1.0] {
             let range = |slot: u32| v1::HotRange {
                 slot,

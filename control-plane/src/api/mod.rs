@@ -8,10 +8,10 @@ pub(crate) mod agent;
 mod availability;
 mod changes;
 mod conditions;
+pub(crate) mod forwarding;
 mod layout;
 mod lineage;
 mod load;
-pub(crate) mod pass_on;
 pub(crate) mod publish;
 mod repartition;
 mod reports;
@@ -29,7 +29,7 @@ use self::status::ApiError;
 use crate::{context::Context, raft};
 
 /// Runs CPU-heavy work on a blocking thread.
-async fn computed<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let done = raft::spawn_blocking(work).await;

@@ -11,7 +11,7 @@ use tonic::{Status, metadata::MetadataMap};
 
 use super::{
     check_not_recovering,
-    pass_on::{Call, explain},
+    forwarding::{Call, explain},
     security,
     status::ApiError,
 };
@@ -144,12 +144,12 @@ impl Source for Context {
         ring: &RingName,
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<(), Status>> + Send {
-        let call = Call::by(self, metadata);
+        let call = Call::from_metadata(self, metadata);
         async move {
             if subscribe(self, ring).is_some() {
                 return Ok(());
             }
-            if let Err(error) = self.node.linearize(call.patience()).await {
+            if let Err(error) = self.node.linearize(call.leader_timeout()).await {
                 return Err(explain(self, error.into()).await.into());
             }
             check_not_recovering(self, ring)?;

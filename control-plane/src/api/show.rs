@@ -10,7 +10,7 @@ use annulus_proto::{convert, v1};
 use annulus_ring::{Epoch, Member, NodeId, RingName, Slot, Step};
 
 use super::{
-    AffectedSlots, RingLoad, changes::span_messages, conditions, layout, pass_on::Trouble,
+    AffectedSlots, RingLoad, changes::span_messages, conditions, forwarding::Trouble, layout,
 };
 use crate::{
     context::{Context, clock::whole_ms},
@@ -29,7 +29,7 @@ pub(super) fn ring(
     let recovery = context.recoveries.reason(state, name);
     let load = RingLoad::of(context, name, ring);
     let wall_ms = context.node.wall_ms();
-    let mut status = context.links.while_leading(name, |reports| {
+    let mut status = context.streams.while_leading(name, |reports| {
         // A ring that is not bootstrapped has no replica sets, so no slot is under-replicated.
         let shortfall = if ring.founded {
             ring.shortfall()
@@ -154,7 +154,7 @@ pub(super) fn ring(
         }
     });
     if let Some(running) = &mut status.transition
-        && let Some(activity) = context.links.migration(name, now_ms)
+        && let Some(activity) = context.streams.migration(name, now_ms)
     {
         running.bytes_per_second = Some(activity.bytes_per_second);
         running.idle_ms = Some(activity.idle_ms);
@@ -162,13 +162,13 @@ pub(super) fn ring(
     for node in &mut status.nodes {
         node.tls = NodeId::new(&node.node_id)
             .ok()
-            .and_then(|id| context.links.tls(name, &id));
+            .and_then(|id| context.streams.tls(name, &id));
     }
     status
 }
 
 /// How many of the most lagging watchers to show.
-const SLOWEST: usize = 10;
+const MAX_SLOWEST_WATCHERS: usize = 10;
 
 fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adoption> {
     let watchers = &context.publisher.watchers;
@@ -181,8 +181,8 @@ fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adop
     let address =
         |remote: Option<SocketAddr>| remote.map_or_else(String::new, |remote| remote.to_string());
     let [after_50_ms, after_99_ms, after_100_ms] = adoption.after.map(|after| after.map(whole_ms));
-    let slowest = watchers.slowest(ring, SLOWEST).into_iter();
-    let told = slowest.map(|watcher| v1::Watcher {
+    let slowest = watchers.slowest(ring, MAX_SLOWEST_WATCHERS).into_iter();
+    let shown = slowest.map(|watcher| v1::Watcher {
         name: watcher.text,
         address: address(watcher.remote),
         applied: watcher.applied.0,
@@ -196,7 +196,7 @@ fn adoption(context: &Context, ring: &RingName, epoch: Epoch) -> Option<v1::Adop
         after_50_ms,
         after_99_ms,
         after_100_ms,
-        slowest: told.collect(),
+        slowest: shown.collect(),
         fork: fork.map(|fork| v1::Fork {
             name: fork.text,
             address: address(fork.remote),
@@ -275,11 +275,11 @@ fn nodes(
             }
         })
         .collect();
-    let strangers = ring
+    let non_members = ring
         .roster
         .iter()
         .filter(|(node, _)| !ring.members.contains_key(*node));
-    nodes.extend(strangers.filter_map(|(node, entry)| {
+    nodes.extend(non_members.filter_map(|(node, entry)| {
         let registered = entry.registered.as_ref()?;
         Some(v1::NodeStatus {
             node_id: node.to_string(),
@@ -392,7 +392,7 @@ pub(crate) fn progress(
     reports: Option<&Reports>,
 ) -> Progress {
     let mut progress = Progress::default();
-    let speaks = |node: &NodeId| -> Option<&NodeReport> {
+    let current_report = |node: &NodeId| -> Option<&NodeReport> {
         let report = reports?.node(node)?;
         let member = ring.members.get(node)?;
         (report.incarnation == member.incarnation).then_some(report)
@@ -405,8 +405,8 @@ pub(crate) fn progress(
             let Some(gainer) = ring.by_handle(gainer) else {
                 continue;
             };
-            let there = speaks(&gainer.node_id);
-            let from = source.and_then(|source| speaks(&source.node_id));
+            let there = current_report(&gainer.node_id);
+            let from = source.and_then(|source| current_report(&source.node_id));
             progress.copied +=
                 u32::from(running.step > Step::Copying || is_copied(running, there, *slot));
             progress.verified += u32::from(
@@ -415,7 +415,7 @@ pub(crate) fn progress(
             );
         }
     }
-    for report in ring.members.keys().filter_map(speaks) {
+    for report in ring.members.keys().filter_map(current_report) {
         progress.copied_bytes += report.copied_bytes;
     }
     progress

@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kinds_are_told_apart_by_code_and_name() {
+    fn errors_map_to_their_grpc_code_and_reason_name() {
         let unknown_ring = Rejection::UnknownRing {
             ring: RingName::new("r").unwrap(),
         };

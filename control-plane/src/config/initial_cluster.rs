@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_distinct_ids_and_addresses_are_accepted() {
+    fn initial_cluster_needs_distinct_valid_ids_and_addresses() {
         let parse = |text: &str| text.parse::<InitialCluster>().map(String::from);
         assert_eq!(parse("2=b:1, 1=a:1").unwrap(), "1=a:1,2=b:1");
         for bad in ["", "a:1", "0=a:1", "1=a", "1=a:1,1=b:1", "1=a:1,2=a:1"] {

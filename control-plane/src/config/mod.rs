@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_file_takes_every_default() {
+    fn minimal_config_file_gets_all_defaults() {
         let config = config("").unwrap();
         assert_eq!(
             config,
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn every_known_key_is_read_and_written() {
+    fn known_config_keys_match_the_serialized_fields() {
         let mut whole = config("").unwrap();
         whole.set_tls(TlsFiles::in_dir("certs", "s1"));
         whole.tls_mode = Some(Mode::Prefer);
@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_name_the_nearest_known_one() {
+    fn unknown_config_key_error_suggests_the_nearest_key() {
         for (line, expected) in [
             ("data_dri = 'x'", "data_dir"),
             ("keep_entrys = 5", "log.keep_entries"),
@@ -701,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_sets_are_refused_by_both_names() {
+    fn conflicting_settings_are_rejected_naming_both() {
         for (lines, first, second) in [
             ("[link]\nsilent_ms = 10", "link.silent_ms", "link.fresh_ms"),
             (
@@ -752,7 +752,7 @@ mod tests {
     }
 
     #[test]
-    fn only_required_tls_replaces_insecure() {
+    fn public_address_without_insecure_needs_tls_mode_require() {
         for (mode, allowed) in [("accept", false), ("prefer", false), ("require", true)] {
             let mut open = config(&format!("tls_mode = '{mode}'")).unwrap();
             open.listen = "192.0.2.1:7101".parse().unwrap();
@@ -762,7 +762,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_tls_settings_never_mean_plaintext() {
+    fn incomplete_tls_settings_are_rejected() {
         for (lines, expected) in [
             ("tls_mode = 'require'", "tls_ca is not set"),
             ("tls_ca = 'a'\ntls_key = 'k'", "tls_cert is not set"),
@@ -777,7 +777,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_is_served_without_a_word() {
+    fn wildcard_listen_address_needs_insecure_and_advertise() {
         let mut open = config("").unwrap();
         open.listen = "0.0.0.0:7101".parse().unwrap();
         let message = open.validate().unwrap_err().to_string();

@@ -17,14 +17,14 @@ pub(crate) struct Confirmed {
 /// Lets control streams request confirmation rounds and receive the results.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmer {
-    pub(crate) wanted: Notify,
+    pub(crate) requested: Notify,
     pub(crate) last: watch::Sender<Option<Confirmed>>,
 }
 
 impl Confirmer {
     /// Requests a round that begins after this call.
-    pub(crate) fn want(&self) {
-        self.wanted.notify_one();
+    pub(crate) fn request_round(&self) {
+        self.requested.notify_one();
     }
 
     /// A receiver that is notified after each successful round.

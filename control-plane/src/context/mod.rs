@@ -23,7 +23,7 @@ use self::{
     counters::Counters,
     manifests::Manifests,
     recovery::Recoveries,
-    streams::Links,
+    streams::ControlStreams,
 };
 use crate::{
     config::Config,
@@ -41,7 +41,7 @@ pub(crate) struct Context {
     pub(crate) gate: Gate,
     pub(crate) clock: Clock,
     pub(crate) publisher: Publisher,
-    pub(crate) links: Arc<Links>,
+    pub(crate) streams: Arc<ControlStreams>,
     pub(crate) manifests: Manifests,
     pub(crate) recoveries: Recoveries,
     pub(crate) confirmer: Confirmer,

@@ -106,16 +106,16 @@ impl Recoveries {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn look<T>(
+    fn with_survey<T>(
         &self,
         state: &State,
         ring: &RingName,
-        look: impl FnOnce(&Survey) -> T,
+        read: impl FnOnce(&Survey) -> T,
     ) -> Option<T> {
         self.lock()
             .get(ring)
             .filter(|survey| survey.generation == generation(state, ring))
-            .map(look)
+            .map(read)
     }
 
     /// Why `ring` is in recovery, if it is.
@@ -131,7 +131,7 @@ impl Recoveries {
     }
 
     fn frozen(&self, state: &State, ring: &RingName) -> Option<String> {
-        self.look(state, ring, |survey| survey.reason.clone())
+        self.with_survey(state, ring, |survey| survey.reason.clone())
     }
 
     /// Records a report, which freezes the ring on this server.
@@ -180,7 +180,7 @@ impl Recoveries {
 
     /// Whether a node was asked for its view and has not sent it yet.
     pub(crate) fn awaits_view(&self, state: &State, ring: &RingName) -> bool {
-        self.look(state, ring, |survey| {
+        self.with_survey(state, ring, |survey| {
             survey.missing_view(state, ring)?.checksum
         })
         .flatten()
@@ -194,7 +194,7 @@ impl Recoveries {
         ring: &RingName,
     ) -> Result<(Assessment, Vec<NodeState>), Rejection> {
         let assess = |survey: &Survey| Ok((survey.assess(state, ring)?, survey.nodes.clone()));
-        self.look(state, ring, assess)
+        self.with_survey(state, ring, assess)
             .unwrap_or_else(|| assess(&Survey::default()))
     }
 

@@ -18,12 +18,12 @@ use super::migration::{Activity, Migration};
 
 /// This server's control streams. Empty unless it is the leader.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct ControlStreams {
     inner: Mutex<Inner>,
     /// Wakes the reconciler when a node connects, reports or disconnects.
-    pub(crate) heard: Notify,
+    pub(crate) wake_reconciler: Notify,
     /// Counts reconcile passes, after which each stream checks whether its directive changed.
-    looked: watch::Sender<u64>,
+    pass_count: watch::Sender<u64>,
     /// A stream that had a heartbeat within this many ms cannot be replaced by another process.
     fresh_ms: u64,
 }
@@ -33,14 +33,14 @@ struct Inner {
     /// The Raft term that this server leads, or `None` if it is not the leader.
     term: Option<u64>,
     next: u64,
-    rings: BTreeMap<RingName, RingLinks>,
+    rings: BTreeMap<RingName, RingStreams>,
 }
 
 #[derive(Debug, Default)]
-struct RingLinks {
+struct RingStreams {
     reports: Reports,
     migration: Migration,
-    links: BTreeMap<NodeId, Entry>,
+    streams: BTreeMap<NodeId, Entry>,
 }
 
 #[derive(Debug)]
@@ -54,12 +54,12 @@ struct Entry {
     load: Option<Load>,
     /// The total of copied bytes in the last report on this stream.
     copied_bytes: Option<u64>,
-    cut: CancellationToken,
+    closed: CancellationToken,
 }
 
 /// Why a control stream was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum LinkError {
+pub(crate) enum OpenStreamError {
     /// This server is not the leader of the given term.
     #[error("this server is not the leader")]
     NotLeading,
@@ -81,22 +81,22 @@ pub(crate) enum LinkError {
 
 /// A handle to an open control stream. Dropping it marks the node as disconnected.
 #[derive(Debug)]
-pub(crate) struct Link {
-    links: Arc<Links>,
+pub(crate) struct ControlStream {
+    streams: Arc<ControlStreams>,
     ring: RingName,
     node: NodeId,
     serial: u64,
     /// Cancelled when the stream must end, such as after a loss of leadership or when a newer one
     /// replaces it.
-    pub(crate) cut: CancellationToken,
+    pub(crate) closed: CancellationToken,
 }
 
-impl Links {
+impl ControlStreams {
     pub(crate) fn new(fresh_ms: u64) -> Self {
         Self {
             inner: Mutex::default(),
-            heard: Notify::new(),
-            looked: watch::Sender::default(),
+            wake_reconciler: Notify::new(),
+            pass_count: watch::Sender::default(),
             fresh_ms,
         }
     }
@@ -113,32 +113,38 @@ impl Links {
             return false;
         }
         inner.term = term;
-        for links in std::mem::take(&mut inner.rings).into_values() {
-            links.links.values().for_each(|entry| entry.cut.cancel());
+        for streams in std::mem::take(&mut inner.rings).into_values() {
+            streams
+                .streams
+                .values()
+                .for_each(|entry| entry.closed.cancel());
         }
         true
     }
 
     /// Closes a ring's streams and drops what its nodes reported.
     pub(crate) fn forget(&self, ring: &RingName) {
-        if let Some(links) = self.lock().rings.remove(ring) {
-            links.links.values().for_each(|entry| entry.cut.cancel());
+        if let Some(streams) = self.lock().rings.remove(ring) {
+            streams
+                .streams
+                .values()
+                .for_each(|entry| entry.closed.cancel());
         }
     }
 
     /// Notifies the streams that a reconcile pass has finished.
-    pub(crate) fn looked(&self) {
-        self.looked.send_modify(|count| *count += 1);
+    pub(crate) fn finish_pass(&self) {
+        self.pass_count.send_modify(|count| *count += 1);
     }
 
-    /// A receiver that is notified by [`Self::looked`].
-    pub(crate) fn looks(&self) -> watch::Receiver<u64> {
-        self.looked.subscribe()
+    /// A receiver that is notified by [`Self::finish_pass`].
+    pub(crate) fn passes(&self) -> watch::Receiver<u64> {
+        self.pass_count.subscribe()
     }
 
     /// Registers a node's stream in `term`, replacing any earlier one. A different process with the same
     /// node ID is rejected while the earlier stream has recent heartbeats.
-    pub(crate) fn enter(
+    pub(crate) fn open(
         self: &Arc<Self>,
         term: u64,
         ring: &RingName,
@@ -146,27 +152,27 @@ impl Links {
         boot: Boot,
         endpoint: &Endpoint,
         now_ms: u64,
-    ) -> Result<Link, LinkError> {
+    ) -> Result<ControlStream, OpenStreamError> {
         let mut inner = self.lock();
         if inner.term != Some(term) {
-            return Err(LinkError::NotLeading);
+            return Err(OpenStreamError::NotLeading);
         }
         inner.next += 1;
         let serial = inner.next;
-        let links = &mut inner.rings.entry(ring.clone()).or_default().links;
-        if let Some(first) = links.get(node) {
+        let streams = &mut inner.rings.entry(ring.clone()).or_default().streams;
+        if let Some(first) = streams.get(node) {
             let heard_ms_ago = now_ms.saturating_sub(first.heard_ms);
             if first.boot != boot && heard_ms_ago <= self.fresh_ms {
-                return Err(LinkError::SecondProcess {
+                return Err(OpenStreamError::SecondProcess {
                     node: node.clone(),
                     first: first.endpoint.clone(),
                     second: endpoint.clone(),
                     heard_ms_ago,
                 });
             }
-            first.cut.cancel();
+            first.closed.cancel();
         }
-        let cut = CancellationToken::new();
+        let closed = CancellationToken::new();
         let entry = Entry {
             serial,
             boot,
@@ -176,16 +182,16 @@ impl Links {
             tls: None,
             load: None,
             copied_bytes: None,
-            cut: cut.clone(),
+            closed: closed.clone(),
         };
-        links.insert(node.clone(), entry);
-        let links = Arc::clone(self);
-        Ok(Link {
-            links,
+        streams.insert(node.clone(), entry);
+        let streams = Arc::clone(self);
+        Ok(ControlStream {
+            streams,
             ring: ring.clone(),
             node: node.clone(),
             serial,
-            cut,
+            closed,
         })
     }
 
@@ -207,26 +213,32 @@ impl Links {
     pub(crate) fn while_leading<T>(
         &self,
         ring: &RingName,
-        look: impl FnOnce(Option<&Reports>) -> T,
+        read: impl FnOnce(Option<&Reports>) -> T,
     ) -> T {
         let inner = self.lock();
-        let silent = Reports::default();
+        let empty = Reports::default();
         let leading = inner.term.is_some();
         let reports = inner
             .rings
             .get(ring)
-            .map_or(&silent, |links| &links.reports);
-        look(leading.then_some(reports))
+            .map_or(&empty, |streams| &streams.reports);
+        read(leading.then_some(reports))
     }
 
     /// The build of a connected agent.
     pub(crate) fn build(&self, ring: &RingName, node: &NodeId) -> Option<Build> {
-        self.lock().rings.get(ring)?.links.get(node)?.build.clone()
+        self.lock()
+            .rings
+            .get(ring)?
+            .streams
+            .get(node)?
+            .build
+            .clone()
     }
 
     /// The TLS status that a connected agent last reported.
     pub(crate) fn tls(&self, ring: &RingName, node: &NodeId) -> Option<TlsStatus> {
-        self.lock().rings.get(ring)?.links.get(node)?.tls.clone()
+        self.lock().rings.get(ring)?.streams.get(node)?.tls.clone()
     }
 
     /// The load of connected nodes that have sent a heartbeat since `heard_since_ms`.
@@ -244,7 +256,7 @@ impl Links {
                 ..Load::default()
             })
         };
-        ring.links
+        ring.streams
             .iter()
             .filter(|(_, entry)| entry.heard_ms >= heard_since_ms)
             .filter_map(|(node, entry)| {
@@ -261,10 +273,10 @@ impl Links {
         ring_time_ms: u64,
         now_ms: u64,
     ) {
-        if let Some(links) = self.lock().rings.get_mut(name) {
-            links
+        if let Some(streams) = self.lock().rings.get_mut(name) {
+            streams
                 .migration
-                .sample(ring, &links.reports, ring_time_ms, now_ms);
+                .sample(ring, &streams.reports, ring_time_ms, now_ms);
         }
     }
 
@@ -278,29 +290,29 @@ impl Links {
         self.lock()
             .rings
             .values()
-            .map(|links| links.links.len())
+            .map(|streams| streams.streams.len())
             .sum()
     }
 }
 
-impl Link {
+impl ControlStream {
     /// Runs a closure on the ring's node reports, unless this stream was replaced or closed. If the
     /// state's lock is needed too, take it first.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&mut Reports) -> T) -> Option<T> {
-        let mut inner = self.links.lock();
+    pub(crate) fn with_reports<T>(&self, work: impl FnOnce(&mut Reports) -> T) -> Option<T> {
+        let mut inner = self.streams.lock();
         let ring = inner.rings.get_mut(&self.ring)?;
-        let stands = ring.links.get(&self.node)?.serial == self.serial;
-        stands.then(|| look(&mut ring.reports))
+        let is_current = ring.streams.get(&self.node)?.serial == self.serial;
+        is_current.then(|| work(&mut ring.reports))
     }
 
     /// Records that a message arrived and runs `work` on the reports. Returns false if the stream has
     /// ended.
-    fn work(&self, now_ms: u64, work: impl FnOnce(&mut Reports)) -> bool {
-        let mut inner = self.links.lock();
+    fn on_message(&self, now_ms: u64, work: impl FnOnce(&mut Reports)) -> bool {
+        let mut inner = self.streams.lock();
         let Some(ring) = inner.rings.get_mut(&self.ring) else {
             return false;
         };
-        match ring.links.get_mut(&self.node) {
+        match ring.streams.get_mut(&self.node) {
             Some(entry) if entry.serial == self.serial => entry.heard_ms = now_ms,
             _ => return false,
         }
@@ -319,16 +331,16 @@ impl Link {
         now_ms: u64,
     ) -> bool {
         let node = self.node.clone();
-        let done = self.work(now_ms, |reports| {
+        let done = self.on_message(now_ms, |reports| {
             reports.hello(node, incarnation, empty, adopted, now_ms);
         });
-        self.links.heard.notify_one();
+        self.streams.wake_reconciler.notify_one();
         done
     }
 
     /// Records the problem that the agent reports, or that it has none.
     pub(crate) fn set_problem(&self, problem: Option<Problem>, now_ms: u64) {
-        self.look(|reports| reports.set_problem(&self.node, problem, now_ms));
+        self.with_reports(|reports| reports.set_problem(&self.node, problem, now_ms));
     }
 
     /// Records the agent's build.
@@ -352,7 +364,7 @@ impl Link {
         let mut before = None;
         self.update(|entry| before = entry.copied_bytes.replace(total));
         if let Some(before) = before
-            && let Some(ring) = self.links.lock().rings.get_mut(&self.ring)
+            && let Some(ring) = self.streams.lock().rings.get_mut(&self.ring)
         {
             ring.migration
                 .add_copied(total.saturating_sub(before), now_ms);
@@ -360,11 +372,11 @@ impl Link {
     }
 
     fn update(&self, change: impl FnOnce(&mut Entry)) {
-        let mut inner = self.links.lock();
+        let mut inner = self.streams.lock();
         let entry = inner
             .rings
             .get_mut(&self.ring)
-            .and_then(|ring| ring.links.get_mut(&self.node));
+            .and_then(|ring| ring.streams.get_mut(&self.node));
         if let Some(entry) = entry.filter(|entry| entry.serial == self.serial) {
             change(entry);
         }
@@ -373,35 +385,35 @@ impl Link {
     /// Records a heartbeat. Returns false if the stream has ended.
     #[must_use]
     pub(crate) fn renew(&self, now_ms: u64) -> bool {
-        self.work(now_ms, |reports| reports.heard(&self.node, now_ms))
+        self.on_message(now_ms, |reports| reports.heard(&self.node, now_ms))
     }
 
     /// Records a report. Returns false if the stream has ended.
     #[must_use]
     pub(crate) fn report(&self, report: Report, now_ms: u64) -> bool {
         self.count_copied(report.copied_bytes, now_ms);
-        let done = self.work(now_ms, |reports| reports.take(&self.node, report, now_ms));
-        self.links.heard.notify_one();
+        let done = self.on_message(now_ms, |reports| reports.take(&self.node, report, now_ms));
+        self.streams.wake_reconciler.notify_one();
         done
     }
 }
 
-impl Drop for Link {
+impl Drop for ControlStream {
     fn drop(&mut self) {
-        let mut inner = self.links.lock();
+        let mut inner = self.streams.lock();
         let Some(ring) = inner.rings.get_mut(&self.ring) else {
             return;
         };
         if ring
-            .links
+            .streams
             .get(&self.node)
             .is_some_and(|entry| entry.serial == self.serial)
         {
-            ring.links.remove(&self.node);
+            ring.streams.remove(&self.node);
             ring.reports.unlink(&self.node);
         }
         drop(inner);
-        self.links.heard.notify_one();
+        self.streams.wake_reconciler.notify_one();
     }
 }
 
@@ -409,77 +421,85 @@ impl Drop for Link {
 mod tests {
     use super::*;
 
-    struct World {
-        links: Arc<Links>,
+    struct Fixture {
+        streams: Arc<ControlStreams>,
         ring: RingName,
         node: NodeId,
     }
 
-    impl World {
+    impl Fixture {
         fn new() -> Self {
-            let links = Arc::new(Links::new(3_000));
-            links.lead(Some(5));
+            let streams = Arc::new(ControlStreams::new(3_000));
+            streams.lead(Some(5));
             Self {
-                links,
+                streams,
                 ring: RingName::new("r").unwrap(),
                 node: NodeId::new("n").unwrap(),
             }
         }
 
-        fn enter(&self, boot: u128, at: &str, now_ms: u64) -> Result<Link, LinkError> {
+        fn open(
+            &self,
+            boot: u128,
+            at: &str,
+            now_ms: u64,
+        ) -> Result<ControlStream, OpenStreamError> {
             let at = Endpoint::new(at).unwrap();
-            self.links
-                .enter(5, &self.ring, &self.node, Boot(boot), &at, now_ms)
+            self.streams
+                .open(5, &self.ring, &self.node, Boot(boot), &at, now_ms)
         }
     }
 
     #[test]
-    fn a_second_process_under_a_fresh_link_is_refused_naming_both() {
-        let world = World::new();
-        let first = world.enter(1, "a:1", 0).unwrap();
+    fn second_process_with_the_same_node_id_is_rejected_while_the_first_is_live() {
+        let fixture = Fixture::new();
+        let first = fixture.open(1, "a:1", 0).unwrap();
         assert!(first.renew(2_000));
-        let message = world.enter(2, "b:2", 5_000).unwrap_err().to_string();
+        let message = fixture.open(2, "b:2", 5_000).unwrap_err().to_string();
         assert!(
             message.contains("a:1") && message.contains("b:2"),
             "{message}"
         );
-        assert!(!first.cut.is_cancelled());
+        assert!(!first.closed.is_cancelled());
         // The second process is accepted once the first is unresponsive or has disconnected.
-        let second = world.enter(2, "b:2", 5_001).unwrap();
-        assert!(first.cut.is_cancelled() && !first.renew(5_002));
+        let second = fixture.open(2, "b:2", 5_001).unwrap();
+        assert!(first.closed.is_cancelled() && !first.renew(5_002));
         drop(first);
         assert!(
             second.renew(5_003),
             "an older link's end does not end the newer"
         );
         drop(second);
-        assert!(world.enter(3, "c:3", 5_004).is_ok());
+        assert!(fixture.open(3, "c:3", 5_004).is_ok());
     }
 
     #[test]
-    fn the_same_process_takes_its_own_link_over() {
-        let world = World::new();
-        let first = world.enter(1, "a:1", 0).unwrap();
-        let second = world.enter(1, "a:1", 1).unwrap();
-        assert!(first.cut.is_cancelled() && !second.cut.is_cancelled());
+    fn reconnecting_process_replaces_its_own_stream() {
+        let fixture = Fixture::new();
+        let first = fixture.open(1, "a:1", 0).unwrap();
+        let second = fixture.open(1, "a:1", 1).unwrap();
+        assert!(first.closed.is_cancelled() && !second.closed.is_cancelled());
     }
 
     #[test]
-    fn what_was_said_goes_with_the_term() {
-        let world = World::new();
-        let link = world.enter(1, "a:1", 0).unwrap();
+    fn reports_and_streams_are_dropped_when_leadership_ends() {
+        let fixture = Fixture::new();
+        let link = fixture.open(1, "a:1", 0).unwrap();
         assert!(link.welcome(Incarnation(1), true, Epoch(0), 0));
-        let known = |world: &World| {
-            world.links.while_leading(&world.ring, |reports| {
+        let known = |fixture: &Fixture| {
+            fixture.streams.while_leading(&fixture.ring, |reports| {
                 reports.map(|reports| reports.nodes().count())
             })
         };
-        assert_eq!(known(&world), Some(1));
-        assert!(world.links.lead(None));
-        assert_eq!(known(&world), None);
-        assert!(link.cut.is_cancelled() && !link.renew(1));
-        assert_eq!(world.enter(1, "a:1", 0).unwrap_err(), LinkError::NotLeading);
-        world.links.lead(Some(6));
-        assert_eq!(known(&world), Some(0));
+        assert_eq!(known(&fixture), Some(1));
+        assert!(fixture.streams.lead(None));
+        assert_eq!(known(&fixture), None);
+        assert!(link.closed.is_cancelled() && !link.renew(1));
+        assert_eq!(
+            fixture.open(1, "a:1", 0).unwrap_err(),
+            OpenStreamError::NotLeading
+        );
+        fixture.streams.lead(Some(6));
+        assert_eq!(known(&fixture), Some(0));
     }
 }

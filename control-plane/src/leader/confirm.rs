@@ -10,22 +10,22 @@ use tokio::time::{Instant, sleep};
 use crate::context::{Context, confirmer::Confirmed};
 
 /// The delay between confirmation rounds. One round covers all heartbeats that arrived before it.
-const PAUSE: Duration = Duration::from_millis(50);
+const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs confirmation rounds on request, until the server stops.
 pub(crate) async fn run(context: Arc<Context>) {
     let rounds = async {
         loop {
-            context.confirmer.wanted.notified().await;
+            context.confirmer.requested.notified().await;
             match round(&context).await {
                 Some(confirmed) => {
                     context.confirmer.last.send_replace(Some(confirmed));
                 }
                 // Streams still wait for the failed round, so retry. If another server leads, they close.
-                None if context.node.standing().is_leader() => context.confirmer.want(),
+                None if context.node.standing().is_leader() => context.confirmer.request_round(),
                 None => {}
             }
-            sleep(PAUSE).await;
+            sleep(ROUND_INTERVAL).await;
         }
     };
     context.stop.run_until_cancelled(rounds).await;

@@ -15,7 +15,11 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Initializes the cluster if this server has the lowest ID in `servers`, retrying until a cluster
 /// exists.
 pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
-    let Some(&first) = servers.keys().next().filter(|_| !init::is_named(node)) else {
+    let Some(&first) = servers
+        .keys()
+        .next()
+        .filter(|_| !init::has_cluster_id(node))
+    else {
         return;
     };
     // Only the first server initializes. Two servers would choose different cluster IDs.
@@ -24,10 +28,10 @@ pub(crate) async fn run(node: &Node, servers: &BTreeMap<u64, String>) {
         return;
     }
     let mut logged = String::new();
-    while !init::is_named(node) {
+    while !init::has_cluster_id(node) {
         match attempt(node, servers).await {
             Ok(cluster_id) => tracing::info!(%cluster_id, "cluster initialized"),
-            Err(reason) if reason != logged && !init::is_named(node) => {
+            Err(reason) if reason != logged && !init::has_cluster_id(node) => {
                 tracing::warn!(reason, "not initializing a cluster");
                 logged = reason;
             }
@@ -43,7 +47,7 @@ async fn attempt(node: &Node, servers: &BTreeMap<u64, String>) -> Result<Cluster
         sleep(node.timing().leader_silence()).await;
         check_all_new(node, servers).await?;
         // Store the cluster ID before any peer learns it, so that a retry offers the same ID.
-        if node.log().name().get().is_none() {
+        if node.log().cluster().get().is_none() {
             node.enlist(ClusterId(runtime::generator().random()), None)
                 .await?;
         }
@@ -55,7 +59,11 @@ async fn attempt(node: &Node, servers: &BTreeMap<u64, String>) -> Result<Cluster
 }
 
 async fn check_all_new(node: &Node, servers: &BTreeMap<u64, String>) -> Result<(), String> {
-    let own = node.log().name().get().map(|id| convert::id128_bytes(id.0));
+    let own = node
+        .log()
+        .cluster()
+        .get()
+        .map(|id| convert::id128_bytes(id.0));
     for (id, endpoint) in servers {
         let report = node.inspect(*id, endpoint).await;
         let report = report

@@ -48,7 +48,7 @@ mod tests {
     use crate::raft::types::{Payload, RaftEntry, Vote, log_id};
 
     #[tokio::test(start_paused = true)]
-    async fn only_announcements_inside_a_burst_are_dropped() {
+    async fn empty_appends_are_dropped_only_during_a_write_burst() {
         let append = |committed, entries| Append {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(log_id(1, committed)),

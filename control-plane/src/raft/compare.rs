@@ -156,20 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_is_right_even_against_the_leader() {
+    fn majority_state_hash_wins_even_against_the_leader() {
         assert_eq!(verdict_of(1, &["ax", "ab", "ab"]), Some(Differs(1)));
         assert_eq!(verdict_of(2, &["ab", "ax", "ab"]), Some(Agrees(1)));
     }
 
     #[test]
-    fn the_leader_wins_a_tie_unless_a_lagging_server_can_still_break_it() {
+    fn leader_wins_a_state_hash_tie_unless_a_lagging_server_can_break_it() {
         assert_eq!(verdict_of(2, &["ab", "ax", ""]), Some(Differs(1)));
         assert_eq!(verdict_of(1, &["b", "x", ""]), None);
         assert_eq!(verdict_of(2, &["ab", "ax", "a"]), Some(Agrees(0)));
     }
 
     #[test]
-    fn servers_that_failed_replay_confirm_nothing() {
+    fn state_hashes_of_peers_that_failed_replay_are_ignored() {
         assert_eq!(verdict_of(2, &["x!", "x!", "x!"]), None);
         assert_eq!(verdict_of(2, &["a", "x!", "x!"]), None);
         assert_eq!(verdict_of(1, &["x!"]), None);

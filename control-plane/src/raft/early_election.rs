@@ -53,11 +53,11 @@ pub(super) async fn check(node: &Node) -> Duration {
 
 /// Whether the leader refuses connections. The probe is a pre-vote, which has no effect on a live leader.
 async fn refuses_connections(node: &Node, leader: &Leader, vote: Vote) -> bool {
-    let Ok(mut client) = node.peers().client(&leader.endpoint, Lane::Beat) else {
+    let Ok(mut client) = node.peers().client(&leader.endpoint, Lane::Heartbeat) else {
         return false;
     };
     let deadline = node.timing().vote_timeout();
-    let probe = wire::ask_out(&VoteRequest::new(vote, None));
+    let probe = wire::vote_request_out(&VoteRequest::new(vote, None));
     let request = node.peers().addressed(leader.id, deadline, probe);
     matches!(timeout(deadline, client.pre_vote(request)).await, Ok(Err(status)) if was_refused(&status))
 }

@@ -8,7 +8,7 @@ use annulus_ring::FeatureLevel;
 use bytes::Bytes;
 
 use super::codec::CodecError;
-use super::fatal::FatalBell;
+use super::fatal::FatalSignal;
 use super::log_store::{Change, Writer, open_directory};
 use super::shared::Inner;
 use super::types::{LogEntry, Vote, log_id};
@@ -34,7 +34,7 @@ fn decode(json: &str) -> Result<LogEntry, CodecError> {
 
 /// Fails if a stored field or variant is renamed, or if a released state-machine rule changes.
 #[test]
-fn released_entries_keep_their_bytes_and_their_decisions() {
+fn released_logs_reencode_and_replay_unchanged() {
     RELEASED.into_iter().for_each(assert_replays);
 }
 
@@ -73,7 +73,7 @@ fn a_released_log_snapshot_is_rewritten_byte_for_byte() {
 }
 
 #[test]
-fn an_unknown_field_at_any_depth_of_any_entry_is_newer() {
+fn entry_with_an_unknown_field_is_rejected_as_a_newer_format() {
     let logs = RELEASED.map(|level| recorded(level, "commands.jsonl.gz"));
     for line in logs.iter().flat_map(|log| log.lines()) {
         for (at, _) in line.match_indices("{\"") {
@@ -84,7 +84,7 @@ fn an_unknown_field_at_any_depth_of_any_entry_is_newer() {
 }
 
 #[test]
-fn a_log_snapshot_of_a_higher_level_is_newer() {
+fn log_snapshot_of_a_higher_feature_level_is_rejected_as_a_newer_format() {
     let error = log_snapshot::decode(b"annulus log snapshot 99\nany layout").unwrap_err();
     assert!(matches!(error, CodecError::Newer(_)), "{error}");
 }
@@ -96,7 +96,7 @@ fn assert_newer(dir: &Path, cause: &str) {
 }
 
 #[tokio::test]
-async fn a_stored_entry_of_a_newer_version_stops_the_start_and_is_not_called_damage() {
+async fn entry_from_a_newer_version_fails_startup_without_reporting_corruption() {
     for (command, cause) in [
         (
             r#"{"Ring":{"ring":"r","command":{"Pause":{"why":"x"}}}}"#,
@@ -107,7 +107,7 @@ async fn a_stored_entry_of_a_newer_version_stops_the_start_and_is_not_called_dam
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_directory(dir.path(), 1).unwrap();
-        let writer = Writer::spawn(store, FatalBell::new(), Default::default()).unwrap();
+        let writer = Writer::spawn(store, FatalSignal::new(), Default::default()).unwrap();
         let payload = Bytes::from(format!("\x01{{\"wall_ms\":0,\"command\":{command}}}"));
         let put = Change::Put {
             log_id: log_id(1, 0),
@@ -123,7 +123,7 @@ async fn a_stored_entry_of_a_newer_version_stops_the_start_and_is_not_called_dam
 }
 
 #[test]
-fn a_newer_directory_is_refused_before_its_store_is_opened() {
+fn directory_from_a_newer_version_is_refused_before_its_store_is_opened() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("identity"), r#"{"format":99,"added":1}"#).unwrap();
     assert_newer(dir.path(), "feature level 99");

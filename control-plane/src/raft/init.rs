@@ -25,7 +25,7 @@ pub(super) async fn init(
     let until = Instant::now() + deadline;
     check(node.server_id(), &servers)?;
     // Repeating the call on an existing cluster must not finalize an upgrade.
-    let level = if is_named(node) {
+    let level = if has_cluster_id(node) {
         FeatureLevel::FIRST
     } else {
         initial_level(node, &servers, level).await?
@@ -35,7 +35,7 @@ pub(super) async fn init(
         .map(|(id, endpoint)| (*id, BasicNode::new(endpoint)))
         .collect();
     let id = if node.standing().initialised() {
-        node.log().name().get()
+        node.log().cluster().get()
     } else {
         Some(enlist(node, &servers, until).await?)
     };
@@ -67,7 +67,7 @@ pub(super) async fn init(
     // Ignore a timeout, because the next step then reports the error.
     let _ = tokio::time::timeout_at(until, known).await;
     set_level(node, level, until).await?;
-    name(node, id, until).await
+    commit_cluster_id(node, id, until).await
 }
 
 /// Fails if an existing cluster lists this empty server as a member, so that it cannot start a second
@@ -81,7 +81,7 @@ pub(super) fn check_unclaimed(id: u64, report: &v1::InspectResponse) -> Result<(
     }
 }
 
-pub(super) fn is_named(node: &Node) -> bool {
+pub(super) fn has_cluster_id(node: &Node) -> bool {
     node.shared().read(|state, _| state.cluster_id.is_some())
 }
 
@@ -120,7 +120,7 @@ async fn set_level(node: &Node, level: FeatureLevel, until: Instant) -> Result<(
     node.linearize(left())
         .await
         .map_err(|error| unknown(error.to_string()))?;
-    if level > node.shared().level() && !is_named(node) {
+    if level > node.shared().level() && !has_cluster_id(node) {
         let request = Request {
             request_id: Some(RequestId(runtime::generator().random())),
             command: Command::RaiseLevel { level },
@@ -141,7 +141,7 @@ async fn enlist(
 ) -> Result<ClusterId, InitError> {
     // Reuse the ID that an earlier, failed attempt stored.
     let drawn = || ClusterId(runtime::generator().random());
-    let id = node.log().name().get().unwrap_or_else(drawn);
+    let id = node.log().cluster().get().unwrap_or_else(drawn);
     let others = servers.iter().filter(|(id, _)| **id != node.server_id());
     for (server, endpoint) in others {
         let silent = |reason: String| InitError::NotEnlisted {
@@ -210,7 +210,11 @@ fn check(here: u64, servers: &BTreeMap<u64, String>) -> Result<(), InitError> {
 }
 
 /// Commits the cluster ID. If several are proposed, the first wins and every caller receives it.
-async fn name(node: &Node, id: Option<ClusterId>, until: Instant) -> Result<ClusterId, InitError> {
+async fn commit_cluster_id(
+    node: &Node,
+    id: Option<ClusterId>,
+    until: Instant,
+) -> Result<ClusterId, InitError> {
     let mut random = runtime::generator();
     let request = Request {
         request_id: Some(RequestId(random.random())),

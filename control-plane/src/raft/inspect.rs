@@ -69,7 +69,11 @@ impl Node {
     }
 
     pub(super) async fn report(&self) -> v1::InspectResponse {
-        let cluster_id = self.log().name().get().map(|id| convert::id128_bytes(id.0));
+        let cluster_id = self
+            .log()
+            .cluster()
+            .get()
+            .map(|id| convert::id128_bytes(id.0));
         let identity = v1::InspectResponse {
             build: Some(v1::Build::current()),
             cluster_id: Some(cluster_id.unwrap_or_default()),

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_comes_back_and_older_ones_go() {
+    fn newest_log_snapshot_is_kept_and_older_ones_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let kept = LogSnapshots::directory(dir.path().join("snapshots")).unwrap();
         assert!(kept.newest().unwrap().is_none());
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_newest_is_refused_by_name() {
+    fn damaged_log_snapshot_is_rejected_with_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let kept = LogSnapshots::directory(dir.path().join("snapshots")).unwrap();
         kept.keep(&meta(7), bytes(7)).unwrap();
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_half_made_one_is_removed_at_start() {
+    fn partial_log_snapshot_is_deleted_at_startup() {
         let dir = tempfile::tempdir().unwrap();
         let half = dir
             .path()

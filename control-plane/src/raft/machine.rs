@@ -69,7 +69,7 @@ impl Machine {
     fn apply_one(
         &mut self,
         entry: &annulus_membership::Entry,
-        news: &mut BTreeMap<RingName, News>,
+        new_epochs: &mut BTreeMap<RingName, NewEpochs>,
     ) -> Outcome {
         let index = self.index();
         let (outcome, published) = self.shared.write(|inner| {
@@ -82,7 +82,7 @@ impl Machine {
         });
         if let Some((ring, epoch)) = published {
             Arc::make_mut(&mut self.epochs).insert(ring.clone(), epoch);
-            news.entry(ring).or_default().add(epoch.1);
+            new_epochs.entry(ring).or_default().add(epoch.1);
         }
         outcome
     }
@@ -165,12 +165,12 @@ fn deleted_ring<'a>(state: &State, entry: &'a annulus_membership::Entry) -> Opti
 /// The epochs of one ring that a batch of entries published. They are logged as one line, because a
 /// restart replays many at once.
 #[derive(Clone, Copy, Debug, Default)]
-struct News {
+struct NewEpochs {
     count: u32,
     newest: Epoch,
 }
 
-impl News {
+impl NewEpochs {
     fn add(&mut self, epoch: Epoch) {
         self.count += 1;
         self.newest = epoch;
@@ -221,7 +221,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut news = BTreeMap::new();
+        let mut new_epochs = BTreeMap::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             self.last_applied = Some(entry.log_id);
             let outcome = match &entry.payload {
@@ -230,7 +230,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                     // A panic would leave Raft running without its state machine. Convert it to an error,
                     // which stops the process with a reason.
                     let applied = catch_unwind(AssertUnwindSafe(|| {
-                        self.apply_one(logged.entry(), &mut news)
+                        self.apply_one(logged.entry(), &mut new_epochs)
                     }));
                     applied.map_err(|_| {
                         io::Error::other(format!("applying entry {} panicked", entry.log_id))
@@ -260,7 +260,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let published = self.shared.read_indexed(divergence::Published::of);
             self.log.attest(Attestation::Published(published)).await;
         }
-        for (ring, News { count, newest }) in news {
+        for (ring, NewEpochs { count, newest }) in new_epochs {
             if count == 1 {
                 tracing::info!(%ring, epoch = newest.0, "epoch published");
             } else {

@@ -28,7 +28,7 @@ use tonic::{Request, Status};
 
 use super::coalesce::coalesce;
 use super::dial::{Dial, DialError};
-use super::log_store::Name;
+use super::log_store::ClusterIdentity;
 use super::outages::Outages;
 use super::runtime::TIMEOUT_FLOOR;
 use super::types::{Snapshot, TypeConfig, Vote};
@@ -46,7 +46,7 @@ pub(super) const LEVEL: &str = "annulus-level";
 pub(super) const MAX_LEVEL: &str = "annulus-max-level";
 /// The metadata field with the sender's cluster ID as 32 hex digits; absent until the sender knows it.
 pub(super) const CLUSTER: &str = "annulus-cluster";
-/// The sender's [`Name::history`]; absent means 0.
+/// The sender's [`ClusterIdentity::history`]; absent means 0.
 pub(super) const HISTORY: &str = "annulus-history";
 /// Bytes of a log snapshot in one message.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -61,7 +61,7 @@ const LOCAL_STALL: Duration = Duration::from_millis(500);
 /// The purpose of a connection. Each has its own, so that bulk transfers do not delay heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
-    Beat,
+    Heartbeat,
     Log,
     Snapshot,
     Request,
@@ -72,7 +72,7 @@ pub(super) enum Lane {
 #[derive(Clone, Debug)]
 pub(super) struct Peers {
     dial: Dial,
-    name: Name,
+    cluster: ClusterIdentity,
     shared: Arc<Shared>,
     pub(super) timing: Timing,
     outages: Arc<Outages>,
@@ -82,10 +82,15 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) fn new(dial: Dial, name: Name, shared: Arc<Shared>, timing: Timing) -> Self {
+    pub(super) fn new(
+        dial: Dial,
+        cluster: ClusterIdentity,
+        shared: Arc<Shared>,
+        timing: Timing,
+    ) -> Self {
         Self {
             dial,
-            name,
+            cluster,
             shared,
             timing,
             outages: Arc::default(),
@@ -119,11 +124,11 @@ impl Peers {
         metadata.insert(if level.is_first() { TO } else { TO_SERVER }, to.into());
         metadata.insert(LEVEL, level.0.into());
         metadata.insert(MAX_LEVEL, FeatureLevel::NEWEST.0.into());
-        if let Some(name) = self.name.get() {
-            let name = format!("{:032x}", name.0).parse();
-            metadata.insert(CLUSTER, name.expect("hex digits are ASCII"));
+        if let Some(cluster) = self.cluster.get() {
+            let cluster = format!("{:032x}", cluster.0).parse();
+            metadata.insert(CLUSTER, cluster.expect("hex digits are ASCII"));
         }
-        if let Some(history) = self.name.history() {
+        if let Some(history) = self.cluster.history() {
             metadata.insert(HISTORY, history.into());
         }
         request.set_timeout(deadline);
@@ -187,7 +192,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> Peer {
-        self.peer(target, node, Lane::Beat)
+        self.peer(target, node, Lane::Heartbeat)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &BasicNode) -> Peer {
@@ -287,11 +292,11 @@ impl Peer {
         option: &RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let mut client = self.client(Lane::Beat)?;
+        let mut client = self.client(Lane::Heartbeat)?;
         let deadline = before_cancellation(self.peers.timing.vote_timeout(), option);
         let request = self
             .peers
-            .addressed(self.target, deadline, wire::ask_out(&request));
+            .addressed(self.target, deadline, wire::vote_request_out(&request));
         let call = async move {
             if pre_vote {
                 client.pre_vote(request).await
@@ -300,7 +305,8 @@ impl Peer {
             }
         };
         let response = self.call(RPCTypes::Vote, deadline, call).await?;
-        wire::voted_in(response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        wire::vote_response_in(response)
+            .map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 }
 
@@ -316,7 +322,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let message = wire::append_out(request)
             .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
         let deadline = match self.lane {
-            Lane::Beat => before_cancellation(self.peers.timing.heartbeat_timeout(), &option),
+            Lane::Heartbeat => before_cancellation(self.peers.timing.heartbeat_timeout(), &option),
             Lane::Log | Lane::Snapshot | Lane::Request => {
                 APPEND_TIMEOUT
                     + Duration::from_secs(message.encoded_len() as u64 / MIN_BYTES_PER_SECOND)
@@ -325,7 +331,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let request = self.peers.addressed(self.target, deadline, message);
         let call = async move { client.append(request).await };
         let response = self.call(RPCTypes::AppendEntries, deadline, call).await?;
-        wire::appended_in(response).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        wire::append_response_in(response)
+            .map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }
 
     fn stream_append<'s, S>(
@@ -397,7 +404,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
-        let mut client = self.client(Lane::Beat)?;
+        let mut client = self.client(Lane::Heartbeat)?;
         let deadline = before_cancellation(self.peers.timing.vote_timeout(), &option);
         let request = self
             .peers

@@ -17,7 +17,7 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::fatal::FatalBell;
+use super::fatal::FatalSignal;
 use super::log_snapshot::{self, LogSnapshots};
 use super::log_store::{Loaded, LogStore, Writer, open_directory};
 use super::machine::Machine;
@@ -32,7 +32,7 @@ use super::{
 };
 
 /// How often [`Standing`] is refreshed if Raft's metrics do not change.
-const OBSERVE: Duration = Duration::from_millis(500);
+const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A source of Unix time in milliseconds, for timestamps that operators see.
 #[derive(Clone)]
@@ -136,7 +136,7 @@ struct Inner {
     /// Held while this server joins a cluster or changes its servers.
     reconfiguring: tokio::sync::Mutex<()>,
     standing: watch::Sender<Standing>,
-    bell: FatalBell,
+    fatal_signal: FatalSignal,
     stopping: AtomicBool,
     metrics: Metrics,
 }
@@ -162,15 +162,15 @@ impl Node {
             keep_log,
             timing,
         } = config;
-        let bell = FatalBell::new();
+        let fatal_signal = FatalSignal::new();
         let metrics = Metrics::default();
         let (loaded, writer, snapshots) =
-            open(server_id, storage, bell.clone(), metrics.clone()).await?;
+            open(server_id, storage, fatal_signal.clone(), metrics.clone()).await?;
         let attestation = loaded.attestation.clone();
         let log = LogStore::new(loaded, writer);
         let shared = Arc::new(Shared::new());
         let machine = Machine::new(shared.clone(), snapshots, log.clone(), attestation);
-        let peers = Peers::new(dial, log.name().clone(), shared.clone(), timing);
+        let peers = Peers::new(dial, log.cluster().clone(), shared.clone(), timing);
         let network = Network {
             server_id,
             peers: peers.clone(),
@@ -199,7 +199,7 @@ impl Node {
                 lost: Mutex::new(None),
                 reconfiguring: tokio::sync::Mutex::new(()),
                 standing: watch::Sender::new(Standing::default()),
-                bell,
+                fatal_signal,
                 stopping: AtomicBool::new(false),
                 metrics,
             }),
@@ -233,14 +233,14 @@ impl Node {
     pub(super) async fn enlist(&self, id: ClusterId, history: Option<u64>) -> Result<(), String> {
         let _lock = self.reconfiguring().lock().await;
         let log = &self.inner.log;
-        match log.name().get() {
+        match log.cluster().get() {
             Some(own) if own == id => self.check_history(history.unwrap_or_default()),
             // Fail even if that cluster never started: two concurrent initializations must not both
             // succeed.
             Some(own) => Err(format!("it already belongs to cluster {:032x}", own.0)),
             None if !log.is_pristine() => Err("it has Raft state but no cluster ID yet".to_owned()),
             None => log
-                .name_cluster(id, history)
+                .set_cluster(id, history)
                 .await
                 .map_err(|error| error.to_string()),
         }
@@ -250,7 +250,7 @@ impl Node {
     pub(super) fn check_history(&self, theirs: u64) -> Result<(), String> {
         let (id, own) = (
             self.server_id(),
-            self.log().name().history().unwrap_or_default(),
+            self.log().cluster().history().unwrap_or_default(),
         );
         if own == theirs {
             return Ok(());
@@ -262,15 +262,16 @@ impl Node {
 
     /// The existing cluster that is adding this empty server, or that called it just now.
     pub(super) fn claimed_by(&self) -> Option<ClusterId> {
-        let name = self.log().name();
+        let identity = self.log().cluster();
         let lost = *self
             .inner
             .lost
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let recent = lost.filter(|(_, at)| at.elapsed() < self.timing().leader_wait());
-        name.history()
-            .and(name.get())
+        identity
+            .history()
+            .and(identity.get())
             .or(recent.map(|(cluster, _)| cluster))
     }
 
@@ -370,7 +371,7 @@ impl Node {
     /// This server's current Raft status: its role, the leader and the membership.
     #[must_use]
     pub fn standing(&self) -> Standing {
-        self.inner.stand()
+        self.inner.current_standing()
     }
 
     /// Subscribes to [`Self::standing`]. A change caused only by time, such as losing contact with the
@@ -426,7 +427,7 @@ impl Node {
     /// Waits until Raft or its storage has failed permanently, and returns the reason. The process must
     /// then log the reason last and exit with a nonzero status.
     pub async fn fatal(&self) -> String {
-        self.inner.bell.heard().await
+        self.inner.fatal_signal.wait().await
     }
 
     /// Stops Raft and closes the storage. On completion, the data directory is unlocked.
@@ -466,7 +467,7 @@ impl Node {
     pub(super) fn fatal_reason(&self) -> Option<String> {
         let stopping = self.inner.stopping.load(Ordering::Relaxed);
         self.inner
-            .bell
+            .fatal_signal
             .reason()
             .or_else(|| stopping.then(|| "shutdown was requested".to_owned()))
     }
@@ -532,7 +533,7 @@ impl Inner {
         heard.map(|heard| heard.elapsed())
     }
 
-    fn stand(&self) -> Standing {
+    fn current_standing(&self) -> Standing {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let fresh = self
@@ -588,7 +589,7 @@ type Opened = (Loaded, Writer, LogSnapshots);
 async fn open(
     server_id: u64,
     storage: Storage,
-    bell: FatalBell,
+    fatal_signal: FatalSignal,
     metrics: Metrics,
 ) -> Result<Opened, StartError> {
     match storage {
@@ -601,8 +602,9 @@ async fn open(
             Ok((loaded, Writer::inline(memory), snapshots))
         }
         Storage::Directory(dir) => {
-            let opening =
-                tokio::task::spawn_blocking(move || open_here(server_id, &dir, bell, metrics));
+            let opening = tokio::task::spawn_blocking(move || {
+                open_here(server_id, &dir, fatal_signal, metrics)
+            });
             opening.await.unwrap_or_else(|panic| {
                 Err(StartError::Raft {
                     reason: panic.to_string(),
@@ -615,7 +617,7 @@ async fn open(
 fn open_here(
     server_id: u64,
     dir: &Path,
-    bell: FatalBell,
+    fatal_signal: FatalSignal,
     metrics: Metrics,
 ) -> Result<Opened, StartError> {
     let (store, loaded) = open_directory(dir, server_id)?;
@@ -650,7 +652,7 @@ fn open_here(
             ),
         });
     }
-    let writer = Writer::spawn(store, bell, metrics).map_err(|error| StartError::Io {
+    let writer = Writer::spawn(store, fatal_signal, metrics).map_err(|error| StartError::Io {
         path: dir.to_owned(),
         reason: error.to_string(),
     })?;
@@ -701,7 +703,7 @@ async fn observe(node: Weak<Inner>) {
     loop {
         {
             let Some(inner) = node.upgrade() else { return };
-            let standing = inner.stand();
+            let standing = inner.current_standing();
             elections.observe(&standing, &inner.metrics);
             inner.peers.set_addresses(&standing.servers);
             inner.standing.send_if_modified(|known| {
@@ -712,14 +714,14 @@ async fn observe(node: Weak<Inner>) {
             let running = metrics.borrow_watched().running_state.clone();
             if let Err(fatal) = running {
                 if !inner.stopping.load(Ordering::Relaxed) {
-                    inner.bell.ring(format!("Raft stopped: {fatal}"));
+                    inner.fatal_signal.raise(format!("Raft stopped: {fatal}"));
                 }
                 return;
             }
-            if inner.log.name().get().is_none() {
+            if inner.log.cluster().get().is_none() {
                 let cluster = inner.shared.read(|state, _| state.cluster_id);
                 if let Some(cluster) = cluster
-                    && let Err(error) = inner.log.name_cluster(cluster, None).await
+                    && let Err(error) = inner.log.set_cluster(cluster, None).await
                 {
                     tracing::warn!(%error, "cannot record the cluster ID in the log store");
                 }
@@ -734,12 +736,12 @@ async fn observe(node: Weak<Inner>) {
                     if let Some(inner) = node.upgrade()
                         && !inner.stopping.load(Ordering::Relaxed)
                     {
-                        inner.bell.ring("Raft stopped: its core task panicked".to_owned());
+                        inner.fatal_signal.raise("Raft stopped: its core task panicked".to_owned());
                     }
                     return;
                 }
             }
-            () = tokio::time::sleep(OBSERVE) => {}
+            () = tokio::time::sleep(STATUS_REFRESH_INTERVAL) => {}
         }
     }
 }

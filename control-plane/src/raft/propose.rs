@@ -14,7 +14,7 @@ use tonic::Status;
 use super::dial::was_not_delivered;
 use super::network::Lane;
 use super::node::Node;
-use super::runtime::apart;
+use super::runtime::offload_if;
 use super::service::NOT_APPENDED;
 use super::types::{LogEntry, LogId};
 use super::{Leader, ProposeError, ReadError, Standing, codec, wire};
@@ -23,7 +23,7 @@ use super::{Leader, ProposeError, ReadError, Standing, codec, wire};
 pub const MAX_ENTRY_BYTES: u64 = 8 << 20;
 
 /// The delay between two attempts, unless the Raft status changes sooner.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The result of one attempt to propose.
 pub(super) enum Attempt {
@@ -31,14 +31,14 @@ pub(super) enum Attempt {
     /// Nothing was appended, so any request may be retried.
     NotAppended(String),
     /// The entry may have been appended, so only a request with an ID may be retried.
-    Perhaps(String),
+    MaybeAppended(String),
     Refused(ProposeError),
 }
 
 enum Route {
-    Here,
-    There(Leader),
-    Nobody,
+    Local,
+    Remote(Leader),
+    NoLeader,
 }
 
 fn route(standing: &Standing) -> Result<Route, ()> {
@@ -46,9 +46,9 @@ fn route(standing: &Standing) -> Result<Route, ()> {
         return Err(());
     }
     Ok(match &standing.leader {
-        Some(leader) if leader.id == standing.server_id => Route::Here,
-        Some(leader) => Route::There(leader.clone()),
-        None => Route::Nobody,
+        Some(leader) if leader.id == standing.server_id => Route::Local,
+        Some(leader) => Route::Remote(leader.clone()),
+        None => Route::NoLeader,
     })
 }
 
@@ -63,7 +63,7 @@ async fn pause(node: &Node, until: Instant) {
     tokio::select! {
         biased;
         _ = standings.changed() => {}
-        () = tokio::time::sleep(PAUSE.min(left(until))) => {}
+        () = tokio::time::sleep(RETRY_DELAY.min(left(until))) => {}
     }
 }
 
@@ -83,25 +83,25 @@ pub(super) async fn propose(
     {
         return Ok(Outcome::Rejected(rejection));
     }
-    let mut perhaps: Option<String> = None;
+    let mut maybe_appended: Option<String> = None;
     let mut last: Option<(String, String)> = None;
-    let mut nobody_since: Option<Instant> = None;
+    let mut leaderless_since: Option<Instant> = None;
     loop {
         if let Some(reason) = node.fatal_reason() {
-            return Err(match perhaps {
+            return Err(match maybe_appended {
                 Some(_) => ProposeError::Unknown { reason },
                 None => ProposeError::Fatal { reason },
             });
         }
         let attempt = match route(&node.standing()) {
             Err(()) => return Err(ProposeError::NotInitialised),
-            Ok(Route::Nobody) => {
+            Ok(Route::NoLeader) => {
                 last = None;
                 Attempt::NotAppended("no leader".to_owned())
             }
-            Ok(Route::Here) => here(node, &request, until).await,
-            Ok(Route::There(leader)) => {
-                let attempt = there(node, &leader, &request, until).await;
+            Ok(Route::Local) => as_leader(node, &request, until).await,
+            Ok(Route::Remote(leader)) => {
+                let attempt = forward_to_leader(node, &leader, &request, until).await;
                 if let Attempt::NotAppended(reason) = &attempt {
                     last = Some((leader.endpoint, reason.clone()));
                 }
@@ -111,23 +111,23 @@ pub(super) async fn propose(
         match attempt {
             Attempt::Done(outcome) => return Ok(outcome),
             Attempt::NotAppended(reason) => tracing::debug!(reason, "proposal not appended yet"),
-            Attempt::Perhaps(reason) if request.request_id.is_none() => {
+            Attempt::MaybeAppended(reason) if request.request_id.is_none() => {
                 return Err(ProposeError::Unknown { reason });
             }
             // The request ID makes a retry safe, because a duplicate gets the same outcome.
-            Attempt::Perhaps(reason) => perhaps = Some(reason),
+            Attempt::MaybeAppended(reason) => maybe_appended = Some(reason),
             Attempt::Refused(error) => return Err(error),
         }
-        let nobody_leads = matches!(route(&node.standing()), Ok(Route::Nobody));
-        nobody_since = nobody_leads.then(|| nobody_since.unwrap_or_else(Instant::now));
-        let in_vain = nobody_since.is_some_and(|since| since.elapsed() >= leader_wait);
-        if left(until).is_zero() || (in_vain && perhaps.is_none()) {
+        let is_leaderless = matches!(route(&node.standing()), Ok(Route::NoLeader));
+        leaderless_since = is_leaderless.then(|| leaderless_since.unwrap_or_else(Instant::now));
+        let gave_up = leaderless_since.is_some_and(|since| since.elapsed() >= leader_wait);
+        if left(until).is_zero() || (gave_up && maybe_appended.is_none()) {
             break;
         }
         pause(node, until).await;
     }
     let waited_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-    Err(match (perhaps, last) {
+    Err(match (maybe_appended, last) {
         (Some(reason), _) => ProposeError::Unknown { reason },
         (None, Some((leader, reason))) => ProposeError::Unavailable { leader, reason },
         (None, None) => ProposeError::NoLeader { waited_ms },
@@ -139,14 +139,14 @@ pub(super) async fn propose(
 /// An appended entry is validated again when it is applied, so the check here may use stale state. A
 /// rejection has no entry, so it is returned only after a majority has confirmed that the state is
 /// current. The leader's lease cannot confirm that, because an early election cuts it short.
-pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Attempt {
+pub(super) async fn as_leader(node: &Node, request: &Request, until: Instant) -> Attempt {
     if node.shared().wrong_at().is_some() {
         return Attempt::NotAppended("the leader has diverged".to_owned());
     }
     let raft = node.raft();
     let check = || {
         let (node, request) = (node.clone(), request.clone());
-        apart(names_ranges(&request.command), move || {
+        offload_if(affects_all_slots(&request.command), move || {
             prepare(&node, request)
         })
     };
@@ -179,15 +179,15 @@ pub(super) async fn here(node: &Node, request: &Request, until: Instant) -> Atte
             ClientWriteError::ForwardToLeader(_) => Attempt::NotAppended(error.to_string()),
             ClientWriteError::LogEntryDiscarded(_)
             | ClientWriteError::ChangeMembershipError(_)
-            | ClientWriteError::PreconditionFailed(_) => Attempt::Perhaps(error.to_string()),
+            | ClientWriteError::PreconditionFailed(_) => Attempt::MaybeAppended(error.to_string()),
         },
-        Ok(Err(RaftError::Fatal(error))) => Attempt::Perhaps(error.to_string()),
-        Err(_elapsed) => Attempt::Perhaps("not committed within the deadline".to_owned()),
+        Ok(Err(RaftError::Fatal(error))) => Attempt::MaybeAppended(error.to_string()),
+        Err(_elapsed) => Attempt::MaybeAppended("not committed within the deadline".to_owned()),
     }
 }
 
 /// Whether a command may affect the replica set of every slot, which makes it slow to validate.
-fn names_ranges(command: &Command) -> bool {
+fn affects_all_slots(command: &Command) -> bool {
     matches!(
         command.inner(),
         Command::Ring {
@@ -244,7 +244,12 @@ fn stamp(node: &Node, last_wall_ms: u64) -> u64 {
 }
 
 /// Makes one attempt to propose by forwarding the request to the leader.
-async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) -> Attempt {
+async fn forward_to_leader(
+    node: &Node,
+    leader: &Leader,
+    request: &Request,
+    until: Instant,
+) -> Attempt {
     let bytes = match serde_json::to_vec(request) {
         Ok(bytes) => bytes,
         Err(error) => return Attempt::NotAppended(format!("cannot encode the request: {error}")),
@@ -268,7 +273,9 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
     match tokio::time::timeout(left(until), client.propose(request)).await {
         Ok(Ok(response)) => match codec::from_json(&response.into_inner().outcome) {
             Ok(outcome) => Attempt::Done(outcome),
-            Err(error) => Attempt::Perhaps(format!("cannot decode the leader's response: {error}")),
+            Err(error) => {
+                Attempt::MaybeAppended(format!("cannot decode the leader's response: {error}"))
+            }
         },
         Ok(Err(status)) if status.code() == tonic::Code::OutOfRange => {
             Attempt::Refused(ProposeError::TooLarge {
@@ -276,16 +283,16 @@ async fn there(node: &Node, leader: &Leader, request: &Request, until: Instant) 
                 limit: MAX_ENTRY_BYTES,
             })
         }
-        Ok(Err(status)) if nothing_happened(&status) => {
+        Ok(Err(status)) if was_not_appended(&status) => {
             Attempt::NotAppended(status.message().to_owned())
         }
-        Ok(Err(status)) => Attempt::Perhaps(status.message().to_owned()),
-        Err(_elapsed) => Attempt::Perhaps("the leader did not respond in time".to_owned()),
+        Ok(Err(status)) => Attempt::MaybeAppended(status.message().to_owned()),
+        Err(_elapsed) => Attempt::MaybeAppended("the leader did not respond in time".to_owned()),
     }
 }
 
 /// Whether the entry was certainly not appended: the leader refused the call, or never received it.
-fn nothing_happened(status: &Status) -> bool {
+fn was_not_appended(status: &Status) -> bool {
     status.metadata().contains_key(NOT_APPENDED)
         || status.code() == tonic::Code::FailedPrecondition
         || status.code() == tonic::Code::InvalidArgument
@@ -294,7 +301,7 @@ fn nothing_happened(status: &Status) -> bool {
 
 /// On the leader, confirms leadership with a majority and returns the entry that a linearizable read must
 /// wait for.
-pub(super) async fn read_index_here(node: &Node) -> Result<LogId, String> {
+pub(super) async fn local_read_index(node: &Node) -> Result<LogId, String> {
     let read = node.raft().get_read_log_id(ReadPolicy::ReadIndex).await;
     read.map(|(read, _applied)| *read.log_id())
         .map_err(|error| error.to_string())
@@ -312,9 +319,11 @@ pub(super) async fn linearize(node: &Node, deadline: Duration) -> Result<u64, Re
         }
         let read = match route(&node.standing()) {
             Err(()) => return Err(ReadError::NotInitialised),
-            Ok(Route::Nobody) => None,
-            Ok(Route::Here) => within(until, read_index_here(node)).await,
-            Ok(Route::There(leader)) => within(until, read_index_there(node, &leader, until)).await,
+            Ok(Route::NoLeader) => None,
+            Ok(Route::Local) => within(until, local_read_index(node)).await,
+            Ok(Route::Remote(leader)) => {
+                within(until, remote_read_index(node, &leader, until)).await
+            }
         };
         if let Some(read) = read {
             let mut applied = node.applied();
@@ -345,7 +354,7 @@ async fn within(
     }
 }
 
-async fn read_index_there(node: &Node, leader: &Leader, until: Instant) -> Result<LogId, String> {
+async fn remote_read_index(node: &Node, leader: &Leader, until: Instant) -> Result<LogId, String> {
     let client = node.peers().client(&leader.endpoint, Lane::Request);
     let mut client = client.map_err(|error| error.to_string())?;
     let request = node

@@ -245,11 +245,11 @@ impl<'a> Group<'a> {
                 ),
             ));
         }
-        let name = node.log().name();
-        let cluster = name
+        let identity = node.log().cluster();
+        let cluster = identity
             .get()
             .ok_or_else(|| interrupted("the cluster has no ID yet"))?;
-        let history = Some(name.history().unwrap_or_default());
+        let history = Some(identity.history().unwrap_or_default());
         init::enlist_peer(
             node,
             id,
@@ -388,7 +388,7 @@ impl<'a> Group<'a> {
             command: Command::RetireServer { id },
         };
         let until = Instant::now() + self.node.timing().leader_wait();
-        match propose::here(self.node, &request, until).await {
+        match propose::as_leader(self.node, &request, until).await {
             Attempt::Done(_) if self.node.is_retired(id) => Ok(()),
             _ => Err(interrupted(format!(
                 "the removal of server {id} was not committed"
@@ -445,7 +445,7 @@ impl<'a> Group<'a> {
         let cluster = self
             .node
             .log()
-            .name()
+            .cluster()
             .get()
             .map(|id| convert::id128_bytes(id.0));
         // Version 0.1.0 reports no cluster ID.

@@ -53,10 +53,10 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
 
 /// Messages above this size are decoded off the async threads, which must keep answering heartbeats. On a
 /// slow machine, an entry that lists every slot takes as long to decode as an election timeout.
-pub(super) const LARGE: usize = 64 << 10;
+pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Runs `work` through [`spawn_blocking`] if `is_large`, and inline otherwise.
-pub(super) async fn apart<T: Send + 'static>(
+pub(super) async fn offload_if<T: Send + 'static>(
     is_large: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

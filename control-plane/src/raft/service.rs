@@ -16,7 +16,7 @@ use super::codec::CodecError;
 use super::network::{CLUSTER, HISTORY, LEVEL, MAX_LEVEL, TO, TO_SERVER};
 use super::node::Node;
 use super::propose::{self, Attempt};
-use super::runtime::{LARGE, apart};
+use super::runtime::{LARGE_MESSAGE_BYTES, offload_if};
 use super::snapshot_stream::gather;
 use super::types::Snapshot;
 use super::wire::WireError;
@@ -25,7 +25,7 @@ use super::{Divergence, ProposeError, codec, stored, wire};
 /// Log snapshots held in memory at once: the leader's, and one from a deposed leader.
 const MAX_SNAPSHOT_STREAMS: usize = 2;
 /// The longest wait for a forwarded proposal. The caller's own deadline is usually shorter.
-const PROPOSE_PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Metadata on an error that appended nothing, so the caller may retry.
 pub(super) const NOT_APPENDED: &str = "annulus-not-appended";
 
@@ -52,7 +52,7 @@ impl RaftService {
     ///
     /// A server that lost its directory rejects the call. If it voted or acknowledged entries under its
     /// old ID, committed entries could be lost.
-    fn take<T>(&self, request: Request<T>) -> Result<T, Status> {
+    fn validated<T>(&self, request: Request<T>) -> Result<T, Status> {
         let asked = request
             .metadata()
             .get(CLUSTER)
@@ -62,7 +62,7 @@ impl RaftService {
             .map(|key| number(&request, key).map(FeatureLevel).unwrap_or_default());
         let history = number(&request, HISTORY).unwrap_or_default();
         let message = self.addressed(request)?;
-        match (asked, self.node.log().name().get()) {
+        match (asked, self.node.log().cluster().get()) {
             (Some(asked), Some(own)) if asked != own => Err(Status::failed_precondition(format!(
                 "this server belongs to cluster {:032x}, but the request is for cluster {:032x}",
                 own.0, asked.0
@@ -138,11 +138,11 @@ impl Service for RaftService {
         &self,
         request: Request<v1::AppendRequest>,
     ) -> Result<Response<v1::AppendResponse>, Status> {
-        let request = self.take(request)?;
-        let is_large = request.encoded_len() > LARGE;
+        let request = self.validated(request)?;
+        let is_large = request.encoded_len() > LARGE_MESSAGE_BYTES;
         let node = self.node.clone();
         let append = async move {
-            let read = apart(is_large, move || wire::append_in(request)).await;
+            let read = offload_if(is_large, move || wire::append_in(request)).await;
             let request = read.map_err(stopped)?.map_err(|error| match error {
                 WireError::Entry {
                     reason: CodecError::Newer(_),
@@ -159,7 +159,7 @@ impl Service for RaftService {
         } else {
             append.await
         }?;
-        let answer = wire::appended_out(response);
+        let answer = wire::append_response_out(response);
         if answer.outcome() != v1::append_response::Outcome::HigherVote {
             self.node.heard_leader();
         }
@@ -170,25 +170,25 @@ impl Service for RaftService {
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::ask_in(self.take(request)?)?;
+        let request = wire::vote_request_in(self.validated(request)?)?;
         let response = self.node.raft().vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::voted_out(response)))
+        Ok(Response::new(wire::vote_response_out(response)))
     }
 
     async fn pre_vote(
         &self,
         request: Request<v1::VoteRequest>,
     ) -> Result<Response<v1::VoteResponse>, Status> {
-        let request = wire::ask_in(self.take(request)?)?;
+        let request = wire::vote_request_in(self.validated(request)?)?;
         let response = self.node.raft().pre_vote(request).await.map_err(stopped)?;
-        Ok(Response::new(wire::voted_out(response)))
+        Ok(Response::new(wire::vote_response_out(response)))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::InstallSnapshotResponse>, Status> {
-        let mut stream = self.take(request)?;
+        let mut stream = self.validated(request)?;
         let _permit = self.snapshot_streams.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
                 "this server is already receiving {MAX_SNAPSHOT_STREAMS} log snapshots"
@@ -217,7 +217,7 @@ impl Service for RaftService {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let request = wire::transfer_in(self.take(request)?)?;
+        let request = wire::transfer_in(self.validated(request)?)?;
         if *request.to_node_id() == self.node.server_id() && self.node.shared().wrong_at().is_some()
         {
             return Err(Status::failed_precondition(
@@ -239,13 +239,15 @@ impl Service for RaftService {
         &self,
         request: Request<v1::ProposeRequest>,
     ) -> Result<Response<v1::ProposeResponse>, Status> {
-        let request = self.take(request)?.request;
-        let read = apart(request.len() > LARGE, move || codec::from_json(&request));
+        let request = self.validated(request)?.request;
+        let read = offload_if(request.len() > LARGE_MESSAGE_BYTES, move || {
+            codec::from_json(&request)
+        });
         let request = read.await.map_err(stopped)?.map_err(|error| {
             Status::invalid_argument(format!("cannot decode the request: {error}"))
         })?;
-        let until = tokio::time::Instant::now() + PROPOSE_PATIENCE;
-        match propose::here(&self.node, &request, until).await {
+        let until = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
+        match propose::as_leader(&self.node, &request, until).await {
             Attempt::Done(outcome) => {
                 let outcome = serde_json::to_vec(&outcome)
                     .map_err(|error| Status::internal(error.to_string()))?;
@@ -254,7 +256,7 @@ impl Service for RaftService {
                 }))
             }
             Attempt::NotAppended(reason) => Err(not_appended(Status::unavailable(reason))),
-            Attempt::Perhaps(reason) => Err(Status::unknown(reason)),
+            Attempt::MaybeAppended(reason) => Err(Status::unknown(reason)),
             Attempt::Refused(error @ ProposeError::TooLarge { .. }) => {
                 Err(not_appended(Status::out_of_range(error.to_string())))
             }
@@ -285,7 +287,7 @@ impl Service for RaftService {
         if self.node.log().is_pristine() {
             self.addressed(request)?;
         } else {
-            self.take(request)?;
+            self.validated(request)?;
         }
         Ok(Response::new(self.node.report().await))
     }
@@ -294,8 +296,8 @@ impl Service for RaftService {
         &self,
         request: Request<v1::ReadIndexRequest>,
     ) -> Result<Response<v1::ReadIndexResponse>, Status> {
-        self.take(request)?;
-        let read = propose::read_index_here(&self.node).await;
+        self.validated(request)?;
+        let read = propose::local_read_index(&self.node).await;
         let read = read.map_err(Status::unavailable)?;
         Ok(Response::new(v1::ReadIndexResponse {
             read_log_id: Some(wire::log_id_out(read)),

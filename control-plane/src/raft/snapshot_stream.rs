@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn c60_a_trickle_is_cut_off_and_a_slow_link_is_not() {
+    async fn log_snapshot_transfer_times_out_only_below_the_minimum_rate() {
         assert_eq!(receive(1).await, Err(tonic::Code::DeadlineExceeded));
         assert_eq!(receive(256 << 10).await, Ok(50 << 18));
     }

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_thin_out_as_responses_accumulate() {
+    fn state_is_hashed_less_often_as_stored_responses_accumulate() {
         for (responses, interval) in [(0, 64), (512, 64), (1_024, 128), (100_000, 2_048)] {
             let mut state = State::new();
             state.answers.order.resize(responses, (0, RequestId(1)));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_change_the_hash_and_wording_does_not() {
+    fn state_hash_depends_on_outcomes_but_not_on_message_wording() {
         let applied = |note: &str| {
             hash_with(Outcome::Applied(Applied {
                 notes: vec![note.into()],

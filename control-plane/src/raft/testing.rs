@@ -11,7 +11,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{BasicNode, RaftLogReader};
 
-use super::fatal::FatalBell;
+use super::fatal::FatalSignal;
 use super::log_store::{LogStore, MemoryStorage, Writer, open_directory};
 use super::types::{LogEntry, Payload, RaftEntry, TypeConfig, Vote, log_id};
 use super::{Node, StartError, log_store::Loaded};
@@ -20,7 +20,7 @@ use super::{Node, StartError, log_store::Loaded};
 #[derive(Debug)]
 pub struct Log {
     store: LogStore,
-    bell: FatalBell,
+    fatal_signal: FatalSignal,
 }
 
 /// An append that is queued and not yet known to be durable.
@@ -87,16 +87,17 @@ impl Log {
     /// As [`super::Node::start`].
     pub fn open(dir: &Path, server_id: u64) -> Result<Self, StartError> {
         let (store, loaded) = open_directory(dir, server_id)?;
-        let bell = FatalBell::new();
-        let writer = Writer::spawn(store, bell.clone(), Default::default()).map_err(|error| {
-            StartError::Io {
-                path: dir.to_owned(),
-                reason: error.to_string(),
-            }
-        })?;
+        let fatal_signal = FatalSignal::new();
+        let writer =
+            Writer::spawn(store, fatal_signal.clone(), Default::default()).map_err(|error| {
+                StartError::Io {
+                    path: dir.to_owned(),
+                    reason: error.to_string(),
+                }
+            })?;
         Ok(Self {
             store: LogStore::new(loaded, writer),
-            bell,
+            fatal_signal,
         })
     }
 
@@ -106,7 +107,7 @@ impl Log {
         let writer = Writer::inline(MemoryStorage::default());
         Self {
             store: LogStore::new(Loaded::default(), writer),
-            bell: FatalBell::new(),
+            fatal_signal: FatalSignal::new(),
         }
     }
 
@@ -207,7 +208,7 @@ impl Log {
 
     /// As [`super::Node::fatal`].
     pub async fn fatal(&self) -> String {
-        self.bell.heard().await
+        self.fatal_signal.wait().await
     }
 
     /// Closes the log and unlocks its directory.

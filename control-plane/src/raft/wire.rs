@@ -141,7 +141,9 @@ fn entry_in(entry: v1::RaftEntry) -> Result<RaftEntry, WireError> {
     Ok(RaftEntry { log_id, payload })
 }
 
-pub(super) fn appended_out(response: AppendEntriesResponse<TypeConfig>) -> v1::AppendResponse {
+pub(super) fn append_response_out(
+    response: AppendEntriesResponse<TypeConfig>,
+) -> v1::AppendResponse {
     use v1::append_response::Outcome;
     let mut wire = v1::AppendResponse::default();
     let outcome = match response {
@@ -160,7 +162,7 @@ pub(super) fn appended_out(response: AppendEntriesResponse<TypeConfig>) -> v1::A
     wire
 }
 
-pub(super) fn appended_in(
+pub(super) fn append_response_in(
     response: v1::AppendResponse,
 ) -> Result<AppendEntriesResponse<TypeConfig>, WireError> {
     use v1::append_response::Outcome;
@@ -178,7 +180,7 @@ pub(super) fn appended_in(
     }
 }
 
-pub(super) fn ask_out(request: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
+pub(super) fn vote_request_out(request: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
     v1::VoteRequest {
         vote: Some(vote_out(request.vote)),
         last_log: request.last_log_id.map(log_id_out),
@@ -186,13 +188,15 @@ pub(super) fn ask_out(request: &VoteRequest<TypeConfig>) -> v1::VoteRequest {
     }
 }
 
-pub(super) fn ask_in(request: v1::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
+pub(super) fn vote_request_in(
+    request: v1::VoteRequest,
+) -> Result<VoteRequest<TypeConfig>, WireError> {
     let mut asked = VoteRequest::new(vote_in(request.vote)?, request.last_log.map(log_id_in));
     asked.leadership_transfer = request.leader_transfer;
     Ok(asked)
 }
 
-pub(super) fn voted_out(response: VoteResponse<TypeConfig>) -> v1::VoteResponse {
+pub(super) fn vote_response_out(response: VoteResponse<TypeConfig>) -> v1::VoteResponse {
     v1::VoteResponse {
         vote: Some(vote_out(response.vote)),
         granted: response.vote_granted,
@@ -200,7 +204,9 @@ pub(super) fn voted_out(response: VoteResponse<TypeConfig>) -> v1::VoteResponse 
     }
 }
 
-pub(super) fn voted_in(response: v1::VoteResponse) -> Result<VoteResponse<TypeConfig>, WireError> {
+pub(super) fn vote_response_in(
+    response: v1::VoteResponse,
+) -> Result<VoteResponse<TypeConfig>, WireError> {
     let vote = vote_in(response.vote)?;
     Ok(VoteResponse::new(
         vote,
@@ -235,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_with_a_hole_between_them_are_refused() {
+    fn append_with_nonconsecutive_entries_is_rejected() {
         let entry = |index| v1::RaftEntry {
             log_id: Some(v1::LogId {
                 term: 1,
@@ -265,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_an_outcome_is_refused() {
-        appended_in(v1::AppendResponse::default()).unwrap_err();
+    fn append_response_without_an_outcome_is_rejected() {
+        append_response_in(v1::AppendResponse::default()).unwrap_err();
     }
 }

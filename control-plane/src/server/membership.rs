@@ -8,7 +8,7 @@ use crate::{context::Context, raft::bootstrap};
 
 const POLL: Duration = Duration::from_secs(1);
 /// Time between two log lines about the same problem.
-const REPEAT: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Bootstraps the cluster if configured, and monitors the membership until the future is dropped.
 pub(super) async fn run(context: Arc<Context>) {
@@ -29,7 +29,7 @@ async fn monitor(context: &Context) {
         if let Some(problem) = problem(context).await
             && logged
                 .as_ref()
-                .is_none_or(|(last, at)| *last != problem || at.elapsed() >= REPEAT)
+                .is_none_or(|(last, at)| *last != problem || at.elapsed() >= WARNING_INTERVAL)
         {
             tracing::warn!("{problem}");
             logged = Some((problem, Instant::now()));

@@ -37,12 +37,12 @@ type Numbers<L> = Family<L, Gauge<u64, AtomicU64>>;
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
-    read: Read,
+    gauges: Gauges,
 }
 
 /// Gauges that are computed from the state at each scrape.
 #[derive(Debug, Default)]
-struct Read {
+struct Gauges {
     leader: Numbers<LeaderLabel>,
     leads: Gauge<u64, AtomicU64>,
     diverged: Gauge<u64, AtomicU64>,
@@ -51,7 +51,7 @@ struct Read {
     term: Gauge<u64, AtomicU64>,
     applied: Gauge<u64, AtomicU64>,
     behind: Gauge<u64, AtomicU64>,
-    links: Gauge<u64, AtomicU64>,
+    streams: Gauge<u64, AtomicU64>,
     epoch: Numbers<RingLabel>,
     watchers: Numbers<EpochLabel>,
     nodes: Numbers<EpochLabel>,
@@ -74,7 +74,7 @@ impl Metrics {
     pub(crate) fn new(context: &Context) -> Self {
         let metrics = Self {
             registry: Mutex::new(Registry::with_prefix("annulus")),
-            read: Read::default(),
+            gauges: Gauges::default(),
         };
         metrics.register(context);
         metrics
@@ -85,8 +85,8 @@ impl Metrics {
         context.publisher.metrics.register(&mut registry);
         context.gate.register(&mut registry);
         context.node.metrics().register(&mut registry);
-        let (counters, read) = (&context.counters, &self.read);
-        read.rings.register(&mut registry);
+        let (counters, gauges) = (&context.counters, &self.gauges);
+        gauges.rings.register(&mut registry);
         let build = Numbers::default();
         build
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
@@ -100,47 +100,47 @@ impl Metrics {
             "link_reports", "Reports received from agents", counters.reports;
             "links_refused", "Agent connections rejected", counters.links_refused;
             "proposals", "Commands proposed by this server, by kind and outcome", counters.proposals;
-            "leader", "1 for the endpoint of the leader known to this server", read.leader;
-            "leads", "1 if this server is the leader", read.leads;
-            "has_leader", "1 if this server is in contact with a leader or, as leader, with a majority", read.has_leader;
-            "leader_contact_age_seconds", "Time since this server last had contact with a leader", read.contact_age;
-            "voters", "Voting servers in the cluster", read.voters;
+            "leader", "1 for the endpoint of the leader known to this server", gauges.leader;
+            "leads", "1 if this server is the leader", gauges.leads;
+            "has_leader", "1 if this server is in contact with a leader or, as leader, with a majority", gauges.has_leader;
+            "leader_contact_age_seconds", "Time since this server last had contact with a leader", gauges.contact_age;
+            "voters", "Voting servers in the cluster", gauges.voters;
             "build_info", "1 for the version of this binary", build;
-            "diverged", "1 if this server's state cannot be trusted and is not served", read.diverged;
-            "feature_level", "The committed feature level", read.level;
-            "max_feature_level", "The highest feature level that this binary supports", read.max_level;
-            "term", "Current Raft term", read.term;
-            "applied_index", "Last log index applied by this server", read.applied;
-            "links", "Open agent control streams (leader only)", read.links;
-            "epoch", "Latest epoch of the ring on this server", read.epoch;
-            "watchers_at_epoch", "Watchers of this server by adopted epoch; epoch 0 means not reported", read.watchers;
-            "nodes_at_epoch", "Members by adopted epoch (leader only); epoch 0 means not reported", read.nodes;
-            "ranges_to_copy", "Slot replicas that the running transition must copy (leader only)", read.to_copy;
-            "ranges_copied", "Slot replicas copied by the running transition (leader only)", read.copied;
-            "ranges_verified", "Slot replicas verified by the running transition (leader only)", read.verified;
-            "under_replicated_ranges", "Slots with fewer replicas than the replication factor", read.short;
-            "retained_copies", "Outgoing replicas that are retained until deletion is authorized", read.retained;
-            "transition_step", "Step of the running transition, or 0 if there is none", read.step;
-            "ring_recovering", "1 if the ring is frozen until an operator recovers it", read.recovering;
+            "diverged", "1 if this server's state cannot be trusted and is not served", gauges.diverged;
+            "feature_level", "The committed feature level", gauges.level;
+            "max_feature_level", "The highest feature level that this binary supports", gauges.max_level;
+            "term", "Current Raft term", gauges.term;
+            "applied_index", "Last log index applied by this server", gauges.applied;
+            "links", "Open agent control streams (leader only)", gauges.streams;
+            "epoch", "Latest epoch of the ring on this server", gauges.epoch;
+            "watchers_at_epoch", "Watchers of this server by adopted epoch; epoch 0 means not reported", gauges.watchers;
+            "nodes_at_epoch", "Members by adopted epoch (leader only); epoch 0 means not reported", gauges.nodes;
+            "ranges_to_copy", "Slot replicas that the running transition must copy (leader only)", gauges.to_copy;
+            "ranges_copied", "Slot replicas copied by the running transition (leader only)", gauges.copied;
+            "ranges_verified", "Slot replicas verified by the running transition (leader only)", gauges.verified;
+            "under_replicated_ranges", "Slots with fewer replicas than the replication factor", gauges.short;
+            "retained_copies", "Outgoing replicas that are retained until deletion is authorized", gauges.retained;
+            "transition_step", "Step of the running transition, or 0 if there is none", gauges.step;
+            "ring_recovering", "1 if the ring is frozen until an operator recovers it", gauges.recovering;
         }
         registry.register_with_unit(
             "behind",
             "Time since this server last had contact with a leader",
             Unit::Other("ms".to_owned()),
-            read.behind.clone(),
+            gauges.behind.clone(),
         );
         registry.register_with_unit(
             "moved",
             "Payload copied by the running transition (leader only)",
             Unit::Bytes,
-            read.moved_bytes.clone(),
+            gauges.moved_bytes.clone(),
         );
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
     pub(crate) fn text(&self, context: &Arc<Context>) -> String {
         let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        self.read.refresh(context);
+        self.gauges.refresh(context);
         let mut out = String::new();
         // Writing to a string cannot fail.
         let _ = text::encode(&mut out, &registry);
@@ -154,7 +154,7 @@ fn label(ring: &RingName) -> RingLabel {
     }
 }
 
-impl Read {
+impl Gauges {
     fn refresh(&self, context: &Context) {
         let standing = context.node.standing();
         let leader = standing
@@ -181,7 +181,7 @@ impl Read {
         self.term.set(standing.term);
         self.applied.set(standing.applied_index.unwrap_or(0));
         self.behind.set(context.behind_ms());
-        self.links.set(context.links.count() as u64);
+        self.streams.set(context.streams.count() as u64);
         // Clear labelled gauges, so that series of deleted rings and old epochs disappear.
         self.watchers.clear();
         self.nodes.clear();
@@ -226,7 +226,7 @@ impl Read {
                 for (epoch, count) in context.publisher.watchers.by_epoch(name) {
                     at(&self.watchers, epoch.0, count);
                 }
-                let progress = context.links.while_leading(name, |reports| {
+                let progress = context.streams.while_leading(name, |reports| {
                     for (epoch, count) in reports
                         .map(|one| api::adopted(ring, one))
                         .unwrap_or_default()

@@ -33,20 +33,20 @@ use crate::{
     config::{Config, ConfigError},
     context::{
         Context, clock::Clock, confirmer::Confirmer, counters::Counters, manifests::Manifests,
-        recovery::Recoveries, streams::Links,
+        recovery::Recoveries, streams::ControlStreams,
     },
-    leader::{confirm, drive},
+    leader::{confirm, reconcile},
     raft::{self, Dial, Node, NodeConfig, Storage, WallClock},
 };
 
 /// A stopping leader transfers leadership only to a server that responded within this time.
-const LIVES: Duration = Duration::from_secs(5);
+const MAX_SUCCESSOR_SILENCE: Duration = Duration::from_secs(5);
 /// How long a stopping leader waits for its successor to be elected.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long open calls may take to end once the server stops.
-const GOODBYE: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a task dies, how long to wait for a Raft failure to report as the root cause.
-const ROOT_CAUSE: Duration = Duration::from_secs(1);
+const ROOT_CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the given services on some source of connections, until the token is cancelled.
 type Transport = Box<
@@ -226,7 +226,7 @@ impl Server {
             node,
             dial: wiring.dial,
             clock: Clock::start(),
-            links: Arc::new(Links::new(config.link.fresh_ms.get().into())),
+            streams: Arc::new(ControlStreams::new(config.link.fresh_ms.get().into())),
             manifests: Manifests::default(),
             recoveries: Recoveries::default(),
             confirmer: Confirmer::default(),
@@ -268,7 +268,7 @@ impl Server {
             ),
         ));
         tasks.push(health.spawn("publisher", publish::run(Arc::clone(&context))));
-        tasks.push(health.spawn("reconciler", drive::run(Arc::clone(&context))));
+        tasks.push(health.spawn("reconciler", reconcile::run(Arc::clone(&context))));
         tasks.push(health.spawn(
             "leadership confirmation",
             confirm::run(Arc::clone(&context)),
@@ -281,7 +281,7 @@ impl Server {
         let membership = membership::run(Arc::clone(&context)).boxed();
         let membership = context.stop.clone().run_until_cancelled_owned(membership);
         tasks.push(health.spawn("Raft membership", membership.map(drop)));
-        tasks.push(tokio::spawn(watch_over(
+        tasks.push(tokio::spawn(supervise(
             Arc::clone(&context),
             health.clone(),
             ending,
@@ -349,7 +349,10 @@ impl Server {
         self.stop_leading().await;
         self.context.stop.cancel();
         for mut task in std::mem::take(&mut self.tasks) {
-            if tokio::time::timeout(GOODBYE, &mut task).await.is_err() {
+            if tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut task)
+                .await
+                .is_err()
+            {
                 task.abort();
             }
         }
@@ -365,8 +368,10 @@ impl Server {
         let standing = node.standing();
         let answered = node.answered();
         let others = standing.servers.iter().filter(|(id, server)| {
-            let lives = answered.get(id).is_some_and(|ago| *ago < LIVES);
-            server.voter && lives && **id != standing.server_id
+            let is_live = answered
+                .get(id)
+                .is_some_and(|ago| *ago < MAX_SUCCESSOR_SILENCE);
+            server.voter && is_live && **id != standing.server_id
         });
         let Some((next, _)) = others.max_by_key(|(_, server)| server.matched) else {
             return;
@@ -379,7 +384,7 @@ impl Server {
             let leader = standing.leader.as_ref();
             leader.is_some_and(|leader| leader.id != standing.server_id)
         });
-        match tokio::time::timeout(HAND_OVER, over).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, over).await {
             Ok(_) => tracing::info!(to = next, "transferred leadership"),
             Err(_) => tracing::warn!(to = next, "leadership transfer timed out"),
         }
@@ -450,7 +455,7 @@ async fn serve(
 }
 
 /// Ends the server when Raft or a core task has ended.
-async fn watch_over(
+async fn supervise(
     context: Arc<Context>,
     health: Health,
     ending: Arc<watch::Sender<Option<Ended>>>,
@@ -460,7 +465,7 @@ async fn watch_over(
         () = context.stop.cancelled() => end(&ending, Ended::Stopped),
         reason = context.node.fatal() => fail(&context, &ending, reason),
         reason = health.failed() => {
-            let cause = tokio::time::timeout(ROOT_CAUSE, context.node.fatal()).await;
+            let cause = tokio::time::timeout(ROOT_CAUSE_TIMEOUT, context.node.fatal()).await;
             fail(&context, &ending, cause.unwrap_or(reason));
         }
     }

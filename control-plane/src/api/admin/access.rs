@@ -7,7 +7,7 @@ use annulus_security::{Identity, Role};
 use super::{Admin, audit, cluster::tls_by_server, request_id_of};
 use crate::{
     api::{
-        pass_on::{Call, Place, forward, probe_others},
+        forwarding::{Call, Place, forward, probe_others},
         security::apply_revocations,
         status::ApiError,
     },
@@ -126,7 +126,7 @@ async fn submit(
     };
     // Enforce the change on this server before responding. The change is already committed, so a failed
     // read only delays enforcement.
-    let _ = context.node.linearize(call.patience()).await;
+    let _ = context.node.linearize(call.leader_timeout()).await;
     apply_revocations(context);
     Ok(v1::MutationResponse {
         notes,

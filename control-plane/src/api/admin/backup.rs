@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::{Admin, audit};
 use crate::{
-    api::{pass_on::Call, status::ApiError},
+    api::{forwarding::Call, status::ApiError},
     raft::{self, ReadError, backup::Backup},
 };
 

@@ -9,13 +9,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{Admin, request_id_of, unknown_ring};
 use crate::api::{
-    pass_on::{Call, Place, forward},
+    forwarding::{Call, Place, forward},
     show,
     status::ApiError,
 };
 
 /// While [`wait`] sees no new log entry, it checks this often that the server still has a leader.
-const RECHECK: Duration = Duration::from_secs(5);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn list(
     admin: &Admin,
@@ -73,8 +73,8 @@ pub(super) async fn wait(
                 return Err(ApiError::Stopping("the change continues".to_owned()));
             }
             Ok(()) = applied.changed() => {}
-            () = sleep(left.min(RECHECK)) => if left > RECHECK {
-                let call = &Call::by(context, &Default::default());
+            () = sleep(left.min(LEADER_CHECK_INTERVAL)) => if left > LEADER_CHECK_INTERVAL {
+                let call = &Call::from_metadata(context, &Default::default());
                 admin.freshness(call, linearizable).await?;
             }
         }
@@ -102,7 +102,7 @@ pub(super) async fn abort(
             let (None, Some(ring)) = (state.answer(request_id), state.rings.get(&name)) else {
                 return Ok(());
             };
-            context.links.with_reports(&name, |reports| {
+            context.streams.with_reports(&name, |reports| {
                 check_abort(ring, change, |node: &NodeId| {
                     let liveness = ring
                         .members

@@ -9,7 +9,7 @@ use annulus_ring::FeatureLevel;
 use super::{Admin, audit, ring::show_rings};
 use crate::{
     api::{
-        pass_on::{Call, Place, Probes, forward, probe, probe_others, troubles},
+        forwarding::{Call, Place, Probes, forward, probe, probe_others, troubles},
         security, show,
         status::ApiError,
     },
@@ -51,9 +51,9 @@ pub(super) async fn init(
         }
     }
     if !admin.context.node.standing().initialised() {
-        let member = look_at_peers(admin, &servers).await?;
+        let member = check_peers(admin, &servers).await?;
         if let Some(member) = member {
-            wait_to_be_told(admin, call, member).await?;
+            wait_until_initialized(admin, call, member).await?;
         }
     }
     let level = (request.feature_level > 0).then_some(FeatureLevel(request.feature_level));
@@ -65,14 +65,14 @@ pub(super) async fn init(
     let cluster_id = admin
         .context
         .node
-        .init_at(servers, level, call.left())
+        .init_at(servers, level, call.time_left())
         .await
         .map_err(ApiError::Init)?;
     tracing::info!(%cluster_id, "cluster initialized");
     audit::record(&admin.context, call, Verdict::DONE).await;
-    let all_know = every_server_knows(admin, &others);
+    let peers_ready = wait_for_peers(admin, &others);
     // Ignore a timeout: a server that has failed meanwhile must not block the response.
-    let _ = tokio::time::timeout(call.patience(), all_know).await;
+    let _ = tokio::time::timeout(call.leader_timeout(), peers_ready).await;
     Ok(v1::InitClusterResponse {
         feature_level: admin.context.node.shared().level().0,
         cluster_id: convert::id128_bytes(cluster_id.0),
@@ -81,7 +81,7 @@ pub(super) async fn init(
 
 /// Checks that every listed server responds with the expected ID and belongs to no other cluster. Returns
 /// a server that is already a member of this same cluster, if there is one.
-async fn look_at_peers(
+async fn check_peers(
     admin: &Admin,
     servers: &BTreeMap<u64, String>,
 ) -> Result<Option<u64>, ApiError> {
@@ -129,15 +129,15 @@ async fn look_at_peers(
 
 /// Waits until every server has learned of the new cluster, so that the client's next request succeeds at
 /// any of them.
-async fn every_server_knows(admin: &Admin, others: &[String]) {
-    const ASK_AGAIN: Duration = Duration::from_millis(20);
+async fn wait_for_peers(admin: &Admin, others: &[String]) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
     for endpoint in others {
         let knows = || async {
             let status = probe(&admin.context, endpoint).await;
             status.is_ok_and(|status| !status.servers.is_empty())
         };
         while !knows().await {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -146,10 +146,10 @@ async fn every_server_knows(admin: &Admin, others: &[String]) {
 ///
 /// That takes a moment if the cluster was just created, and never happens if this server lost its data
 /// directory. Initializing it again would give a vote to a server that has forgotten its votes.
-async fn wait_to_be_told(admin: &Admin, call: &Call, member: u64) -> Result<(), ApiError> {
+async fn wait_until_initialized(admin: &Admin, call: &Call, member: u64) -> Result<(), ApiError> {
     let mut standings = admin.context.node.standings();
-    let told = standings.wait_for(Standing::initialised);
-    match tokio::time::timeout(call.patience(), told).await {
+    let initialized = standings.wait_for(Standing::initialised);
+    match tokio::time::timeout(call.leader_timeout(), initialized).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) | Err(_) => Err(ApiError::Forgotten {
             own: admin.context.config.server_id.get(),

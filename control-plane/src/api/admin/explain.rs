@@ -17,7 +17,7 @@ use annulus_ring::{Handle, NodeId, RingName, Slot, TransitionId};
 use super::{Admin, unknown_ring};
 use crate::api::{
     check_not_recovering,
-    pass_on::{Call, Place, forward},
+    forwarding::{Call, Place, forward},
     show,
     status::ApiError,
 };
@@ -105,8 +105,8 @@ pub(super) async fn change(
             .ok_or(Rejection::UnknownChange { change: id })?;
         let runs = matches!(record.phase, ChangePhase::Running(_));
         let running = ring.transition.as_ref().filter(|_| runs);
-        let links = &admin.context.links;
-        let (waiting_for, running) = links.while_leading(&name, |reports| {
+        let streams = &admin.context.streams;
+        let (waiting_for, running) = streams.while_leading(&name, |reports| {
             let waits = reports.map(|reports| change_waits(state, ring, reports, id, now_ms));
             let waits = hints::fill_all(&waits.unwrap_or_default(), name.as_str());
             // The response lists the wait reasons once, under the change, so omit them from the
@@ -167,9 +167,9 @@ pub(super) async fn retained(
             .map(|slot| known_slot(ring, "slot", slot))
             .transpose()?;
         // A follower has no reports, so a local read shows every member as disconnected.
-        let silent = annulus_membership::Reports::default();
-        Ok::<_, ApiError>(admin.context.links.while_leading(&name, |reports| {
-            let reports = reports.unwrap_or(&silent);
+        let no_reports = annulus_membership::Reports::default();
+        Ok::<_, ApiError>(admin.context.streams.while_leading(&name, |reports| {
+            let reports = reports.unwrap_or(&no_reports);
             why_kept(state, ring, reports, node.as_ref(), slot)
         }))
     })?;

@@ -28,8 +28,7 @@ use rand::RngExt as _;
 
 use super::{
     check_not_recovering,
-    pass_on::{Call, Place, explain},
-    show,
+    forwarding::{Call, Place, explain},
     status::ApiError,
 };
 use crate::{
@@ -103,7 +102,7 @@ impl Admin {
     async fn freshness(&self, call: &Call, mode: i32) -> Result<v1::Freshness, ApiError> {
         let linearizable = linearizable(mode)?;
         if linearizable {
-            let read = self.context.node.linearize(call.patience()).await;
+            let read = self.context.node.linearize(call.leader_timeout()).await;
             if let Err(error) = read {
                 return Err(explain(&self.context, error.into()).await);
             }

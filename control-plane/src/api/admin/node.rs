@@ -9,7 +9,7 @@ use annulus_ring::NodeId;
 use super::{Admin, Decoded, change_command, unknown_ring};
 use crate::api::{
     changes,
-    pass_on::{Call, Place, forward},
+    forwarding::{Call, Place, forward},
     status::ApiError,
 };
 
@@ -125,7 +125,7 @@ pub(super) async fn ok_to_restart(
     let now_ms = admin.context.clock.now_ms();
     let answer = admin.context.node.shared().read(|state, _| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
-        admin.context.links.with_reports(&name, |reports| {
+        admin.context.streams.with_reports(&name, |reports| {
             let up = restart::up(ring, reports, now_ms);
             restart::batches(ring, up, &wanted).map_err(ApiError::from)
         })

@@ -17,8 +17,9 @@ use annulus_ring::{Handle, NodeId, Snapshot};
 
 use super::{Admin, Decoded, answer, request_id_of, unknown_ring};
 use crate::api::{
-    changes, computed,
-    pass_on::{Call, Place, forward},
+    changes,
+    forwarding::{Call, Place, forward},
+    run_blocking,
     status::ApiError,
 };
 use crate::hints;
@@ -64,7 +65,7 @@ pub(super) async fn make(
         Err(answer) => return answer,
     };
     let name = ring.clone();
-    match computed(move || plan_command(&name, &base, &planned)).await? {
+    match run_blocking(move || plan_command(&name, &base, &planned)).await? {
         Ok(command) => admin.propose(call, request_id, ring, command).await,
         Err(rejection) => Err(super::risk::unless_held(admin, call, &ring, rejection.into()).await),
     }
@@ -128,9 +129,9 @@ pub(super) async fn get(
     })?;
     let facts = admin
         .context
-        .links
+        .streams
         .while_leading(&name, |reports| reports.map(Facts::of));
-    let plan = computed(move || {
+    let plan = run_blocking(move || {
         let base = kept.map(|bytes| {
             let expect = Expect {
                 cluster_id: None,

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep};
 use super::{Admin, answer, request_id_of, unknown_ring, upgrade::commit};
 use crate::{
     api::{
-        computed,
-        pass_on::{Call, Place, forward},
+        forwarding::{Call, Place, forward},
+        run_blocking,
         status::ApiError,
     },
     context::Context,
@@ -45,7 +45,7 @@ async fn findings(context: &Arc<Context>, ring: &RingName) -> Result<Option<Find
         sleep(VIEW_POLL).await;
     }
     let (context, ring) = (Arc::clone(context), ring.clone());
-    computed(move || {
+    run_blocking(move || {
         context
             .node
             .shared()
@@ -146,7 +146,7 @@ pub(super) async fn adopt(
         reason: found.reason,
         generation,
     });
-    let mut parts = computed(move || found.assessment.adopt(&absent, now_ms)).await??;
+    let mut parts = run_blocking(move || found.assessment.adopt(&absent, now_ms)).await??;
     let last = parts.pop().expect("an adoption has at least one part");
     for command in begin.into_iter().chain(parts) {
         commit(

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Admin, Decoded, unknown_ring};
 use crate::api::{
-    pass_on::{Call, Place, forward},
+    forwarding::{Call, Place, forward},
     status::ApiError,
 };
 use crate::hints;
@@ -40,15 +40,15 @@ impl Preview {
         hash: Option<HashName>,
         seed: Option<u64>,
     ) -> Result<Self, ApiError> {
-        let deadline = Instant::now() + call.patience() / 2;
-        let mut looks = admin.context.links.looks();
+        let deadline = Instant::now() + call.leader_timeout() / 2;
+        let mut passes = admin.context.streams.passes();
         loop {
-            looks.mark_unchanged();
+            passes.mark_unchanged();
             let preview = Self::now(admin, name, hash, seed)?;
             let may_change = matches!(preview.verdict, Err(Rejection::CannotRepartition { .. }));
             if preview.is_complete
                 || !may_change
-                || !matches!(timeout_at(deadline, looks.changed()).await, Ok(Ok(())))
+                || !matches!(timeout_at(deadline, passes.changed()).await, Ok(Ok(())))
             {
                 return Ok(preview);
             }
@@ -63,11 +63,13 @@ impl Preview {
     ) -> Result<Self, ApiError> {
         admin.context.node.shared().read(|state, _| {
             let ring = state.rings.get(name).ok_or_else(|| unknown_ring(name))?;
-            let (capable, costs, is_complete) = admin.context.links.with_reports(name, |reports| {
-                let reported = |node| reports.node(node).is_some_and(|one| one.retained.is_some());
-                let is_complete = ring.members.keys().all(reported);
-                (capable(ring, reports), costs(ring, reports), is_complete)
-            });
+            let (capable, costs, is_complete) =
+                admin.context.streams.with_reports(name, |reports| {
+                    let reported =
+                        |node| reports.node(node).is_some_and(|one| one.retained.is_some());
+                    let is_complete = ring.members.keys().all(reported);
+                    (capable(ring, reports), costs(ring, reports), is_complete)
+                });
             let command = RingCommand::Repartition {
                 hash,
                 seed,

@@ -15,9 +15,9 @@ use tokio::time::{Instant, timeout_at};
 use super::{Admin, Decoded, answer, change_command, request_id_of, unknown_ring};
 use crate::api::{
     changes::checked,
-    check_not_recovering, computed, layout,
-    pass_on::{Call, Place, forward},
-    show,
+    check_not_recovering,
+    forwarding::{Call, Place, forward},
+    layout, run_blocking, show,
     status::ApiError,
 };
 
@@ -167,10 +167,10 @@ pub(super) async fn bootstrap(
         );
     }
     // A new leader has no reports yet, so give the agents time to connect to it.
-    let patience = Instant::now() + call.patience();
-    let mut looks = admin.context.links.looks();
+    let deadline = Instant::now() + call.leader_timeout();
+    let mut passes = admin.context.streams.passes();
     let (state, founders) = loop {
-        looks.mark_unchanged();
+        passes.mark_unchanged();
         let found = admin.context.node.shared().read(|state, _| {
             if let Some(outcome) = state.answer(request_id) {
                 return Ok(Err(answer(outcome.clone(), &ring)));
@@ -179,12 +179,12 @@ pub(super) async fn bootstrap(
                 let now_ms = admin.context.clock.now_ms();
                 founders(state, &ring, &nodes, reports, now_ms)
             };
-            let founders = admin.context.links.with_reports(&ring, found)?;
+            let founders = admin.context.streams.with_reports(&ring, found)?;
             Ok(Ok((state.rings[&ring].clone(), founders)))
         });
         match found {
             Ok(Ok((state, founders))) => {
-                let unverified = admin.context.links.with_reports(&ring, |reports| {
+                let unverified = admin.context.streams.with_reports(&ring, |reports| {
                     founders
                         .iter()
                         .find_map(|founder| reports.unverified(&founder.node))
@@ -192,18 +192,18 @@ pub(super) async fn bootstrap(
                 let Some(reason) = unverified else {
                     break (state, founders);
                 };
-                if !matches!(timeout_at(patience, looks.changed()).await, Ok(Ok(()))) {
+                if !matches!(timeout_at(deadline, passes.changed()).await, Ok(Ok(()))) {
                     return Err(ApiError::NodeUnreachable(reason));
                 }
             }
             Ok(Err(answer)) => return answer,
             Err(Rejection::NotLinked {
                 silent_ms: None, ..
-            }) if matches!(timeout_at(patience, looks.changed()).await, Ok(Ok(()))) => {}
+            }) if matches!(timeout_at(deadline, passes.changed()).await, Ok(Ok(()))) => {}
             Err(rejection) => return Err(rejection.into()),
         }
     };
-    let command = computed(move || found_command(&state, founders, request.accept)).await??;
+    let command = run_blocking(move || found_command(&state, founders, request.accept)).await??;
     admin.propose(call, request_id, ring, command).await
 }
 

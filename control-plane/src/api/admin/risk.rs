@@ -7,7 +7,7 @@ use annulus_ring::RingName;
 use super::{Admin, unknown_ring};
 use crate::api::{
     changes,
-    pass_on::{Call, Place, forward},
+    forwarding::{Call, Place, forward},
     status::ApiError,
 };
 
@@ -39,7 +39,7 @@ pub(super) async fn slots_at_risk(
     context.node.shared().read(|state, _| {
         let ring = state.rings.get(&name).ok_or_else(|| unknown_ring(&name))?;
         let (lost, empty) = annulus_membership::slots_at_risk(ring, &node)?;
-        let running = context.links.with_reports(&name, |reports| {
+        let running = context.streams.with_reports(&name, |reports| {
             running_but_down(ring, reports, lost.slots().chain(empty.slots()), now_ms)
         });
         Ok(v1::SlotsAtRisk {

@@ -6,7 +6,7 @@ use annulus_proto::{convert, v1};
 use super::{Admin, audit};
 use crate::{
     api::{
-        pass_on::{Call, Place, forward},
+        forwarding::{Call, Place, forward},
         status::ApiError,
     },
     raft::{ServerChange, Unfinished},
@@ -95,20 +95,21 @@ async fn advance(admin: &Admin, call: &Call, change: ServerChange) -> Reply {
     }
     tracing::info!(?change, "received server change");
     audit::start(&admin.context, call).await?;
-    let waiting_for = match tokio::time::timeout(call.work(), node.change_servers(change)).await {
-        Ok(Ok(())) => {
-            audit::record(&admin.context, call, Verdict::DONE).await;
-            None
-        }
-        Ok(Err(Unfinished::Waiting(what))) => Some(what),
-        Ok(Err(Unfinished::Refused(error))) => return Err(error.into()),
-        Ok(Err(Unfinished::Interrupted(reason))) => return Err(ApiError::Unknown(reason)),
-        Err(_) => {
-            return Err(ApiError::Unknown(
-                "the server change did not finish in time".to_owned(),
-            ));
-        }
-    };
+    let waiting_for =
+        match tokio::time::timeout(call.work_timeout(), node.change_servers(change)).await {
+            Ok(Ok(())) => {
+                audit::record(&admin.context, call, Verdict::DONE).await;
+                None
+            }
+            Ok(Err(Unfinished::Waiting(what))) => Some(what),
+            Ok(Err(Unfinished::Refused(error))) => return Err(error.into()),
+            Ok(Err(Unfinished::Interrupted(reason))) => return Err(ApiError::Unknown(reason)),
+            Err(_) => {
+                return Err(ApiError::Unknown(
+                    "the server change did not finish in time".to_owned(),
+                ));
+            }
+        };
     let standing = node.standing();
     let (voters, learners) = standing
         .servers

@@ -7,7 +7,7 @@ use super::{
     Admin, access, audit, backup, change, cluster, explain, node, plan, recovery, repartition,
     ring, risk, servers, upgrade, verify,
 };
-use crate::api::pass_on::Call;
+use crate::api::forwarding::Call;
 
 type Reply<T> = Result<Response<T>, Status>;
 

@@ -11,7 +11,7 @@ use annulus_security::Caller;
 use super::{Admin, audit};
 use crate::{
     api::{
-        pass_on::{Call, Place, explain, forward},
+        forwarding::{Call, Place, explain, forward},
         status::ApiError,
     },
     context::Context,
@@ -21,7 +21,7 @@ use crate::{
 /// Longest version string of an agent, in bytes.
 const MAX_VERSION: usize = 64;
 /// Most blockers quoted in an error message, which must fit in the gRPC trailers.
-const QUOTED: usize = 3;
+const MAX_QUOTED_BLOCKERS: usize = 3;
 
 /// Whether an agent may connect to a cluster at `level`.
 pub(crate) fn check_agent(build: &v1::Build, level: FeatureLevel) -> Result<(), ApiError> {
@@ -94,7 +94,9 @@ pub(super) async fn finalize(
     let status = status(admin, call, v1::UpgradeStatusRequest {}).await?;
     let raises = status.target_level > status.feature_level;
     if raises && !status.blockers.is_empty() {
-        let (quoted, rest) = status.blockers.split_at(status.blockers.len().min(QUOTED));
+        let (quoted, rest) = status
+            .blockers
+            .split_at(status.blockers.len().min(MAX_QUOTED_BLOCKERS));
         let mut text = quoted.join("; ");
         if !rest.is_empty() {
             text += &format!("; and {} more", rest.len());
@@ -106,7 +108,7 @@ pub(super) async fn finalize(
         commit(context, call, "raise_level", Command::RaiseLevel { level }).await?;
         tracing::info!(%level, "raised the feature level");
         // A follower must apply the new level before it can record anything.
-        let _ = context.node.linearize(call.patience()).await;
+        let _ = context.node.linearize(call.leader_timeout()).await;
         audit::record(context, call, Verdict::DONE).await;
     }
     Ok(v1::FinalizeUpgradeResponse {
@@ -126,7 +128,7 @@ pub(super) async fn commit(
         request_id: None,
         command,
     };
-    let outcome = context.node.propose(request, call.work()).await;
+    let outcome = context.node.propose(request, call.work_timeout()).await;
     context.counters.proposed(kind, &outcome);
     match outcome {
         Ok(Outcome::Applied(_)) => Ok(()),
@@ -196,7 +198,7 @@ fn agents(context: &Context) -> Vec<Agent> {
     context.node.shared().read(|state, _| {
         for (name, ring) in &state.rings {
             for node in ring.roster.keys() {
-                let build = context.links.build(name, node);
+                let build = context.streams.build(name, node);
                 let build = build.or_else(|| context.recoveries.build(name, node));
                 let is_member = ring
                     .members
@@ -246,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blockers_of_other_rings_are_reported_without_names() {
+    fn upgrade_status_hides_node_names_of_rings_the_caller_cannot_see() {
         let agents = ["r", "r2"].map(|ring| Agent {
             ring: ring.to_owned(),
             node: "a".to_owned(),

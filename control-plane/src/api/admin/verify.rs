@@ -9,14 +9,14 @@ use tokio::time::Instant;
 use super::{Admin, upgrade::commit};
 use crate::{
     api::{
-        pass_on::{Call, explain},
+        forwarding::{Call, explain},
         status::ApiError,
     },
     raft::inspect::hash_at,
 };
 
 /// How long followers get to apply the checkpoint.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Commits a checkpoint and collects the servers' hashes at one index that is newer than the call.
@@ -26,12 +26,12 @@ pub(super) async fn verify(
     _: v1::VerifyStateRequest,
 ) -> Result<v1::VerifyStateResponse, ApiError> {
     let context = &admin.context;
-    let before = match context.node.linearize(call.patience()).await {
+    let before = match context.node.linearize(call.leader_timeout()).await {
         Ok(index) => index,
         Err(error) => return Err(explain(context, error.into()).await),
     };
     commit(context, call, "checkpoint", Command::Checkpoint).await?;
-    let deadline = Instant::now() + call.work().min(CATCH_UP);
+    let deadline = Instant::now() + call.work_timeout().min(CATCH_UP_TIMEOUT);
     loop {
         let reports = context.node.inspect_all().await;
         let index = reports

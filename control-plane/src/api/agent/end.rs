@@ -5,7 +5,7 @@ use annulus_proto::{grpc::cause, v1};
 use annulus_ring::RingName;
 use tonic::Status;
 
-use crate::{api::status::ApiError, leader::greeting::GreetError};
+use crate::{api::status::ApiError, leader::registration::HandshakeError};
 
 /// The reason that a control stream ends.
 pub(super) enum End {
@@ -42,9 +42,9 @@ impl End {
         })
     }
 
-    pub(super) fn handshake_failed(error: GreetError, ring: &str) -> Self {
+    pub(super) fn handshake_failed(error: HandshakeError, ring: &str) -> Self {
         match error {
-            GreetError::Refused(rejection) => {
+            HandshakeError::Refused(rejection) => {
                 // The agent should retry if the ring may still be created or recovered.
                 let last = !matches!(
                     rejection,
@@ -52,7 +52,7 @@ impl End {
                 );
                 Self::refused(ApiError::from(rejection).for_ring(ring), last)
             }
-            GreetError::Unavailable(error) => {
+            HandshakeError::Unavailable(error) => {
                 tracing::warn!(%error, "cannot commit an agent's registration");
                 Self::Leader
             }

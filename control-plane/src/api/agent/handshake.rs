@@ -2,7 +2,9 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use annulus_membership::{Boot, Hello as Greeted, Registration, Rejection, reports::Problem};
+use annulus_membership::{
+    Boot, Hello as MembershipHello, Registration, Rejection, reports::Problem,
+};
 use annulus_proto::{
     convert::{self, Hello},
     v1::{self, from_agent, to_agent},
@@ -26,18 +28,18 @@ use crate::{
     },
     context::{
         Context,
-        streams::{Link as Entered, LinkError},
+        streams::{ControlStream, OpenStreamError},
     },
-    leader::greeting,
+    leader::registration,
 };
 
 /// How long an agent may take to send its `Hello`, and to read the stream's last message.
-pub(super) const HELLO: Duration = Duration::from_secs(5);
+pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a handshake waits for a new leader's reconciler to start accepting streams.
-const OPENING: Duration = Duration::from_secs(1);
+const NEW_TERM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Performs the handshake, then runs the session. Sets `ring` once the agent has named it.
-pub(super) async fn talk(
+pub(super) async fn run_stream(
     context: &Arc<Context>,
     caller: &Caller,
     mut inbound: Streaming<v1::FromAgent>,
@@ -48,7 +50,7 @@ pub(super) async fn talk(
     let first = tokio::select! {
         biased;
         () = context.stop.cancelled() => return End::Leader,
-        first = tokio::time::timeout(HELLO, inbound.message()) => first,
+        first = tokio::time::timeout(HELLO_TIMEOUT, inbound.message()) => first,
     };
     let mut hello = match first {
         Ok(Ok(Some(v1::FromAgent {
@@ -91,13 +93,13 @@ pub(super) async fn talk(
         Err(end) => return end,
     };
     match open(context, &hello, probes, service, problem).await {
-        Ok((entered, term, incarnation, discard)) => {
+        Ok((stream, term, incarnation, discard)) => {
             if context.node.shared().level() != level {
                 return End::Leader;
             }
-            entered.set_build(build);
+            stream.set_build(build);
             if let Some(tls) = tls {
-                entered.set_tls(security::sanitized(tls));
+                stream.set_tls(security::sanitized(tls));
             }
             let origin = lineage::origin(context, Some(&hello.ring));
             security::apply_revocations(context);
@@ -119,18 +121,18 @@ pub(super) async fn talk(
             };
             let session = Session {
                 context: Arc::clone(context),
-                heard: Instant::now(),
-                entered,
+                last_heard: Instant::now(),
+                stream,
                 hello,
                 generation,
                 origin,
                 revocations_version,
                 manifest,
                 view_due: true,
-                viewed: Epoch(0),
+                view_epoch: Epoch(0),
                 base: None,
                 directive_due: true,
-                directed: None,
+                last_directive: None,
                 ack_due: None,
                 acked: 0,
                 term,
@@ -144,7 +146,7 @@ pub(super) async fn talk(
     }
 }
 
-fn greeted(hello: &Hello) -> Greeted {
+fn membership_hello(hello: &Hello) -> MembershipHello {
     let registration = Registration {
         node: hello.node_id.clone(),
         birth: annulus_membership::Birth(hello.birth),
@@ -152,7 +154,7 @@ fn greeted(hello: &Hello) -> Greeted {
         zone: hello.zone.clone(),
         weight: hello.weight,
     };
-    Greeted {
+    MembershipHello {
         registration,
         incarnation: hello.incarnation,
         empty: hello.empty,
@@ -178,7 +180,7 @@ async fn screen(
         .map_err(|_| End::Leader)?;
     let ring = &hello.ring;
     let claimed = claimed.unwrap_or_else(|| lineage::inferred(context, hello));
-    let claim = Claim::decode(context, ring, greeted(hello), build, claimed)
+    let claim = Claim::decode(context, ring, membership_hello(hello), build, claimed)
         .map_err(|error| End::refused(error, true))?;
     match claim.screen(context, ring).await {
         Ok(Screened::Current(generation)) => Ok(generation),
@@ -195,17 +197,17 @@ async fn open(
     probes: bool,
     service: Option<Endpoint>,
     problem: Option<Problem>,
-) -> Result<(Entered, u64, Incarnation, bool), End> {
-    let (entered, term) = enter(context, hello).await?;
-    let welcome = greeting::greet(context, &hello.ring, &greeted(hello), service)
+) -> Result<(ControlStream, u64, Incarnation, bool), End> {
+    let (stream, term) = open_stream(context, hello).await?;
+    let welcome = registration::admit(context, &hello.ring, &membership_hello(hello), service)
         .await
         .map_err(|error| End::handshake_failed(error, hello.ring.as_str()))?;
     let probed_at = probes.then_some(&hello.endpoint);
-    entered.look(|reports| reports.probes().connected(&hello.node_id, probed_at));
+    stream.with_reports(|reports| reports.probes().connected(&hello.node_id, probed_at));
     let now_ms = context.clock.now_ms();
-    entered.set_problem(problem, now_ms);
+    stream.set_problem(problem, now_ms);
     if !welcome.discard
-        && !entered.welcome(
+        && !stream.welcome(
             welcome.incarnation,
             hello.empty,
             hello.adopted_epoch,
@@ -219,10 +221,10 @@ async fn open(
         endpoint = %hello.endpoint, empty = hello.empty, adopted = %hello.adopted_epoch,
         discard = welcome.discard, "agent connected"
     );
-    Ok((entered, term, welcome.incarnation, welcome.discard))
+    Ok((stream, term, welcome.incarnation, welcome.discard))
 }
 
-async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), End> {
+async fn open_stream(context: &Arc<Context>, hello: &Hello) -> Result<(ControlStream, u64), End> {
     let (ring, node) = (&hello.ring, &hello.node_id);
     let known = context
         .node
@@ -233,8 +235,8 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
         let status = ApiError::from(rejection).for_ring(hello.ring.as_str());
         return Err(End::refused(status, false));
     }
-    let patience = Instant::now() + OPENING;
-    let mut looks = context.links.looks();
+    let deadline = Instant::now() + NEW_TERM_TIMEOUT;
+    let mut passes = context.streams.passes();
     loop {
         let standing = context.node.standing();
         if !standing.is_leader() {
@@ -243,11 +245,11 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
         let now_ms = context.clock.now_ms();
         let boot = Boot(hello.boot);
         match context
-            .links
-            .enter(standing.term, ring, node, boot, &hello.endpoint, now_ms)
+            .streams
+            .open(standing.term, ring, node, boot, &hello.endpoint, now_ms)
         {
-            Ok(entered) => return Ok((entered, standing.term)),
-            Err(error @ LinkError::SecondProcess { .. }) => {
+            Ok(stream) => return Ok((stream, standing.term)),
+            Err(error @ OpenStreamError::SecondProcess { .. }) => {
                 return Err(End::Refused(v1::LinkRefused {
                     name: "SecondProcess".to_owned(),
                     message: error.to_string(),
@@ -257,8 +259,8 @@ async fn enter(context: &Arc<Context>, hello: &Hello) -> Result<(Entered, u64), 
                 }));
             }
             // The reconciler has not seen the new term yet, so wait for its next pass.
-            Err(LinkError::NotLeading) => {
-                let woken = tokio::time::timeout_at(patience, looks.changed()).await;
+            Err(OpenStreamError::NotLeading) => {
+                let woken = tokio::time::timeout_at(deadline, passes.changed()).await;
                 if !matches!(woken, Ok(Ok(()))) {
                     return Err(End::Leader);
                 }

@@ -27,10 +27,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::{
     end::End,
-    handshake::{HELLO, talk},
+    handshake::{HELLO_TIMEOUT, run_stream},
     session::Out,
 };
-use super::{lineage, pass_on::Call};
+use super::{forwarding::Call, lineage};
 use crate::context::Context;
 
 /// The `Link` service. A follower redirects agents to the leader.
@@ -47,7 +47,7 @@ async fn serve(
     probes: bool,
 ) {
     let mut ring = None;
-    let message = match talk(&context, &caller, inbound, &out, probes, &mut ring).await {
+    let message = match run_stream(&context, &caller, inbound, &out, probes, &mut ring).await {
         End::Gone => return,
         End::Denied(status) => {
             // Nothing was sent before, so the channel has room.
@@ -75,7 +75,7 @@ async fn serve(
         message: Some(message),
     };
     // If the agent does not read the last message in time, close the stream without it.
-    let _ = tokio::time::timeout(HELLO, out.send(Ok(last))).await;
+    let _ = tokio::time::timeout(HELLO_TIMEOUT, out.send(Ok(last))).await;
 }
 
 #[tonic::async_trait]

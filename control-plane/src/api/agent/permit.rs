@@ -6,8 +6,9 @@ use annulus_ring::{Epoch, Incarnation, NodeId, RingName, Slot};
 
 use crate::{
     api::{
-        check_not_recovering, lineage,
-        pass_on::{Call, explain},
+        check_not_recovering,
+        forwarding::{Call, explain},
+        lineage,
         status::ApiError,
     },
     context::Context,
@@ -24,7 +25,7 @@ pub(super) async fn confirm(
     let node: NodeId = convert::node_id("node_id", &request.node_id)?;
     let copies = convert::required("copies", request.copies)?;
     let (session, slots) = convert::slot_set(&copies)?;
-    if let Err(error) = context.node.linearize(call.patience()).await {
+    if let Err(error) = context.node.linearize(call.leader_timeout()).await {
         return Err(explain(context, error.into()).await);
     }
     lineage::check_cluster(context, request.cluster_id.as_deref())?;
@@ -41,12 +42,14 @@ pub(super) async fn confirm(
                 && kept.incarnation == Incarnation(request.incarnation)
                 && kept.session == session
         });
-        let mut stands: Vec<u32> = kept
+        let mut permitted_slots: Vec<u32> = kept
             .flat_map(|kept| &kept.permitted)
             .filter(|slot: &&Slot| slots.binary_search(slot).is_ok())
             .map(|slot| slot.0)
             .collect();
-        stands.sort_unstable();
-        Ok(v1::ConfirmPermitResponse { slots: stands })
+        permitted_slots.sort_unstable();
+        Ok(v1::ConfirmPermitResponse {
+            slots: permitted_slots,
+        })
     })
 }

@@ -20,8 +20,8 @@ use super::end::End;
 use crate::{
     api::{lineage, load, reports, security, status::ApiError},
     config::ms,
-    context::{Context, confirmer::Confirmed, streams::Link as Entered},
-    leader::STALL,
+    context::{Context, confirmer::Confirmed, streams::ControlStream},
+    leader::STALL_THRESHOLD,
 };
 
 pub(super) type Out = mpsc::Sender<Result<v1::ToAgent, Status>>;
@@ -29,9 +29,9 @@ pub(super) type Out = mpsc::Sender<Result<v1::ToAgent, Status>>;
 /// An agent's control stream after a successful handshake.
 pub(super) struct Session {
     pub(super) context: Arc<Context>,
-    pub(super) entered: Entered,
+    pub(super) stream: ControlStream,
     pub(super) hello: Hello,
-    pub(super) heard: Instant,
+    pub(super) last_heard: Instant,
     /// The ring's generation at the time of the handshake.
     pub(super) generation: Generation,
     /// The last `Origin` (cluster ID, generation and servers) sent to the agent, without its revocations.
@@ -41,13 +41,13 @@ pub(super) struct Session {
     pub(super) manifest: Option<Bytes>,
     pub(super) view_due: bool,
     /// Epoch of the last view sent.
-    pub(super) viewed: Epoch,
+    pub(super) view_epoch: Epoch,
     /// The last view sent, which is the base of the next delta. `None` if the agent does not accept
     /// deltas.
     pub(super) base: Option<EpochRef>,
     pub(super) directive_due: bool,
     /// The last directive sent.
-    pub(super) directed: Option<v1::Directive>,
+    pub(super) last_directive: Option<v1::Directive>,
     pub(super) ack_due: Option<u64>,
     /// The sequence number of the last acknowledged heartbeat.
     pub(super) acked: u64,
@@ -61,7 +61,7 @@ pub(super) struct Session {
 }
 
 /// Most unconfirmed heartbeats to remember. The oldest is dropped first.
-const UNCONFIRMED: usize = 64;
+const MAX_UNCONFIRMED: usize = 64;
 
 impl Session {
     pub(super) async fn run(
@@ -71,10 +71,10 @@ impl Session {
         mut snapshots: Receiver<Arc<Published>>,
     ) -> End {
         let silent = ms(self.context.config.link.silent_ms);
-        let mut looks = self.context.links.looks();
+        let mut passes = self.context.streams.passes();
         let mut rounds = self.context.confirmer.rounds();
         let stop = self.context.stop.clone();
-        let cut = self.entered.cut.clone();
+        let closed = self.stream.closed.clone();
         loop {
             if self.context.node.shared().level() != self.level {
                 return End::Leader;
@@ -83,7 +83,7 @@ impl Session {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return End::Leader,
-                () = cut.cancelled() => return End::Leader,
+                () = closed.cancelled() => return End::Leader,
                 changed = snapshots.changed() => match changed {
                     Ok(()) => self.view_due = true,
                     Err(_) => return End::Leader,
@@ -103,20 +103,20 @@ impl Session {
                     let round = *rounds.borrow_and_update();
                     self.confirmed(round);
                 }
-                looked = looks.changed() => match looked {
+                passed = passes.changed() => match passed {
                     Ok(()) => self.directive_due = true,
                     Err(_) => return End::Leader,
                 },
                 message = inbound.message() => match message {
-                    Ok(Some(message)) => if let Some(end) = self.take(message) {
+                    Ok(Some(message)) => if let Some(end) = self.receive(message) {
                         return end;
                     },
                     Ok(None) | Err(_) => return End::Gone,
                 },
-                () = tokio::time::sleep_until(self.heard + silent) => {
-                    if self.heard.elapsed() > silent + STALL {
+                () = tokio::time::sleep_until(self.last_heard + silent) => {
+                    if self.last_heard.elapsed() > silent + STALL_THRESHOLD {
                         // This server was stalled, and heartbeats may be waiting in the socket.
-                        self.heard = Instant::now();
+                        self.last_heard = Instant::now();
                         continue;
                     }
                     tracing::warn!(
@@ -150,7 +150,9 @@ impl Session {
     /// The next message to send, if any. Heartbeat acks go first, then the view, then the directive.
     async fn next_message(&mut self) -> Option<to_agent::Message> {
         let node = &self.hello.node_id;
-        let probes = self.entered.look(|reports| reports.probes().take(node));
+        let probes = self
+            .stream
+            .with_reports(|reports| reports.probes().take(node));
         let probes = probes.unwrap_or_default();
         let repeated = (!probes.is_empty()).then_some(self.acked);
         if let Some(seq) = self.ack_due.take().or(repeated) {
@@ -165,12 +167,12 @@ impl Session {
         if !self.view_due {
             // A directive must not be newer than the agent's view, so send any newer view first.
             let newest = self.context.epoch(&self.hello.ring);
-            self.view_due = newest.is_some_and(|newest| newest > self.viewed);
+            self.view_due = newest.is_some_and(|newest| newest > self.view_epoch);
         }
         if std::mem::take(&mut self.view_due) {
             let (at, mut view) = self.view().await?;
-            if at.epoch > self.viewed {
-                self.viewed = at.epoch;
+            if at.epoch > self.view_epoch {
+                self.view_epoch = at.epoch;
                 if std::mem::replace(&mut self.manifest, view.manifest.clone()) == view.manifest {
                     view.manifest = None;
                 }
@@ -181,14 +183,14 @@ impl Session {
         }
         if std::mem::take(&mut self.directive_due) {
             let (epoch, directive) = self.directive()?;
-            if epoch > self.viewed {
+            if epoch > self.view_epoch {
                 // A new epoch was applied meanwhile. Its view must be sent before the directive.
                 self.view_due = true;
                 self.directive_due = true;
                 return None;
             }
-            if self.directed.as_ref() != Some(&directive) {
-                self.directed = Some(directive.clone());
+            if self.last_directive.as_ref() != Some(&directive) {
+                self.last_directive = Some(directive.clone());
                 return Some(to_agent::Message::Directive(directive));
             }
         }
@@ -199,16 +201,16 @@ impl Session {
         self.context.node.shared().read(|state, _| {
             let known = self.ring(state)?;
             let node = &self.hello.node_id;
-            let directive = self
-                .entered
-                .look(|reports| annulus_membership::directive(state, known, reports, node))?;
+            let directive = self.stream.with_reports(|reports| {
+                annulus_membership::directive(state, known, reports, node)
+            })?;
             Some((known.epoch, reports::directive(directive, known)))
         })
     }
 
     /// Handles one message from the agent. Returns `Some` if the stream must end.
-    fn take(&mut self, message: v1::FromAgent) -> Option<End> {
-        self.heard = Instant::now();
+    fn receive(&mut self, message: v1::FromAgent) -> Option<End> {
+        self.last_heard = Instant::now();
         if self
             .context
             .node
@@ -217,7 +219,7 @@ impl Session {
         {
             return Some(End::Leader);
         }
-        if self.is_taken_for_dead() {
+        if self.is_force_removed() {
             let node = self.hello.node_id.clone();
             let error = ApiError::from(Rejection::TakenForDead { node });
             return Some(End::refused(
@@ -226,25 +228,25 @@ impl Session {
             ));
         }
         let now_ms = self.context.clock.now_ms();
-        let stands = match message.message {
+        let is_current = match message.message {
             Some(from_agent::Message::Renew(renew)) => {
                 self.ack_due = Some(renew.seq);
                 self.await_round(renew.seq);
                 if let Some(tls) = renew.tls {
-                    self.entered.set_tls(security::sanitized(tls));
+                    self.stream.set_tls(security::sanitized(tls));
                 }
                 if let Some(reported) = renew.load {
-                    self.entered.set_load(load::sanitized(reported));
+                    self.stream.set_load(load::sanitized(reported));
                 }
-                self.entered.renew(now_ms)
+                self.stream.renew(now_ms)
             }
             Some(from_agent::Message::Report(mut report)) => {
-                self.entered
+                self.stream
                     .set_problem(report.problem.take().map(reports::problem), now_ms);
                 match self.decode(report) {
                     Ok(report) => {
                         self.context.counters.reports.inc();
-                        self.entered.report(report, now_ms)
+                        self.stream.report(report, now_ms)
                     }
                     Err(error) => return Some(End::refused(error, true)),
                 }
@@ -255,11 +257,11 @@ impl Session {
                     Err(error) => return Some(End::refused(error, true)),
                 };
                 let witness = &self.hello.node_id;
-                let verified = self
-                    .entered
-                    .look(|reports| reports.probes().record(witness, &target, result, now_ms));
+                let verified = self.stream.with_reports(|reports| {
+                    reports.probes().record(witness, &target, result, now_ms)
+                });
                 if verified == Some(true) {
-                    self.context.links.heard.notify_one();
+                    self.context.streams.wake_reconciler.notify_one();
                 }
                 verified.is_some()
             }
@@ -268,7 +270,7 @@ impl Session {
                 return Some(End::refused(ApiError::field("message", reason), true));
             }
         };
-        (!stands).then_some(End::Leader)
+        (!is_current).then_some(End::Leader)
     }
 
     /// Requests a leadership confirmation for a heartbeat, if the ring has a safety window. A heartbeat
@@ -282,11 +284,11 @@ impl Session {
         if !has_window {
             return;
         }
-        if self.unconfirmed.len() == UNCONFIRMED {
+        if self.unconfirmed.len() == MAX_UNCONFIRMED {
             self.unconfirmed.pop_front();
         }
-        self.unconfirmed.push_back((seq, self.heard));
-        self.context.confirmer.want();
+        self.unconfirmed.push_back((seq, self.last_heard));
+        self.context.confirmer.request_round();
     }
 
     /// Confirms the heartbeats that arrived before `round` began, if the round is from this stream's
@@ -295,7 +297,7 @@ impl Session {
         let Some(round) = round.filter(|round| round.term == self.term) else {
             return;
         };
-        let before = |(_, heard): &(u64, Instant)| *heard <= round.since;
+        let before = |(_, last_heard): &(u64, Instant)| *last_heard <= round.since;
         let count = self.unconfirmed.partition_point(before);
         if let Some((seq, _)) = self.unconfirmed.drain(..count).next_back() {
             self.confirmed_seq = seq;
@@ -304,7 +306,7 @@ impl Session {
     }
 
     /// Whether the node is subject to a forced removal, which may have begun after the handshake.
-    fn is_taken_for_dead(&self) -> bool {
+    fn is_force_removed(&self) -> bool {
         let (ring, node) = (&self.hello.ring, &self.hello.node_id);
         self.context.node.shared().read(|state, _| {
             let known = state.rings.get(ring);

@@ -49,7 +49,7 @@ async fn restore_and_tick(backup: &Backup, storage: &Storage, id: u64) -> Backup
 }
 
 #[test]
-fn every_truncation_and_changed_byte_is_refused() {
+fn truncated_or_corrupted_backup_is_rejected() {
     let bytes = sample().encode();
     assert_eq!(Backup::decode(&bytes).unwrap().encode(), bytes);
     for at in 0..bytes.len() {
@@ -61,7 +61,7 @@ fn every_truncation_and_changed_byte_is_refused() {
 }
 
 #[test]
-fn a_refusal_names_its_cause() {
+fn invalid_backup_error_names_the_cause() {
     let text = String::from_utf8(sample().encode()).unwrap();
     let mut newer = sample();
     newer.state.feature_level = FeatureLevel(99);
@@ -98,7 +98,7 @@ fn a_refused_restore_writes_nothing() {
 }
 
 #[tokio::test]
-async fn each_restore_keeps_the_cluster_and_starts_a_new_history() {
+async fn each_restore_keeps_the_cluster_id_and_raises_the_generation() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Storage::Directory(dir.path().join("a/b"));
     let first = restore_and_tick(&sample(), &disk, 4).await;
@@ -114,7 +114,7 @@ async fn each_restore_keeps_the_cluster_and_starts_a_new_history() {
 }
 
 #[tokio::test]
-async fn an_interrupted_restore_does_not_start() {
+async fn server_does_not_start_from_an_interrupted_restore() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Storage::Directory(dir.path().to_owned());
     sample().restore(&target(&disk, 4)).unwrap();
@@ -126,7 +126,7 @@ async fn an_interrupted_restore_does_not_start() {
 }
 
 #[tokio::test]
-async fn a_survivor_contributes_its_whole_log_unless_it_diverged() {
+async fn backup_of_a_stopped_server_includes_its_whole_log_unless_it_diverged() {
     let mut memory = MemoryStorage::default();
     let storage = Storage::Memory(memory.clone());
     restore_and_tick(&sample(), &storage, 4).await;

@@ -61,7 +61,7 @@ pub(super) fn verify(_scratch: &std::fs::File) -> Result<(), StartError> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn sled_would_meet_a_kernel_without_the_call() {
+    fn sync_file_range_returns_enosys_so_sled_uses_fsync() {
         super::verify(&tempfile::tempfile().unwrap()).unwrap();
     }
 }

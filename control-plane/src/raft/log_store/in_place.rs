@@ -18,7 +18,7 @@ pub(in crate::raft) struct InPlace {
 struct Waiting {
     operations: VecDeque<(Vec<Change>, Done)>,
     /// Whether a task is scheduled to write the queued operations.
-    under_way: bool,
+    scheduled: bool,
 }
 
 impl InPlace {
@@ -37,33 +37,33 @@ impl InPlace {
         let takes = self.storage.sync_takes();
         let mut waiting = self.waiting();
         waiting.operations.push_back((changes, done));
-        if waiting.under_way {
+        if waiting.scheduled {
             return;
         }
         if takes.is_zero() {
             drop(waiting);
-            self.carry_out();
+            self.write_queued();
             return;
         }
-        waiting.under_way = true;
+        waiting.scheduled = true;
         let writer = Arc::downgrade(self);
         tokio::spawn(async move {
             tokio::time::sleep(takes).await;
             if let Some(writer) = writer.upgrade() {
-                writer.waiting().under_way = false;
-                writer.carry_out();
+                writer.waiting().scheduled = false;
+                writer.write_queued();
             }
         });
     }
 
     /// Writes all queued operations, as if they shared one sync.
-    fn carry_out(&self) {
+    fn write_queued(&self) {
         let operations = std::mem::take(&mut self.waiting().operations);
         let mut storage = self.storage.clone();
         for (changes, done) in operations {
             let result = storage.write(&changes).and_then(|()| storage.sync());
             let result = result.map_err(|error| error.to_string());
-            done.tell(result.as_ref().copied().map_err(String::as_str));
+            done.complete(result.as_ref().copied().map_err(String::as_str));
         }
     }
 }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newer_whole_slot_counts() {
+    fn write_counter_is_read_from_the_newest_intact_copy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("mark");
         let mark = Mark::create(&path).unwrap();

@@ -50,12 +50,12 @@ const MAX_APPEND_BYTES: usize = 1 << 20;
 pub struct LogStore {
     cache: Arc<Mutex<Cache>>,
     writer: Arc<Writer>,
-    name: Name,
+    cluster: ClusterIdentity,
 }
 
 /// The ID and history of the cluster that the store belongs to, once known. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Name(Arc<Mutex<Lineage>>);
+pub(super) struct ClusterIdentity(Arc<Mutex<Lineage>>);
 
 #[derive(Debug, Default)]
 struct Lineage {
@@ -63,7 +63,7 @@ struct Lineage {
     history: Option<u64>,
 }
 
-impl Name {
+impl ClusterIdentity {
     fn lock(&self) -> MutexGuard<'_, Lineage> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -108,7 +108,7 @@ impl LogStore {
         Self {
             cache: Arc::new(Mutex::new(cache)),
             writer: Arc::new(writer),
-            name: Name(Arc::new(Mutex::new(Lineage {
+            cluster: ClusterIdentity(Arc::new(Mutex::new(Lineage {
                 cluster_id,
                 history,
             }))),
@@ -116,8 +116,8 @@ impl LogStore {
     }
 
     /// The cluster that this log belongs to.
-    pub(super) fn name(&self) -> &Name {
-        &self.name
+    pub(super) fn cluster(&self) -> &ClusterIdentity {
+        &self.cluster
     }
 
     /// Whether this store has never held a vote or an entry. The server is then either new or has lost
@@ -132,11 +132,11 @@ impl LogStore {
     }
 
     /// Durably stores the cluster's ID and history beside the log.
-    pub(super) async fn name_cluster(&self, id: ClusterId, history: Option<u64>) -> io::Result<()> {
+    pub(super) async fn set_cluster(&self, id: ClusterId, history: Option<u64>) -> io::Result<()> {
         let mut changes = Vec::from_iter(history.map(Change::History));
         changes.push(Change::Cluster(id));
         self.writer.durable(changes).await?;
-        let mut lineage = self.name.lock();
+        let mut lineage = self.cluster.lock();
         lineage.cluster_id = Some(id);
         lineage.history = history.or(lineage.history);
         Ok(())

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_every_size_come_back() {
+    fn log_entries_of_any_size_round_trip() {
         let sizes = [
             0,
             1,
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_named() {
+    fn gap_in_the_log_is_reported_with_its_index() {
         let mut records = stored(&[10, 10, 10]);
         records.remove(1);
         assert_eq!(
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_part_is_named() {
+    fn missing_part_of_a_log_entry_is_reported() {
         let mut records = stored(&[10, 3 * PART_BYTES, 10]);
         records.remove(2);
         let error = load(&records, None).unwrap_err();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn bit_flip_in_any_byte_of_a_log_record_is_detected() {
         let records = stored(&[40]);
         for byte in 0..records[0].1.len() {
             let mut damaged = records.clone();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_begins_behind_what_was_purged() {
+    fn log_must_start_right_after_the_last_purged_entry() {
         let records = stored(&[10, 10, 10]);
         let error = load(&records[2..], Some(log_id(1, 0))).unwrap_err();
         assert_eq!(error, "the next log entry is 2, expected 1");

@@ -128,7 +128,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
         path: mark_path.clone(),
         reason: error.to_string(),
     })?;
-    clear_half_written(&store)?;
+    remove_partial_snapshots(&store)?;
     let db = open_sled(&store)?;
     // sled has just renamed one of its own snapshot files, and does not sync the directory.
     sync_directory(&store).map_err(|error| failed(&store, &error))?;
@@ -192,7 +192,7 @@ fn open_here(dir: &Path, server_id: u64) -> Result<(SledStore, Loaded), StartErr
 /// sled writes this file at each start and renames it when it is complete. A partial one makes sled
 /// reject the whole store, although the file only speeds up recovery from sled's intact log
 /// (<https://github.com/spacejam/sled/issues/1527>).
-fn clear_half_written(store: &Path) -> Result<(), StartError> {
+fn remove_partial_snapshots(store: &Path) -> Result<(), StartError> {
     let files = fs::read_dir(store).map_err(|error| failed(store, &error))?;
     for file in files {
         let file = file.map_err(|error| failed(store, &error))?.path();
@@ -393,7 +393,7 @@ impl SledStore {
     }
 
     /// Applies the writes one at a time. A crash before the next sync keeps a prefix of them.
-    fn apply_in_turn(&self, tree: &sled::Tree, writes: Writes) -> Result<(), StoreError> {
+    fn apply_in_order(&self, tree: &sled::Tree, writes: Writes) -> Result<(), StoreError> {
         for (key, value) in writes {
             let done = match value {
                 Some(value) => tree.insert(key, value),
@@ -408,7 +408,7 @@ impl SledStore {
     /// and would delay every commit.
     fn apply(&self, tree: &sled::Tree, writes: Writes) -> Result<(), StoreError> {
         if writes.len() < 2 {
-            return self.apply_in_turn(tree, writes);
+            return self.apply_in_order(tree, writes);
         }
         let mut batch = sled::Batch::default();
         for (key, value) in writes {
@@ -425,7 +425,7 @@ impl SledStore {
     fn append(&self, records: Writes) -> Result<(), StoreError> {
         let is_first_part = |key: &[u8]| key.try_into().is_ok_and(|key| record::split(key).1 == 0);
         if records.iter().all(|(key, _)| is_first_part(key)) {
-            self.apply_in_turn(&self.log, records)
+            self.apply_in_order(&self.log, records)
         } else {
             self.apply(&self.log, records)
         }
@@ -487,7 +487,7 @@ impl Store for SledStore {
                         | Change::Level(_)
                         | Change::Attest(_) => {}
                     }
-                    self.apply_in_turn(&self.meta, std::mem::take(&mut meta))?;
+                    self.apply_in_order(&self.meta, std::mem::take(&mut meta))?;
                 }
                 Change::Committed(committed) => {
                     self.put_meta(&mut meta, COMMITTED, &committed.map(stored::LogId::from))?
@@ -501,7 +501,7 @@ impl Store for SledStore {
             }
         }
         self.append(log)?;
-        self.apply_in_turn(&self.meta, meta)
+        self.apply_in_order(&self.meta, meta)
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
@@ -509,7 +509,7 @@ impl Store for SledStore {
         self.sequence += 1;
         let mut meta = Writes::new();
         self.put_meta(&mut meta, SEQUENCE, &self.sequence)?;
-        self.apply_in_turn(&self.meta, meta)?;
+        self.apply_in_order(&self.meta, meta)?;
         self.db.flush().map_err(|error| self.failed(error))?;
         self.mark.set(self.sequence).map_err(|error| StoreError {
             path: self.dir.join("mark"),

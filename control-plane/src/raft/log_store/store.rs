@@ -29,7 +29,7 @@ pub(in crate::raft) enum Change {
     Purged(LogId),
     /// The ID of the cluster that the store belongs to.
     Cluster(ClusterId),
-    /// See [`super::Name::history`].
+    /// See [`super::ClusterIdentity::history`].
     History(u64),
     /// Data of this feature level follows, so binaries below that level must refuse to open the store.
     Level(FeatureLevel),

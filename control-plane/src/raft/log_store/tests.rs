@@ -6,7 +6,7 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::{LogStore, MemoryStorage, Writer, open_directory};
-use crate::raft::fatal::FatalBell;
+use crate::raft::fatal::FatalSignal;
 use crate::raft::log_snapshot::LogSnapshots;
 use crate::raft::machine::Machine;
 use crate::raft::testing::Log;
@@ -24,7 +24,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for InDirect
         let (store, loaded) = open_directory(&dir.path().join("data"), 1).unwrap();
         let log = LogStore::new(
             loaded,
-            Writer::spawn(store, FatalBell::new(), Default::default()).unwrap(),
+            Writer::spawn(store, FatalSignal::new(), Default::default()).unwrap(),
         );
         let snapshots = LogSnapshots::directory(dir.path().join("snapshots")).unwrap();
         Ok((
@@ -63,7 +63,7 @@ async fn openrafts_suite_passes_in_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_is_there_when_opened_again() {
+async fn acknowledged_writes_survive_reopening_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let mut log = Log::open(&dir, 1).unwrap();
@@ -121,7 +121,7 @@ async fn what_was_acknowledged_is_there_when_opened_again() {
 
 /// sled writes pages over a quarter of a segment to blob files, which it never syncs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_page_is_large_enough_to_become_a_blob() {
+async fn large_entries_create_no_unsynced_sled_blob_files() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let mut log = Log::open(&dir, 1).unwrap();
@@ -172,7 +172,7 @@ async fn another_servers_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_process_waits_and_is_then_refused() {
+async fn locked_data_directory_is_refused_until_the_lock_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let log = Log::open(&dir, 1).unwrap();

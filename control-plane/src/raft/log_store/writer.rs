@@ -13,17 +13,17 @@ use super::in_place::InPlace;
 use super::store::{Change, Store, StoreError};
 use super::watchdog::Watchdog;
 use crate::raft::Metrics;
-use crate::raft::fatal::FatalBell;
+use crate::raft::fatal::FatalSignal;
 use crate::raft::types::TypeConfig;
 
 /// The capacity of the operation queue. Callers wait when it is full.
-const QUEUE: usize = 1_024;
+const QUEUE_CAPACITY: usize = 1_024;
 /// Most operations that share one sync.
-const GROUP: usize = 1_024;
+const MAX_GROUP_OPS: usize = 1_024;
 /// A group accepts no more operations once it has this many payload bytes.
-const GROUP_BYTES: usize = 16 << 20;
+const MAX_GROUP_BYTES: usize = 16 << 20;
 /// Purged keys deleted between two groups. Deleting 10,000 at once stalled appends for up to 0.4 s.
-const SWEEP: usize = 1_000;
+const SWEEP_KEYS: usize = 1_000;
 
 enum Op {
     Change(Vec<Change>, Done),
@@ -39,7 +39,7 @@ pub(super) enum Done {
 }
 
 impl Done {
-    pub(super) fn tell(self, result: Result<(), &str>) {
+    pub(super) fn complete(self, result: Result<(), &str>) {
         let result = result.map_err(|reason| io::Error::other(reason.to_owned()));
         match self {
             Self::Lazy => {}
@@ -71,10 +71,10 @@ impl Writer {
     /// Starts the writer thread. If the store fails, the thread raises the fatal signal and exits.
     pub(in crate::raft) fn spawn(
         store: impl Store,
-        bell: FatalBell,
+        fatal_signal: FatalSignal,
         metrics: Metrics,
     ) -> io::Result<Self> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let watchdog = Watchdog::spawn(|waited| {
             tracing::warn!(
                 ?waited,
@@ -85,10 +85,10 @@ impl Writer {
             .name("annulus-log".into())
             .spawn(move || {
                 let died = catch_unwind(AssertUnwindSafe(|| {
-                    run(store, receiver, &bell, &watchdog, &metrics)
+                    run(store, receiver, &fatal_signal, &watchdog, &metrics)
                 }));
                 if let Err(panic) = died {
-                    bell.ring(format!("the log store panicked: {}", bell_text(&*panic)));
+                    fatal_signal.raise(format!("the log store panicked: {}", panic_text(&*panic)));
                 }
             })?;
         Ok(Self::Thread(sender))
@@ -143,7 +143,7 @@ impl Writer {
     }
 }
 
-fn bell_text(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".into())
@@ -152,7 +152,7 @@ fn bell_text(panic: &(dyn std::any::Any + Send)) -> String {
 fn run(
     mut store: impl Store,
     mut queue: mpsc::Receiver<Op_>,
-    bell: &FatalBell,
+    fatal_signal: &FatalSignal,
     watchdog: &Watchdog,
     metrics: &Metrics,
 ) {
@@ -174,7 +174,7 @@ fn run(
         let group = first.map_or_else(Group::default, |first| gather(first, &mut queue));
         let result = watchdog.watch(|| commit(&mut store, group.changes, group.done, metrics));
         if let Err(error) = result {
-            bell.ring(format!("the log could not be written: {error}"));
+            fatal_signal.raise(format!("the log could not be written: {error}"));
             return;
         }
         if let Some(stopped) = group.stop {
@@ -185,10 +185,10 @@ fn run(
         }
         sweeping |= group.purges;
         if sweeping {
-            match watchdog.watch(|| store.sweep(SWEEP)) {
+            match watchdog.watch(|| store.sweep(SWEEP_KEYS)) {
                 Ok(more) => sweeping = more,
                 Err(error) => {
-                    bell.ring(format!("the log could not be purged: {error}"));
+                    fatal_signal.raise(format!("the log could not be purged: {error}"));
                     return;
                 }
             }
@@ -232,7 +232,7 @@ fn gather(first: Op_, queue: &mut mpsc::Receiver<Op_>) -> Group {
                 group.done.push(done);
             }
         }
-        let full = group.done.len() >= GROUP || bytes >= GROUP_BYTES;
+        let full = group.done.len() >= MAX_GROUP_OPS || bytes >= MAX_GROUP_BYTES;
         next = if full { None } else { queue.try_recv().ok() };
     }
     group
@@ -260,9 +260,9 @@ fn commit(
         }
         Ok(())
     });
-    let told = result.as_ref().copied().map_err(ToString::to_string);
+    let outcome = result.as_ref().copied().map_err(ToString::to_string);
     for done in done {
-        done.tell(told.as_ref().copied().map_err(String::as_str));
+        done.complete(outcome.as_ref().copied().map_err(String::as_str));
     }
     result
 }

@@ -89,8 +89,8 @@ impl RingGauges {
     ) {
         let labels = &labels(name, &[]);
         let now_ms = context.clock.now_ms();
-        let affected =
-            (context.links).while_leading(name, |reports| AffectedSlots::of(ring, reports, now_ms));
+        let affected = (context.streams)
+            .while_leading(name, |reports| AffectedSlots::of(ring, reports, now_ms));
         set(&self.ranges, labels, ring.slots.slot_count() as f64);
         set(&self.unavailable_ranges, labels, affected.unavailable);
         set(&self.degraded_ranges, labels, affected.degraded);
@@ -104,8 +104,8 @@ impl RingGauges {
         set(&self.lagging_watchers, labels, lagging as f64);
 
         self.add_load(name, ring, RingLoad::of(context, name, ring));
-        let activity = context.links.migration(name, now_ms).unwrap_or_default();
-        context.links.while_leading(name, |reports| {
+        let activity = context.streams.migration(name, now_ms).unwrap_or_default();
+        context.streams.while_leading(name, |reports| {
             let Some(reports) = reports else { return };
             self.add_members(name, ring, reports, now_ms);
             for (gauges, value) in [

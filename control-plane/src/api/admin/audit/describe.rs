@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_zero_weight_is_shown_and_unset_fields_are_not() {
+    fn audit_details_show_a_zero_weight_and_omit_unset_fields() {
         let request = v1::SetWeightRequest {
             node: "n1".to_owned(),
             ..Default::default()
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_one_bounded_line() {
+    fn audit_text_is_truncated_to_one_printable_line() {
         assert_eq!(printable("a\nb\x1b"), "a b ");
         let long = printable(&"é".repeat(MAX_TEXT));
         assert!(long.len() <= MAX_TEXT && long.ends_with("é..."), "{long}");

@@ -6,7 +6,7 @@ use annulus_membership::{
 };
 use annulus_proto::{convert, v1};
 
-use crate::api::{admin::Admin, pass_on::Call, status::ApiError};
+use crate::api::{admin::Admin, forwarding::Call, status::ApiError};
 
 const DEFAULT_LIMIT: usize = 100;
 /// Keeps a response below gRPC's default message limit of 4 MiB.

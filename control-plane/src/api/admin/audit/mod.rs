@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status};
 use super::upgrade::commit;
 use crate::{
     api::{
-        pass_on::{Call, explain},
+        forwarding::{Call, explain},
         status::ApiError,
     },
     context::Context,
@@ -77,7 +77,7 @@ pub(super) async fn submit(
 ) -> Result<Outcome, ApiError> {
     // A follower that has not yet applied the upgrade would omit the record.
     if !is_enabled(context) && !context.node.standing().is_leader() {
-        match context.node.linearize(call.patience()).await {
+        match context.node.linearize(call.leader_timeout()).await {
             Ok(_) | Err(ReadError::Diverged(_)) => {}
             Err(error) => return Err(explain(context, error.into()).await),
         }
@@ -91,7 +91,7 @@ pub(super) async fn submit(
         request_id: Some(request_id),
         command,
     };
-    let outcome = context.node.propose(proposal, call.work()).await;
+    let outcome = context.node.propose(proposal, call.work_timeout()).await;
     context.counters.proposed(kind, &outcome);
     if let (Some(action), Ok(Outcome::Applied(_))) = (&call.action, &outcome) {
         log(action, &Verdict::DONE);
@@ -137,7 +137,7 @@ pub(super) async fn record(context: &Context, call: &Call, verdict: Verdict) {
     };
     let outcome = context
         .node
-        .propose(proposal, call.work().min(RECORD_TIMEOUT))
+        .propose(proposal, call.work_timeout().min(RECORD_TIMEOUT))
         .await;
     context.counters.proposed("audit", &outcome);
     if let Err(error) = outcome {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use annulus_membership::{
-    Command, Greeting, Hello, Outcome, Rejection, Request, RingCommand, greet as judge,
+    Command, Greeting, Hello, Outcome, Rejection, Request, RingCommand, greet,
 };
 use annulus_ring::{Endpoint, Incarnation, NodeId, RingName};
 
@@ -14,9 +14,9 @@ use crate::{
 };
 
 /// How long a handshake waits for each of its log entries to commit.
-const RECORD: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handshake needs at most three rounds: register, update the address, accept.
-const ROUNDS: usize = 3;
+const MAX_ROUNDS: usize = 3;
 
 /// The result of a successful handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct Welcome {
 
 /// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum GreetError {
+pub(crate) enum HandshakeError {
     /// The state machine rejected the node.
     #[error(transparent)]
     Refused(Rejection),
@@ -39,22 +39,22 @@ pub(crate) enum GreetError {
 }
 
 /// Admits an agent to `ring`. This server must be the leader and have applied every committed entry.
-pub(crate) async fn greet(
+pub(crate) async fn admit(
     context: &Context,
     ring: &RingName,
     hello: &Hello,
     service: Option<Endpoint>,
-) -> Result<Welcome, GreetError> {
-    for _ in 0..ROUNDS {
+) -> Result<Welcome, HandshakeError> {
+    for _ in 0..MAX_ROUNDS {
         let greeting = context.node.shared().read(|state, _| {
             let unknown = || Rejection::UnknownRing { ring: ring.clone() };
             state
                 .rings
                 .get(ring)
-                .map(|ring| judge(ring, hello))
+                .map(|ring| greet(ring, hello))
                 .ok_or_else(unknown)
         });
-        match greeting.map_err(GreetError::Refused)? {
+        match greeting.map_err(HandshakeError::Refused)? {
             Greeting::Welcome {
                 incarnation,
                 discard,
@@ -74,12 +74,12 @@ pub(crate) async fn greet(
                     discard,
                 });
             }
-            Greeting::Refuse(rejection) => return Err(GreetError::Refused(rejection)),
+            Greeting::Refuse(rejection) => return Err(HandshakeError::Refused(rejection)),
             Greeting::Propose(command) => record(context, ring, command).await?,
         }
     }
     // The registration changed concurrently in every round. The agent will retry.
-    Err(GreetError::Unavailable(ProposeError::Unknown {
+    Err(HandshakeError::Unavailable(ProposeError::Unknown {
         reason: "the node's registration kept changing".to_owned(),
     }))
 }
@@ -92,7 +92,7 @@ async fn publish_service(
     node: &NodeId,
     incarnation: Incarnation,
     service: Option<Endpoint>,
-) -> Result<(), GreetError> {
+) -> Result<(), HandshakeError> {
     let shared = context.node.shared();
     let known = shared.read(|state, _| state.rings.get(ring)?.registered(node)?.service.clone());
     if known == service || shared.level().is_first() {
@@ -111,7 +111,7 @@ pub(crate) async fn record(
     context: &Context,
     ring: &RingName,
     command: RingCommand,
-) -> Result<(), GreetError> {
+) -> Result<(), HandshakeError> {
     let kind = counters::kind(&command);
     let command = Command::Ring {
         ring: ring.clone(),
@@ -125,12 +125,12 @@ pub(crate) async fn record(
                 request_id: None,
                 command,
             },
-            RECORD,
+            COMMIT_TIMEOUT,
         )
         .await;
     context.counters.proposed(kind, &outcome);
-    match outcome.map_err(GreetError::Unavailable)? {
+    match outcome.map_err(HandshakeError::Unavailable)? {
         Outcome::Applied(_) => Ok(()),
-        Outcome::Rejected(rejection) => Err(GreetError::Refused(rejection)),
+        Outcome::Rejected(rejection) => Err(HandshakeError::Refused(rejection)),
     }
 }

@@ -17,7 +17,7 @@ use annulus_membership::{
 use annulus_ring::{Epoch, Generation, NodeId, RingName, Step};
 use tokio::{sync::Mutex, task::JoinSet, time::Instant};
 
-use super::STALL;
+use super::STALL_THRESHOLD;
 use crate::{
     config::ms,
     context::{Context, clock::whole_ms, counters},
@@ -25,21 +25,21 @@ use crate::{
 };
 
 /// The longest time between two reconcile passes.
-const BEAT: Duration = Duration::from_millis(100);
+const PASS_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between passes while handover batches run. It is short because a finished batch waits
 /// only briefly for the others.
-const BATCH_BEAT: Duration = Duration::from_millis(5);
+const BATCH_PASS_INTERVAL: Duration = Duration::from_millis(5);
 /// After a pass, the loop sleeps this many times the pass's duration, so one pass handles many reports.
-const REST: u32 = 4;
+const SLEEP_FACTOR: u32 = 4;
 /// The extra sleep per running handover batch. After each pass, every stream rebuilds its directive.
-const REST_PER_BATCH: Duration = Duration::from_micros(40);
+const SLEEP_PER_BATCH: Duration = Duration::from_micros(40);
 /// Shorter sleeps are skipped. The timer would round them up to this, and slots in a handover would stay
 /// sealed meanwhile.
-const SHORTEST_REST: Duration = Duration::from_millis(1);
+const MIN_SLEEP: Duration = Duration::from_millis(1);
 /// How long a proposal may take.
-const PROPOSAL: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a ring waits after a proposal fails or is rejected, or planning yields no command.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 type Answer = Result<Outcome, ProposeError>;
 
@@ -64,7 +64,7 @@ struct Planned {
 
 /// The reconciler's scheduling state for one ring.
 #[derive(Debug)]
-struct Pace {
+struct Schedule {
     generation: Generation,
     epoch: Epoch,
     since: Instant,
@@ -76,19 +76,19 @@ struct Pace {
     not_before: Instant,
 }
 
-struct Driver {
+struct Reconciler {
     context: Arc<Context>,
     /// The Raft term that this server leads, if any.
     term: Option<u64>,
     ready: bool,
-    rings: BTreeMap<RingName, Pace>,
+    rings: BTreeMap<RingName, Schedule>,
     /// The instant up to which elapsed time has been added to ring time.
     counted: Instant,
     ticking: bool,
     /// When the rings were last reconciled in this term.
     reconciled_ms: Option<u64>,
-    /// The ring-time timers that were running in the last pass; see [`running_out`].
-    running: BTreeSet<(RingName, Runs)>,
+    /// The ring-time timers that were running in the last pass; see [`running_timers`].
+    running: BTreeSet<(RingName, Timer)>,
     /// Allows one planning task at a time, including a task left over from an earlier term.
     planner: Arc<Mutex<()>>,
     tasks: JoinSet<Done>,
@@ -99,7 +99,7 @@ pub(crate) async fn run(context: Arc<Context>) {
     let stop = context.stop.clone();
     let mut standings = context.node.standings();
     let mut applied = context.node.applied();
-    let mut driver = Driver {
+    let mut reconciler = Reconciler {
         term: None,
         ready: false,
         rings: BTreeMap::new(),
@@ -111,29 +111,34 @@ pub(crate) async fn run(context: Arc<Context>) {
         tasks: JoinSet::new(),
         context: Arc::clone(&context),
     };
-    let mut news = true;
+    let mut changed_input = true;
     loop {
         let began = Instant::now();
-        driver.look(news);
-        let rest = match driver.rings.values().map(|pace| pace.batches).sum() {
-            0_u32 => began.elapsed() * REST,
+        reconciler.run_pass(changed_input);
+        let delay = match reconciler
+            .rings
+            .values()
+            .map(|schedule| schedule.batches)
+            .sum()
+        {
+            0_u32 => began.elapsed() * SLEEP_FACTOR,
             // Sleep less during handovers, because sealed slots wait for the next pass.
-            batches => began.elapsed() + REST_PER_BATCH * batches,
+            batches => began.elapsed() + SLEEP_PER_BATCH * batches,
         };
-        if rest >= SHORTEST_REST {
+        if delay >= MIN_SLEEP {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                () = tokio::time::sleep(rest) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
-        let idle = driver.tasks.is_empty();
-        let beat = driver.beat();
-        news = tokio::select! {
+        let idle = reconciler.tasks.is_empty();
+        let next_pass_delay = reconciler.next_pass_delay();
+        changed_input = tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            Some(done) = driver.tasks.join_next(), if !idle => {
-                driver.done(done);
+            Some(done) = reconciler.tasks.join_next(), if !idle => {
+                reconciler.done(done);
                 true
             }
             changed = standings.changed() => match changed {
@@ -144,38 +149,38 @@ pub(crate) async fn run(context: Arc<Context>) {
                 Ok(()) => true,
                 Err(_) => break,
             },
-            () = context.links.heard.notified() => true,
+            () = context.streams.wake_reconciler.notified() => true,
             // A timer can make a step ready, but never changes a directive, so streams need no wakeup.
-            () = tokio::time::sleep(beat) => false,
+            () = tokio::time::sleep(next_pass_delay) => false,
         };
     }
-    context.links.lead(None);
-    context.links.looked();
+    context.streams.lead(None);
+    context.streams.finish_pass();
 }
 
-impl Driver {
+impl Reconciler {
     /// The time until the next pass if no report or log entry arrives.
-    fn beat(&self) -> Duration {
+    fn next_pass_delay(&self) -> Duration {
         let now = Instant::now();
         let waits = self
             .rings
             .values()
-            .filter_map(|pace| match pace.batches > 0 {
-                true => Some(BATCH_BEAT),
-                false => (pace.not_before > now).then(|| pace.not_before - now),
+            .filter_map(|schedule| match schedule.batches > 0 {
+                true => Some(BATCH_PASS_INTERVAL),
+                false => (schedule.not_before > now).then(|| schedule.not_before - now),
             });
-        waits.fold(BEAT, Duration::min)
+        waits.fold(PASS_INTERVAL, Duration::min)
     }
 
-    /// Runs one reconcile pass. If `news` is true, a report or log entry arrived, so the control streams
+    /// Runs one reconcile pass. If `changed_input` is true, a report or log entry arrived, so the control streams
     /// are woken to rebuild their directives.
-    fn look(&mut self, news: bool) {
+    fn run_pass(&mut self, changed_input: bool) {
         let standing = self.context.node.standing();
         let leads = standing.is_leader() && self.context.node.shared().divergence().is_none();
         let term = leads.then_some(standing.term);
-        let changed = self.context.links.lead(term);
+        let changed = self.context.streams.lead(term);
         if changed {
-            self.change_office(term);
+            self.change_term(term);
         }
         let now_ms = self.context.clock.now_ms();
         self.context
@@ -183,16 +188,16 @@ impl Driver {
             .shared()
             .read(|state, _| self.context.recoveries.prune(state, now_ms));
         if term.is_some() && self.ready {
-            self.propose_due();
+            self.propose_next_steps();
             self.tick();
         }
-        if news || changed {
-            self.context.links.looked();
+        if changed_input || changed {
+            self.context.streams.finish_pass();
         }
     }
 
     /// Resets the state for a new Raft term, and aborts the previous term's tasks.
-    fn change_office(&mut self, term: Option<u64>) {
+    fn change_term(&mut self, term: Option<u64>) {
         self.term = term;
         self.ready = false;
         self.rings.clear();
@@ -211,14 +216,14 @@ impl Driver {
     fn make_ready(&mut self, term: u64) {
         let node = self.context.node.clone();
         self.tasks
-            .spawn(async move { Done::Ready(term, node.linearize(PROPOSAL).await) });
+            .spawn(async move { Done::Ready(term, node.linearize(PROPOSAL_TIMEOUT).await) });
     }
 
     /// Heartbeats that this server was too stalled to read must not count against the agents.
     fn discount_stall(&mut self, now_ms: u64) {
         let last_ms = self.reconciled_ms.replace(now_ms).unwrap_or(now_ms);
-        let stall_ms = (now_ms - last_ms).saturating_sub(whole_ms(BEAT));
-        if stall_ms < whole_ms(STALL) {
+        let stall_ms = (now_ms - last_ms).saturating_sub(whole_ms(PASS_INTERVAL));
+        if stall_ms < whole_ms(STALL_THRESHOLD) {
             return;
         }
         tracing::warn!(
@@ -226,10 +231,10 @@ impl Driver {
             "this server was stalled; check its CPU, memory and disk"
         );
         // Part of each stall still counts, so that a leader that is always slow still detects dead nodes.
-        let discount_ms = stall_ms - whole_ms(STALL);
+        let discount_ms = stall_ms - whole_ms(STALL_THRESHOLD);
         for ring in self.rings.keys() {
             self.context
-                .links
+                .streams
                 .with_reports(ring, |reports| reports.discount_stall(discount_ms, now_ms));
         }
     }
@@ -245,25 +250,25 @@ impl Driver {
                 .map(|(name, ring)| (name.clone(), (ring.generation, ring.epoch)))
                 .collect()
         });
-        self.rings.retain(|name, pace| {
+        self.rings.retain(|name, schedule| {
             let same = active
                 .get(name)
-                .is_some_and(|(generation, _)| *generation == pace.generation);
+                .is_some_and(|(generation, _)| *generation == schedule.generation);
             if !same {
-                context.links.forget(name);
+                context.streams.forget(name);
             }
             same
         });
         active
     }
 
-    fn propose_due(&mut self) {
+    fn propose_next_steps(&mut self) {
         let now = Instant::now();
         let now_ms = self.context.clock.now_ms();
         self.discount_stall(now_ms);
         let interval = ms(self.context.config.limits.epoch_interval_ms);
         for (name, (generation, epoch)) in self.active_rings() {
-            let pace = self.rings.entry(name.clone()).or_insert_with(|| Pace {
+            let schedule = self.rings.entry(name.clone()).or_insert_with(|| Schedule {
                 generation,
                 epoch,
                 since: now - interval,
@@ -273,20 +278,20 @@ impl Driver {
                 planned: None,
                 not_before: now,
             });
-            if pace.epoch != epoch {
-                pace.epoch = epoch;
-                pace.since = now;
+            if schedule.epoch != epoch {
+                schedule.epoch = epoch;
+                schedule.since = now;
             }
-            let paced = now < pace.since + interval;
-            let rests = pace.in_flight || now < pace.not_before;
-            let due = self.context.node.shared().read(|state, _| {
+            let rate_limited = now < schedule.since + interval;
+            let is_waiting = schedule.in_flight || now < schedule.not_before;
+            let step = self.context.node.shared().read(|state, _| {
                 let ring = state.rings.get(&name)?;
-                pace.batches = ring.waves.len() as u32;
+                schedule.batches = ring.waves.len() as u32;
                 self.context
-                    .links
+                    .streams
                     .sample_migration(&name, ring, state.ring_time_ms, now_ms);
-                self.context.links.with_reports(&name, |reports| {
-                    if rests {
+                self.context.streams.with_reports(&name, |reports| {
+                    if is_waiting {
                         // Propose nothing, but update the reports, from which the streams build
                         // directives.
                         reports.see(state, ring, now_ms);
@@ -295,27 +300,29 @@ impl Driver {
                     Some((next(state, &name, reports, now_ms)?, ring.layout_epoch))
                 })
             });
-            match due {
-                Some((Next::Propose(command), _)) if paced && may_wait(&command) => {
+            match step {
+                Some((Next::Propose(command), _)) if rate_limited && may_wait(&command) => {
                     // Do not delay the ring while handover batches run: slots stay sealed until they
                     // commit.
-                    pace.not_before = if pace.batches > 0 {
+                    schedule.not_before = if schedule.batches > 0 {
                         now
                     } else {
-                        pace.since + interval
+                        schedule.since + interval
                     };
                 }
                 Some((Next::Propose(command), _)) => self.propose(name, command),
                 // Delay planning until an epoch is allowed, so that changes queued until then are
                 // included.
-                Some((Next::Plan, _)) if paced => pace.not_before = pace.since + interval,
+                Some((Next::Plan, _)) if rate_limited => {
+                    schedule.not_before = schedule.since + interval
+                }
                 Some((Next::Plan, layout_epoch)) => {
-                    let planned = pace.planned.take();
+                    let planned = schedule.planned.take();
                     match planned.filter(|planned| planned.layout_epoch == layout_epoch) {
                         Some(planned) => self.propose(name, planned.command),
-                        None if pace.planning => {}
+                        None if schedule.planning => {}
                         None => {
-                            pace.planning = true;
+                            schedule.planning = true;
                             self.plan(name);
                         }
                     }
@@ -352,8 +359,8 @@ impl Driver {
     }
 
     fn propose(&mut self, name: RingName, command: RingCommand) {
-        if let Some(pace) = self.rings.get_mut(&name) {
-            pace.in_flight = true;
+        if let Some(schedule) = self.rings.get_mut(&name) {
+            schedule.in_flight = true;
         }
         let kind = counters::kind(&command);
         let node = self.context.node.clone();
@@ -368,7 +375,7 @@ impl Driver {
                 request_id: None,
                 command,
             };
-            let answer = node.propose(request, PROPOSAL).await;
+            let answer = node.propose(request, PROPOSAL_TIMEOUT).await;
             Done::Ring(name, kind, answer)
         });
     }
@@ -379,7 +386,7 @@ impl Driver {
         let since_ms = whole_ms(now.saturating_duration_since(self.counted));
         let (running, tick) = self.context.node.shared().read(|state, _| {
             (
-                running_out(state),
+                running_timers(state),
                 tick_due(state, since_ms.min(MAX_TICK_MS)),
             )
         });
@@ -405,7 +412,7 @@ impl Driver {
                 request_id: None,
                 command,
             };
-            Done::Tick(now, node.propose(request, PROPOSAL).await)
+            Done::Tick(now, node.propose(request, PROPOSAL_TIMEOUT).await)
         });
     }
 
@@ -420,23 +427,23 @@ impl Driver {
             },
             Ok(Done::Ring(ring, kind, answer)) => {
                 self.context.counters.proposed(kind, &answer);
-                let pause = report(&ring, kind, &answer);
-                if let Some(pace) = self.rings.get_mut(&ring) {
-                    pace.in_flight = false;
+                let pause = log_outcome(&ring, kind, &answer);
+                if let Some(schedule) = self.rings.get_mut(&ring) {
+                    schedule.in_flight = false;
                     if pause {
-                        pace.not_before = Instant::now() + PAUSE;
+                        schedule.not_before = Instant::now() + RETRY_DELAY;
                     }
                 }
             }
             Ok(Done::Planned(name, planned)) => {
-                let Some(pace) = self.rings.get_mut(&name) else {
+                let Some(schedule) = self.rings.get_mut(&name) else {
                     return;
                 };
-                pace.planning = false;
+                schedule.planning = false;
                 if planned.is_none() {
-                    pace.not_before = Instant::now() + PAUSE;
+                    schedule.not_before = Instant::now() + RETRY_DELAY;
                 }
-                pace.planned = planned;
+                schedule.planned = planned;
             }
             Ok(Done::Tick(until, answer)) => {
                 self.context.counters.proposed("tick", &answer);
@@ -475,7 +482,7 @@ fn audit_automatic(context: &Context, command: Command) -> Command {
 }
 
 /// Logs a proposal's outcome. Returns whether the ring should back off.
-fn report(ring: &RingName, kind: &str, answer: &Answer) -> bool {
+fn log_outcome(ring: &RingName, kind: &str, answer: &Answer) -> bool {
     match answer {
         Ok(Outcome::Applied(applied)) => {
             tracing::info!(%ring, epoch = %applied.epoch, kind, "step committed");
@@ -549,7 +556,7 @@ fn may_wait(command: &RingCommand) -> bool {
 
 /// A timer that is measured in ring time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Runs {
+enum Timer {
     /// The soak of this transition.
     Soak(u64),
     /// The grace period of the replicas retained from this session.
@@ -560,7 +567,7 @@ enum Runs {
     Maintenance(NodeId, u64),
 }
 
-fn running_out(state: &State) -> BTreeSet<(RingName, Runs)> {
+fn running_timers(state: &State) -> BTreeSet<(RingName, Timer)> {
     let mut running = BTreeSet::new();
     for (name, ring) in &state.rings {
         if let Some(transition) = ring
@@ -568,18 +575,18 @@ fn running_out(state: &State) -> BTreeSet<(RingName, Runs)> {
             .as_ref()
             .filter(|one| one.step == Step::Switched)
         {
-            running.insert((name.clone(), Runs::Soak(transition.id.0)));
+            running.insert((name.clone(), Timer::Soak(transition.id.0)));
         }
         if let Some(transition) = &ring.transition
             && transition.step == Step::Copying
             && ring.config.is_cache()
         {
-            running.insert((name.clone(), Runs::WarmUp(transition.id.0)));
+            running.insert((name.clone(), Timer::WarmUp(transition.id.0)));
         }
         for (node, maintenance) in &ring.maintenance {
             running.insert((
                 name.clone(),
-                Runs::Maintenance(node.clone(), maintenance.until_ms),
+                Timer::Maintenance(node.clone(), maintenance.until_ms),
             ));
         }
         for copies in ring
@@ -587,7 +594,7 @@ fn running_out(state: &State) -> BTreeSet<(RingName, Runs)> {
             .iter()
             .filter(|copies| !copies.kept.is_empty())
         {
-            running.insert((name.clone(), Runs::Grace(copies.session.0)));
+            running.insert((name.clone(), Timer::Grace(copies.session.0)));
         }
     }
     running

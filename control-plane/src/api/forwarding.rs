@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Metadata that marks a forwarded call, which must not be forwarded again.
-const PASSED_ON: &str = "annulus-passed-on";
+const FORWARDED: &str = "annulus-passed-on";
 
 /// One call's originator and deadline, and whether it came from another server.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(crate) struct Call {
     /// What the audit trail records, if the call is audited.
     pub(crate) action: Option<Action>,
     deadline: Instant,
-    passed_on: bool,
+    forwarded: bool,
     /// How long another server may take to respond to a probe.
     probe: Duration,
     /// The longest wait for an election.
@@ -61,12 +61,12 @@ impl Call {
     pub(crate) fn of<T>(context: &Context, request: &Request<T>) -> Self {
         Self {
             caller: Caller::of(request),
-            ..Self::by(context, request.metadata())
+            ..Self::from_metadata(context, request.metadata())
         }
     }
 
     /// A call without a caller, to be used only for its deadlines.
-    pub(crate) fn by(context: &Context, metadata: &MetadataMap) -> Self {
+    pub(crate) fn from_metadata(context: &Context, metadata: &MetadataMap) -> Self {
         let own = ms(context.config.limits.call_ms);
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| convert::grpc_timeout(asked.to_str().ok()?));
@@ -76,37 +76,37 @@ impl Call {
             action: None,
             reason: metadata.get_bin(grpc::REASON_METADATA).cloned(),
             deadline: Instant::now() + time,
-            passed_on: metadata.contains_key(PASSED_ON),
+            forwarded: metadata.contains_key(FORWARDED),
             probe: probe_timeout(context),
             election: context.node.timing().leader_wait(),
         }
     }
 
     /// The time left until the deadline.
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// The time left for the work itself. Reserves time to probe the other servers if the work fails.
-    pub(crate) fn work(&self) -> Duration {
-        let left = self.left();
+    pub(crate) fn work_timeout(&self) -> Duration {
+        let left = self.time_left();
         // A short deadline has no room for a probe, so the work gets all of it.
         left.saturating_sub(self.probe)
             .max(left / 2)
             .max(left.min(self.probe / 2))
     }
 
-    /// How long to wait for a leader: [`Self::work`], but at most the time of one failover.
-    pub(crate) fn patience(&self) -> Duration {
-        self.work().min(self.election)
+    /// How long to wait for a leader: [`Self::work_timeout`], but at most the time of one failover.
+    pub(crate) fn leader_timeout(&self) -> Duration {
+        self.work_timeout().min(self.election)
     }
 
     /// Finds the leader. If that is this server, confirms its leadership with a majority.
     ///
     /// # Errors
-    /// No leader was found within [`Self::patience`]. The error names any unresponsive servers.
+    /// No leader was found within [`Self::leader_timeout`]. The error names any unresponsive servers.
     pub(crate) async fn place(&self, context: &Context) -> Result<Place, ApiError> {
-        let patience = Instant::now() + self.patience();
+        let deadline = Instant::now() + self.leader_timeout();
         let mut standings = context.node.standings();
         loop {
             let standing = standings.borrow_and_update().clone();
@@ -114,7 +114,7 @@ impl Call {
                 return Err(ApiError::NotInitialised);
             }
             if standing.is_leader() {
-                let left = patience.saturating_duration_since(Instant::now());
+                let left = deadline.saturating_duration_since(Instant::now());
                 match context.node.linearize(left).await {
                     // `linearize` also succeeds on a follower, so check that this server is still the
                     // leader.
@@ -123,7 +123,7 @@ impl Call {
                     Err(error) => return Err(explain(context, error.into()).await),
                 }
             }
-            if self.passed_on {
+            if self.forwarded {
                 return Err(ApiError::LeaderMoved);
             }
             if let Some(leader) = standing.leader
@@ -131,7 +131,7 @@ impl Call {
             {
                 return Ok(Place::Leader(leader));
             }
-            let woken = tokio::time::timeout_at(patience, standings.changed()).await;
+            let woken = tokio::time::timeout_at(deadline, standings.changed()).await;
             if !matches!(woken, Ok(Ok(()))) {
                 return Err(no_leader(context).await);
             }
@@ -139,15 +139,15 @@ impl Call {
     }
 
     /// Builds the request to forward to the leader, with the caller's identity, reason and deadline.
-    pub(crate) fn pass_on<T>(&self, message: T) -> Request<T> {
+    pub(crate) fn forwarded_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(self.left());
+        request.set_timeout(self.time_left());
         let metadata = request.metadata_mut();
         self.caller.forward(metadata);
         if let Some(reason) = &self.reason {
             metadata.insert_bin(grpc::REASON_METADATA, reason.clone());
         }
-        metadata.insert(PASSED_ON, tonic::metadata::MetadataValue::from_static("1"));
+        metadata.insert(FORWARDED, tonic::metadata::MetadataValue::from_static("1"));
         request
     }
 }
@@ -169,26 +169,26 @@ pub(crate) fn admin_of(
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// Forwards an admin RPC to the leader and awaits the response. See [`passed`] for `mutates`.
+/// Forwards an admin RPC to the leader and awaits the response. See [`await_leader`] for `mutates`.
 macro_rules! forward {
     ($context:expr, $call:ident, $leader:ident.$rpc:ident($request:expr), mutates = $mutates:literal) => {{
-        let mut client = $crate::api::pass_on::admin_of($context, &$leader.endpoint)?;
-        let response = client.$rpc($call.pass_on($request));
-        $crate::api::pass_on::passed($call, &$leader, $mutates, response).await
+        let mut client = $crate::api::forwarding::admin_of($context, &$leader.endpoint)?;
+        let response = client.$rpc($call.forwarded_request($request));
+        $crate::api::forwarding::await_leader($call, &$leader, $mutates, response).await
     }};
 }
 pub(super) use forward;
 
 /// Awaits the leader's response to a forwarded call, and converts its error. If `mutates` is true, the
 /// call may change state, so a broken connection leaves its outcome unknown.
-pub(crate) async fn passed<T>(
+pub(crate) async fn await_leader<T>(
     call: &Call,
     leader: &Leader,
     mutates: bool,
     answer: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, ApiError> {
     // Time out locally too, in case the leader accepts the call and never responds.
-    let status = match tokio::time::timeout(call.left(), answer).await {
+    let status = match tokio::time::timeout(call.time_left(), answer).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => status,
         Err(_) => Status::deadline_exceeded(""),
@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_in_trouble_is_told_by_its_answer() {
+    fn probe_detects_unreachable_misaddressed_empty_and_foreign_servers() {
         let ours = Bytes::from_static(b"ours");
         let answer = |server_id, cluster_id: &'static [u8], servers: usize| v1::ClusterStatus {
             freshness: Some(v1::Freshness {
@@ -413,8 +413,8 @@ mod tests {
             (Ok(answer(2, b"", 0)), "belongs to no cluster"),
             (Ok(answer(2, b"theirs", 3)), "another cluster"),
         ] {
-            let told = found(answer).unwrap();
-            assert!(told.contains(word), "{told}");
+            let problem = found(answer).unwrap();
+            assert!(problem.contains(word), "{problem}");
         }
     }
 }
