@@ -1,4 +1,5 @@
-//! C25, in a process of its own: what it costs is measured for the whole process.
+//! A server without its peers. This test has its own binary because it measures the CPU time of the
+//! process.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -7,15 +8,16 @@ mod servers;
 use std::time::{Duration, Instant};
 
 use annulus_control_plane::raft::{ProposeError, ReadError};
-use servers::{Cluster, PATIENCE, ring_time, tick};
+use servers::{Cluster, TIMEOUT, ring_time, tick};
 
-/// C25, starting alone: near-idle, says so, fails in bounded time, recovers by itself.
+/// A server that starts alone stays nearly idle, fails calls in bounded time, and recovers when a peer
+/// starts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn c25_a_server_alone_waits_quietly_and_recovers() {
+async fn a_server_without_peers_stays_idle_and_recovers_when_one_starts() {
     let mut cluster = Cluster::new(3).await;
     cluster.found().await;
-    cluster.node(2).propose(tick(1, 1), PATIENCE).await.unwrap();
+    cluster.node(2).propose(tick(1, 1), TIMEOUT).await.unwrap();
     cluster.stop_all().await;
 
     cluster.start(1).await;
@@ -23,7 +25,7 @@ async fn c25_a_server_alone_waits_quietly_and_recovers() {
     let terms = alone.standing().term;
     let began = Instant::now();
     let busy = cpu_time();
-    let alone_for: u64 = std::env::var("ANNULUS_C25_SECONDS")
+    let alone_for: u64 = std::env::var("ANNULUS_NO_QUORUM_SECONDS")
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(20);
@@ -47,9 +49,9 @@ async fn c25_a_server_alone_waits_quietly_and_recovers() {
     let busy = (cpu_time() - busy).as_secs_f64() / began.elapsed().as_secs_f64();
     println!("alone for {alone_for} s: {:.1} % of one core", busy * 100.0);
     assert!(busy < 0.25, "{busy}");
-    // Pre-vote: nobody granted, so the term did not rise.
+    // No peer granted a pre-vote, so the term did not rise.
     assert_eq!(alone.standing().term, terms);
-    // What was applied before is served, with its age.
+    // The server still serves the state that it applied before the restart.
     assert_eq!(ring_time(&alone), 1);
     assert_eq!(alone.last_heard(), None);
 
@@ -66,7 +68,7 @@ async fn c25_a_server_alone_waits_quietly_and_recovers() {
 }
 
 fn cpu_time() -> Duration {
-    // user and system time of this process, in ticks of 10 ms: fields 14 and 15.
+    // Fields 14 and 15 are the process's user and system time, in ticks of 10 ms.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<u64> = stat
         .rsplit(')')

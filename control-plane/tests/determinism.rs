@@ -1,8 +1,8 @@
-//! Three servers, their raft over real tonic, on turmoil's network and clock: the same seed gives the
-//! same trace, and a leader that is cut off speaks for nobody.
+//! Runs Raft on three servers over tonic, with turmoil's simulated network and clock. The same seed must
+//! give the same trace, and an isolated leader must not serve its state as current.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
-// tokio's flag, which cargo does not know.
+// Cargo does not know tokio's `cfg` flag.
 #![allow(unexpected_cfgs)]
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use tonic::transport::server::Connected;
 
 const PORT: u16 = 7000;
 
-/// turmoil's stream, as tonic's server wants it.
+/// Adapts a turmoil stream to tonic's server.
 struct Accepted(turmoil::net::TcpStream);
 
 impl Connected for Accepted {
@@ -70,7 +70,7 @@ fn dial() -> Dial {
 
 type Trace = Arc<Mutex<Vec<String>>>;
 
-fn say(trace: &Trace, line: String) {
+fn record(trace: &Trace, line: String) {
     let at = turmoil::sim_elapsed().unwrap_or_default().as_micros();
     trace.lock().unwrap().push(format!("{at:>10} {line}"));
 }
@@ -87,7 +87,7 @@ async fn start(id: u64, disk: MemoryStorage) -> turmoil::Result<Node> {
     Ok(Node::start(config).await?)
 }
 
-/// Answers the other servers.
+/// Serves Raft RPCs from the other servers.
 async fn listen(node: Node) -> turmoil::Result {
     let listener = turmoil::net::TcpListener::bind(("0.0.0.0", PORT)).await?;
     let incoming = futures::stream::unfold(listener, |listener| async move {
@@ -102,12 +102,12 @@ async fn listen(node: Node) -> turmoil::Result {
 async fn serve(id: u64, disk: MemoryStorage, trace: Trace) -> turmoil::Result {
     let node = start(id, disk).await?;
     let watched = node.clone();
-    let noted = trace.clone();
+    let recorded = trace.clone();
     tokio::spawn(async move {
         let mut standings = watched.standings();
         while standings.changed().await.is_ok() {
             let standing = standings.borrow_and_update().clone();
-            say(&noted, format!("{id} {standing:?}"));
+            record(&recorded, format!("{id} {standing:?}"));
         }
     });
     if id == 1 {
@@ -123,14 +123,14 @@ async fn found(node: Node, trace: Trace) {
         .collect();
     loop {
         match node.init(servers.clone(), Duration::from_secs(5)).await {
-            Ok(name) => return say(&trace, format!("founded {name:?}")),
-            Err(error) => say(&trace, format!("not founded: {error}")),
+            Ok(name) => return record(&trace, format!("founded {name:?}")),
+            Err(error) => record(&trace, format!("not founded: {error}")),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Each server asks for something about every 200 ms, whoever leads.
+/// Proposes a command about every 200 ms, whether or not this server is the leader.
 async fn ask(node: Node, trace: Trace) {
     let id = node.server_id();
     for number in 0..200_u64 {
@@ -152,7 +152,7 @@ async fn ask(node: Node, trace: Trace) {
                 .read(|state, _| (state.ring_time_ms, state.wall_ms));
             (node.applied().borrow().index, time)
         };
-        say(
+        record(
             &trace,
             format!("{id} asked {number}: {outcome:?}, at {index}, time {time:?}"),
         );
@@ -192,15 +192,15 @@ fn simulation(seed: u64) -> turmoil::Sim<'static> {
         .build()
 }
 
-/// A quarter of a minute with a server that is cut off, one that crashes and comes back.
+/// Simulates about 15 seconds, in which one server is isolated and one crashes and restarts.
 fn trace(seed: u64) -> Vec<String> {
     let mut sim = simulation(seed);
     let trace: Trace = Arc::default();
     for id in 1..=3 {
         let disk = MemoryStorage::default();
-        let noted = trace.clone();
+        let recorded = trace.clone();
         sim.host(format!("server-{id}"), move || {
-            serve(id, disk.clone(), noted.clone())
+            serve(id, disk.clone(), recorded.clone())
         });
     }
     run(&mut sim, 4);
@@ -224,12 +224,12 @@ fn run(sim: &mut turmoil::Sim<'_>, until_seconds: u64) {
     }
 }
 
-/// In what order a runtime drops its tasks depends on how many the whole program has made: nothing
-/// else may run beside a simulation that is to be repeated.
+/// Serializes the simulations. The order in which a runtime drops its tasks depends on how many tasks the
+/// process has spawned, so a concurrent test would change the trace.
 static ALONE: Mutex<()> = Mutex::new(());
 
 #[test]
-fn same_seed_same_trace() {
+fn the_same_seed_gives_the_same_trace() {
     let _alone = ALONE.lock();
     assert!(
         std::hint::black_box(cfg!(tokio_unstable)),
@@ -267,9 +267,9 @@ fn same_seed_same_trace() {
     assert_ne!(firsts[0], firsts[1], "the seed does not matter");
 }
 
-/// EPOCH-COMMITTED, and no answer of an old state as the present one.
+/// Checks the EPOCH-COMMITTED invariant, and that stale state is never served as current.
 #[test]
-fn a_leader_that_is_cut_off_shows_nothing_uncommitted_and_calls_nothing_current() {
+fn an_isolated_leader_serves_no_uncommitted_epoch_and_no_linearizable_read() {
     let _alone = ALONE.lock();
     let mut sim = simulation(3);
     let nodes: Arc<Mutex<BTreeMap<u64, Node>>> = Arc::default();

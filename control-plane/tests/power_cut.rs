@@ -1,8 +1,8 @@
-//! DURABLE-ACK: an acknowledged command survives the loss of power of every server.
+//! The DURABLE-ACK invariant: an acknowledged command survives a power cut on every server.
 //!
-//! A workload runs on the real store while every write and sync is noted (`disk`); then the
-//! power is cut at 100 points of it, and each time the store must open and hold exactly what
-//! some prefix of the workload leaves that contains everything acknowledged.
+//! A workload runs on the real store while `disk` records every write and sync. The power is then cut at
+//! 100 points. Each time, the store must open and equal some prefix of the workload that includes every
+//! acknowledged step.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -16,7 +16,7 @@ use annulus_control_plane::raft::testing::{Held, Log};
 use disk::Op;
 use disk::image::Disk;
 
-/// The notes are the process's: one workload at a time.
+/// The disk recording is process-wide, so only one workload may run at a time.
 static SERIAL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// One operation of a workload.
@@ -33,7 +33,7 @@ enum Step {
     Purge(u64),
 }
 
-/// What a log holds after some steps.
+/// The expected contents of the log after `step`.
 fn after(held: &Held, step: &Step) -> Held {
     let mut held = held.clone();
     match step {
@@ -62,7 +62,7 @@ const EMPTY: Held = Held {
     purged: None,
 };
 
-/// A workload that votes, appends in groups, truncates and purges, as raft would.
+/// A workload that votes, appends in batches, truncates and purges, as Raft would.
 fn workload(random: &mut fastrand::Rng, steps: usize, large: bool) -> Vec<Step> {
     let mut made = vec![Step::Vote(1)];
     let mut held = after(&EMPTY, &made[0]);
@@ -99,12 +99,12 @@ fn workload(random: &mut fastrand::Rng, steps: usize, large: bool) -> Vec<Step> 
     made
 }
 
-/// When the test believes that a step was acknowledged.
+/// When the test counts a step as acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Belief {
-    /// When the store says so.
-    Told,
-    /// As soon as it was submitted: what a store that answers early would say.
+enum AckPoint {
+    /// When the store acknowledges it.
+    Acknowledged,
+    /// As soon as it is submitted. This simulates a store that acknowledges before it syncs.
     Submitted,
 }
 
@@ -116,13 +116,13 @@ async fn open(root: &Path) -> Log {
         .unwrap()
 }
 
-/// Runs the steps and gives all that happened to the disk.
-async fn record(root: &Path, steps: &[Step], belief: Belief) -> Vec<Op> {
+/// Runs the steps and returns the recorded disk operations.
+async fn record(root: &Path, steps: &[Step], ack_point: AckPoint) -> Vec<Op> {
     disk::watch(root);
     let mut log = open(root).await;
     let mut waiting = tokio::task::JoinSet::new();
     for (number, step) in steps.iter().enumerate() {
-        // A restart halfway: what opening does to the store belongs to the workload.
+        // Restart halfway, so that the workload includes the writes made by opening the store.
         if number > 0 && number == steps.len() / 2 {
             while let Some(told) = waiting.join_next().await {
                 told.unwrap();
@@ -140,10 +140,10 @@ async fn record(root: &Path, steps: &[Step], belief: Belief) -> Vec<Op> {
                 sizes,
             } => {
                 let pending = log.append(*term, *from, *tag, sizes).await.unwrap();
-                if belief == Belief::Submitted {
+                if ack_point == AckPoint::Submitted {
                     disk::note(Op::Acknowledged(number));
                 }
-                // Some are waited for, some share a sync with their followers.
+                // Some appends are awaited, and others share a sync with later appends.
                 let told = async move {
                     pending.acknowledged().await.unwrap();
                     disk::note(Op::Acknowledged(number));
@@ -171,7 +171,7 @@ async fn record(root: &Path, steps: &[Step], belief: Belief) -> Vec<Op> {
     disk::stop()
 }
 
-/// What came of cutting the power.
+/// The results of the power cuts.
 #[derive(Debug, Default)]
 struct Findings {
     cuts: usize,
@@ -179,7 +179,7 @@ struct Findings {
     unopened: Vec<String>,
 }
 
-/// Cuts at `cuts` points: half of them right after an acknowledgement, where a lie shows.
+/// Cuts the power at `cuts` points. Half come right after an acknowledgement, to expose a missing sync.
 async fn cut(
     root: &Path,
     steps: &[Step],
@@ -259,16 +259,16 @@ async fn hold(image: &Path) -> Result<Held, StartError> {
     Ok(held)
 }
 
-async fn torture(seed: u64, large: bool, belief: Belief, disk: Disk, cuts: usize) -> Findings {
+async fn torture(seed: u64, large: bool, ack_point: AckPoint, disk: Disk, cuts: usize) -> Findings {
     let _serial = SERIAL.lock().await;
     let mut random = fastrand::Rng::with_seed(seed);
     let steps = workload(&mut random, if large { 150 } else { 500 }, large);
     let root = tempfile::tempdir().unwrap();
-    let ops = record(root.path(), &steps, belief).await;
+    let ops = record(root.path(), &steps, ack_point).await;
     cut(root.path(), &steps, &ops, disk, &mut random, cuts).await
 }
 
-/// Those, and with `ANNULUS_POWER_CUT_ROUNDS` as many times more others.
+/// The seeds in `of`. `ANNULUS_POWER_CUT_ROUNDS` multiplies their number.
 fn seeds(of: std::ops::Range<u64>) -> impl Iterator<Item = u64> {
     let rounds = std::env::var("ANNULUS_POWER_CUT_ROUNDS").ok();
     let rounds: u64 = rounds.and_then(|text| text.parse().ok()).unwrap_or(1);
@@ -289,53 +289,64 @@ fn assert_nothing_lost(findings: &Findings) {
     );
 }
 
-/// DURABLE-ACK, 100 cuts: 60 here, 40 below.
+/// Checks DURABLE-ACK with 60 power cuts. The next test adds 40.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_entries_survive_power_cuts() {
     for seed in seeds(1..4) {
-        assert_nothing_lost(&torture(seed, false, Belief::Told, Disk::default(), 20).await);
+        assert_nothing_lost(
+            &torture(seed, false, AckPoint::Acknowledged, Disk::default(), 20).await,
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_large_entries_survive_power_cuts() {
     for seed in seeds(4..6) {
-        assert_nothing_lost(&torture(seed, true, Belief::Told, Disk::default(), 20).await);
+        assert_nothing_lost(
+            &torture(seed, true, AckPoint::Acknowledged, Disk::default(), 20).await,
+        );
     }
 }
 
-/// The layer itself: it must catch a store that answers before it synced.
+/// Tests the simulated disk: it must catch a store that acknowledges before it syncs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_answers_early_is_caught() {
-    let findings = torture(6, false, Belief::Submitted, Disk::default(), 10).await;
+async fn power_cuts_expose_a_store_that_acknowledges_before_syncing() {
+    let findings = torture(6, false, AckPoint::Submitted, Disk::default(), 10).await;
     assert!(!findings.lost.is_empty(), "{findings:?}");
 }
 
-/// And sled as it is shipped: its log is never really synced.
+/// The simulated disk must also catch unmodified sled, which never fully syncs its log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_log_is_not_synced_is_caught() {
-    let findings = torture(7, false, Belief::Told, Disk::deaf_to("db"), 10).await;
+async fn power_cuts_expose_a_store_that_does_not_sync_its_log() {
+    let findings = torture(
+        7,
+        false,
+        AckPoint::Acknowledged,
+        Disk::ignoring_syncs_of("db"),
+        10,
+    )
+    .await;
     assert!(
         !findings.lost.is_empty() || !findings.unopened.is_empty(),
         "{findings:?}"
     );
 }
 
-/// A power cut at any point while the directory is made, or opened again, leaves one that opens
-/// with what was in it. (sled refuses a half-written file that it makes at each opening.)
+/// After a power cut at any point while the directory is created or reopened, it must open with its data.
+/// sled rewrites a file at each start, and refuses to open if that file is incomplete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_half_made_or_half_opened_opens() {
+async fn a_store_opens_after_a_power_cut_during_its_creation_or_startup() {
     let _serial = SERIAL.lock().await;
     let root = tempfile::tempdir().unwrap();
     let steps = workload(&mut fastrand::Rng::with_seed(8), 12, false);
     let full = steps.iter().fold(EMPTY, |held, step| after(&held, step));
-    let mut ops = record(root.path(), &steps, Belief::Told).await;
+    let mut ops = record(root.path(), &steps, AckPoint::Acknowledged).await;
     let made = ops
         .iter()
         .position(|op| matches!(op, Op::Begun(0)))
         .unwrap();
     let written = ops.len();
-    ops.extend(record(root.path(), &[], Belief::Told).await);
+    ops.extend(record(root.path(), &[], AckPoint::Acknowledged).await);
     let mut random = fastrand::Rng::with_seed(9);
     let mut disk = Disk::default();
     for (at, op) in ops.iter().enumerate() {
@@ -357,7 +368,7 @@ async fn a_directory_half_made_or_half_opened_opens() {
     }
 }
 
-/// A failed sync ends it: it is not tried again, and nothing is acknowledged after it.
+/// A failed sync is fatal. The store does not retry it, and acknowledges nothing afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_failed_sync_nothing_is_acknowledged() {
     let _serial = SERIAL.lock().await;
@@ -384,9 +395,9 @@ async fn after_a_failed_sync_nothing_is_acknowledged() {
     disk::stop();
 }
 
-/// Without strace: between an append and its answer lies a sync of the store's log.
+/// The store must sync its log between an append and its acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_comes_after_a_real_sync() {
+async fn an_append_is_acknowledged_only_after_a_sync() {
     let _serial = SERIAL.lock().await;
     let root = tempfile::tempdir().unwrap();
     let steps = [
@@ -399,7 +410,7 @@ async fn an_answer_comes_after_a_real_sync() {
         },
         Step::Vote(2),
     ];
-    let ops = record(root.path(), &steps, Belief::Told).await;
+    let ops = record(root.path(), &steps, AckPoint::Acknowledged).await;
     let place = |wanted: fn(&Op) -> bool| ops.iter().position(wanted).unwrap();
     for (begun, told) in [
         (

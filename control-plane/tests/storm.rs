@@ -1,6 +1,6 @@
-//! The storm: as many writes as the machine makes, log snapshots all along, and a follower that
-//! is stopped again and again until the log it needs is purged (openraft #2116: a panic of the
-//! core in such weather). No panic, no loss, equal states in the end.
+//! A stress test with writes at full speed, frequent log snapshots, and a follower that is repeatedly
+//! stopped until the log it needs is purged. These conditions have made openraft panic (openraft #2116).
+//! No server may panic or lose an entry, and the final states must be equal.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -26,7 +26,7 @@ fn length() -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_storm_with_a_follower_beyond_the_purge() {
+async fn heavy_writes_lose_nothing_while_a_follower_keeps_needing_log_snapshots() {
     let mut cluster = Cluster::new(3).await;
     cluster.snapshot_every = 2_000;
     cluster.keep_log = 500;
@@ -35,7 +35,7 @@ async fn a_storm_with_a_follower_beyond_the_purge() {
     let tried = Arc::new(AtomicU64::new(0));
     let acknowledged = Arc::new(AtomicU64::new(0));
     let over = Arc::new(AtomicBool::new(false));
-    // The lagging one is a follower throughout; the two others lead in turns if they must.
+    // The lagging server stays a follower. Either of the other two may lead.
     let lagging = cluster.follower().await;
     let nodes: Vec<_> = (1..=3)
         .filter(|id| *id != lagging)
@@ -82,9 +82,9 @@ async fn a_storm_with_a_follower_beyond_the_purge() {
         .await;
         cluster.start(lagging).await;
         let behind = cluster.node(lagging);
-        let caught = tokio::time::timeout(servers::PATIENCE, async {
+        let caught = tokio::time::timeout(servers::TIMEOUT, async {
             let mut applied = behind.applied();
-            // The node outlives this wait.
+            // This wait cannot fail, because the node outlives it.
             let _ = applied.wait_for(|applied| applied.index > last).await;
         });
         if caught.await.is_err() {
@@ -119,7 +119,7 @@ async fn a_storm_with_a_follower_beyond_the_purge() {
     assert!(lags > 0);
     cluster.stop_all().await;
 
-    // It comes back from disk without loss.
+    // The state survives a restart from disk.
     for id in 1..=3 {
         cluster.start(id).await;
     }

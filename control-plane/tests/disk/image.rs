@@ -1,9 +1,8 @@
-//! What a power cut leaves.
+//! Builds the files that could remain after a power cut.
 //!
-//! Of each file: what was synced, and of every later write nothing, all, or some of its sectors,
-//! in any combination. Of the folder: names up to the last sync of a folder, and of later
-//! changes of names a prefix, as a journal would have it; syncing a file does not make its name
-//! durable.
+//! A file keeps its synced data. Each later write survives completely, not at all, or in any subset of
+//! its sectors. A directory keeps its entries as of the last directory sync, plus a prefix of the later
+//! changes, as on a journaling file system. Syncing a file does not make its name durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,15 +33,15 @@ struct Content {
     since: Vec<Change>,
 }
 
-/// The disk after some operations.
+/// The simulated disk's state after a sequence of operations.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     files: Vec<Content>,
     names: BTreeMap<PathBuf, Inode>,
     durable_names: BTreeMap<PathBuf, Inode>,
     names_since: Vec<NameChange>,
-    /// Syncs of files with this name do nothing: a lying disk, or sled as it is shipped.
-    deaf: Option<String>,
+    /// Syncs of files with this name are ignored. This simulates a faulty disk, or unmodified sled.
+    ignored_syncs: Option<String>,
 }
 
 fn apply(bytes: &mut Vec<u8>, change: &Change, keep: impl Fn(usize) -> bool) {
@@ -77,7 +76,7 @@ fn change_name(names: &mut BTreeMap<PathBuf, Inode>, change: &NameChange) {
             names.remove(path);
         }
         NameChange::Renamed(from, to) => {
-            // A folder takes what is in it along.
+            // Renaming a directory moves its contents too.
             let moved: Vec<PathBuf> = names
                 .keys()
                 .filter(|path| path.starts_with(from))
@@ -98,10 +97,10 @@ fn change_name(names: &mut BTreeMap<PathBuf, Inode>, change: &NameChange) {
 }
 
 impl Disk {
-    /// One that does not hear syncs of files called `name`.
-    pub fn deaf_to(name: &str) -> Self {
+    /// A disk that ignores syncs of files called `name`.
+    pub fn ignoring_syncs_of(name: &str) -> Self {
         Self {
-            deaf: Some(name.to_owned()),
+            ignored_syncs: Some(name.to_owned()),
             ..Self::default()
         }
     }
@@ -121,7 +120,7 @@ impl Disk {
         self.names_since.push(change);
     }
 
-    /// Takes the next operation.
+    /// Applies the next recorded operation.
     pub fn take(&mut self, op: &Op) {
         match op {
             Op::Write {
@@ -139,7 +138,8 @@ impl Disk {
                 self.files[inode].since.push(Change::Truncate(*length));
             }
             Op::Sync { path } => {
-                if path.file_name().and_then(|name| name.to_str()) == self.deaf.as_deref() {
+                if path.file_name().and_then(|name| name.to_str()) == self.ignored_syncs.as_deref()
+                {
                     return;
                 }
                 match self.names.get(path) {
@@ -149,7 +149,7 @@ impl Disk {
                             apply(&mut content.durable, &change, |_| true);
                         }
                     }
-                    // A folder, or a file that nothing was ever written to.
+                    // The path is a directory, or a file that was never written.
                     None => {
                         self.names_since.clear();
                         self.durable_names = self.names.clone();
@@ -164,7 +164,7 @@ impl Disk {
         }
     }
 
-    /// Cuts the power and writes what is left to `to`, which stands for `root`.
+    /// Cuts the power, and writes the files that survive under `root` to the directory `to`.
     pub fn cut(&self, random: &mut fastrand::Rng, root: &Path, to: &Path) {
         let mut names = self.durable_names.clone();
         let kept = random.usize(0..=self.names_since.len());
@@ -177,12 +177,13 @@ impl Disk {
         for (path, inode) in &names {
             let content = &self.files[*inode];
             let mut bytes = content.durable.clone();
-            // Most cuts lose a mixture; some lose everything, some nothing but the order.
-            let mood = random.u8(0..4);
+            // Most cuts lose a random subset of the unsynced writes. Some lose all of them, and some
+            // none.
+            let loss_mode = random.u8(0..4);
             for change in &content.since {
                 let whole = random.bool();
                 let torn = random.u64(..);
-                apply(&mut bytes, change, |sector| match mood {
+                apply(&mut bytes, change, |sector| match loss_mode {
                     0 => false,
                     1 => true,
                     2 => whole,
@@ -195,7 +196,7 @@ impl Disk {
             fs::write(&place, bytes).unwrap();
             folders.insert(folder);
         }
-        // sled's folder for blobs is made with the store and never holds anything.
+        // sled creates its `blobs` directory with the store, and it always stays empty.
         for folder in folders.iter().filter(|folder| folder.ends_with("store")) {
             fs::create_dir_all(folder.join("blobs")).unwrap();
         }

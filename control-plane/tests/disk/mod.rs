@@ -1,8 +1,8 @@
-//! A disk that can lose its power: notes every write, sync, rename and removal under one
-//! folder, and builds what a power cut at any point could have left of it.
+//! Simulates power cuts. Records every write, sync, rename and removal under one directory, and builds
+//! the files that a power cut at any point could have left.
 //!
-//! The C symbols that Rust's std calls are defined here again; each notes the call and makes it.
-//! So the store under test runs unchanged, in this process, on a real file system.
+//! This module overrides the C symbols that `std` calls. Each override records the call and then makes
+//! it, so the store under test runs unchanged, in this process, on a real file system.
 
 #![allow(unsafe_code)]
 
@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use libc::{c_char, c_int, c_void, off64_t, size_t, ssize_t};
 
-/// One thing that happened under the folder, in order.
+/// One recorded operation under the watched directory.
 #[derive(Clone, Debug)]
 pub enum Op {
     Write {
@@ -39,49 +39,49 @@ pub enum Op {
     Remove {
         path: PathBuf,
     },
-    /// Said by the test: so many of its operations were begun.
+    /// A marker from the test: this many workload steps have started.
     Begun(usize),
-    /// Said by the test: its operation of this number was acknowledged.
+    /// A marker from the test: the workload step with this number was acknowledged.
     Acknowledged(usize),
 }
 
 static ON: AtomicBool = AtomicBool::new(false);
-/// Syncs until one fails; negative: never.
+/// The number of syncs until one fails. Negative means that none fails.
 static FAIL_IN: AtomicI64 = AtomicI64::new(-1);
-static NOTES: Mutex<Option<Notes>> = Mutex::new(None);
+static RECORDING: Mutex<Option<Recording>> = Mutex::new(None);
 
-struct Notes {
+struct Recording {
     root: PathBuf,
     ops: Vec<Op>,
 }
 
-fn notes() -> MutexGuard<'static, Option<Notes>> {
-    NOTES.lock().unwrap_or_else(PoisonError::into_inner)
+fn notes() -> MutexGuard<'static, Option<Recording>> {
+    RECORDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Notes what happens under `root` from now on.
+/// Starts recording the operations under `root`.
 pub fn watch(root: &Path) {
-    *notes() = Some(Notes {
+    *notes() = Some(Recording {
         root: root.to_owned(),
         ops: Vec::new(),
     });
     ON.store(true, Ordering::SeqCst);
 }
 
-/// Ends it and gives what happened.
+/// Stops recording and returns the operations.
 pub fn stop() -> Vec<Op> {
     ON.store(false, Ordering::SeqCst);
     notes().take().map(|notes| notes.ops).unwrap_or_default()
 }
 
-/// Adds the test's own word.
+/// Adds a marker from the test to the recording.
 pub fn note(op: Op) {
     if let Some(notes) = &mut *notes() {
         notes.ops.push(op);
     }
 }
 
-/// The n-th sync under the folder from now on fails with EIO; 1 is the next.
+/// Makes the n-th sync from now under the watched directory fail with EIO. 1 is the next sync.
 pub fn fail_sync(n: i64) {
     FAIL_IN.store(n, Ordering::SeqCst);
 }
@@ -90,9 +90,9 @@ fn path_of(fd: RawFd) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()
 }
 
-/// Runs a call under the lock, so that the order noted is the order made. `describe` is asked
-/// before the call, and what it says is noted if the call does not fail.
-fn noted<T: PartialOrd + Default>(
+/// Runs `call` under the lock, so that operations are recorded in execution order. `describe` runs before
+/// the call, and its result is recorded if the call succeeds.
+fn recorded<T: PartialOrd + Default>(
     describe: impl FnOnce(&Path) -> Option<Op>,
     call: impl FnOnce() -> T,
 ) -> T {
@@ -113,35 +113,35 @@ fn file_under(root: &Path, fd: RawFd) -> Option<PathBuf> {
 }
 
 unsafe fn bytes_of(buffer: *const c_void, length: size_t) -> Vec<u8> {
-    // SAFETY: the caller of write(2) promises `length` readable bytes at `buffer`.
+    // SAFETY: the caller of write(2) guarantees `length` readable bytes at `buffer`.
     unsafe { std::slice::from_raw_parts(buffer.cast::<u8>(), length) }.to_vec()
 }
 
 unsafe fn name(path: *const c_char) -> PathBuf {
-    // SAFETY: the caller of rename(2) or unlink(2) promises a string that ends in 0.
+    // SAFETY: the caller of rename(2) or unlink(2) passes a NUL-terminated string.
     let path = unsafe { CStr::from_ptr(path) };
     PathBuf::from(std::ffi::OsStr::from_bytes(path.to_bytes()))
 }
 
-// SAFETY of all below: each has the C signature of the function whose name it takes, keeps its
-// promises by making that system call, and asks nothing more of its caller than the original.
+// SAFETY: each function below has the C signature of the libc function that it overrides, makes the
+// equivalent system call, and has the same preconditions as the original.
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn write(fd: c_int, buffer: *const c_void, length: size_t) -> ssize_t {
     let describe = |root: &Path| {
         let path = file_under(root, fd)?;
-        // SAFETY: asks for the position only.
+        // SAFETY: this `lseek` only reads the file offset.
         let offset = unsafe { libc::syscall(libc::SYS_lseek, fd, 0, libc::SEEK_CUR) };
         let offset = u64::try_from(offset).ok()?;
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller guarantees `length` readable bytes at `buffer`.
         Some(Op::Write {
             path,
             offset,
             bytes: unsafe { bytes_of(buffer, length) },
         })
     };
-    // SAFETY: the call itself, with the caller's arguments.
-    noted(describe, || {
+    // SAFETY: forwards the caller's arguments to the system call.
+    recorded(describe, || {
         answer(unsafe { libc::syscall(libc::SYS_write, fd, buffer, length) })
     })
 }
@@ -156,15 +156,15 @@ unsafe extern "C" fn pwrite64(
     let describe = |root: &Path| {
         let path = file_under(root, fd)?;
         let offset = u64::try_from(offset).ok()?;
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller guarantees `length` readable bytes at `buffer`.
         Some(Op::Write {
             path,
             offset,
             bytes: unsafe { bytes_of(buffer, length) },
         })
     };
-    noted(describe, || {
-        // SAFETY: the call itself, with the caller's arguments.
+    recorded(describe, || {
+        // SAFETY: forwards the caller's arguments to the system call.
         answer(unsafe { libc::syscall(libc::SYS_pwrite64, fd, buffer, length, offset) })
     })
 }
@@ -178,8 +178,8 @@ unsafe extern "C" fn ftruncate64(fd: c_int, length: off64_t) -> c_int {
             length: u64::try_from(length).ok()?,
         })
     };
-    // SAFETY: the call itself, with the caller's arguments.
-    noted(describe, || {
+    // SAFETY: forwards the caller's arguments to the system call.
+    recorded(describe, || {
         small(unsafe { libc::syscall(libc::SYS_ftruncate, fd, length) })
     })
 }
@@ -196,7 +196,7 @@ unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
 
 fn sync(call: libc::c_long, fd: c_int) -> c_int {
     if !ON.load(Ordering::SeqCst) {
-        // SAFETY: the call itself, with the caller's arguments.
+        // SAFETY: forwards the caller's arguments to the system call.
         return small(unsafe { libc::syscall(call, fd) });
     }
     let mut notes = notes();
@@ -207,25 +207,25 @@ fn sync(call: libc::c_long, fd: c_int) -> c_int {
         unsafe { *libc::__errno_location() = libc::EIO };
         return -1;
     }
-    // The disk itself need not sync: what survives is decided by the notes. Tests are faster so.
+    // Skip the real sync for speed. The recording alone decides what survives a power cut.
     if let (Some(notes), Some(path)) = (notes.as_mut(), path) {
         notes.ops.push(Op::Sync { path });
         return 0;
     }
-    // SAFETY: the call itself, with the caller's arguments.
+    // SAFETY: forwards the caller's arguments to the system call.
     small(unsafe { libc::syscall(call, fd) })
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     let describe = |root: &Path| {
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller passes NUL-terminated strings.
         let (from, to) = unsafe { (name(from), name(to)) };
         from.starts_with(root).then_some(Op::Rename { from, to })
     };
-    noted(describe, || {
+    recorded(describe, || {
         let at = libc::AT_FDCWD;
-        // SAFETY: the call itself, with the caller's arguments.
+        // SAFETY: forwards the caller's arguments to the system call.
         small(unsafe { libc::syscall(libc::SYS_renameat2, at, from, at, to, 0) })
     })
 }
@@ -233,12 +233,12 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     let describe = |root: &Path| {
-        // SAFETY: as the caller promised.
+        // SAFETY: the caller passes a NUL-terminated string.
         let path = unsafe { name(path) };
         path.starts_with(root).then_some(Op::Remove { path })
     };
-    noted(describe, || {
-        // SAFETY: the call itself, with the caller's arguments.
+    recorded(describe, || {
+        // SAFETY: forwards the caller's arguments to the system call.
         small(unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) })
     })
 }

@@ -1,4 +1,4 @@
-//! Three servers on loopback: what operators, watchers and data nodes see of them.
+//! The admin, watch and agent APIs of three servers on loopback.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ async fn epochs(cluster: &Cluster, at: usize) -> Vec<v1::EpochRef> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_is_created_collected_founded_and_watched_from_every_server() {
+async fn a_ring_is_created_bootstrapped_and_watched_from_every_server() {
     let cluster = Cluster::start(3, |_| {}).await;
     let cluster_id = cluster.init().await;
     assert_eq!(cluster_id.len(), 16);
@@ -154,7 +154,7 @@ async fn show_list_and_status_on_a_follower(
     );
     assert_eq!(shown.nodes_at, [v1::EpochCount { epoch: 2, count: 3 }]);
 
-    // Its own state, with what only the leader knows left out.
+    // A local read returns the follower's own state, without the fields that only the leader knows.
     let local = within("show", admin.get_ring(get("r", LOCAL)))
         .await
         .expect("shown")
@@ -211,7 +211,7 @@ async fn show_list_and_status_on_a_follower(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_input_is_refused_by_name_and_changes_nothing() {
+async fn bad_input_is_rejected_with_a_reason_and_changes_nothing() {
     let cluster = Cluster::start(3, |_| {}).await;
     let error = within("create", cluster.admin(2).create_ring(create("r")))
         .await
@@ -234,7 +234,7 @@ async fn bad_input_is_refused_by_name_and_changes_nothing() {
         }
     }
     assert_eq!(epochs(&cluster, 2).await, before, "nothing changed");
-    for bend in [
+    for alter in [
         (|hello: &mut v1::Hello| hello.node_id = "x".repeat(64)) as fn(&mut v1::Hello),
         |hello| hello.zone.clear(),
         |hello| hello.endpoint = "nowhere".to_owned(),
@@ -243,7 +243,7 @@ async fn bad_input_is_refused_by_name_and_changes_nothing() {
         |hello| hello.ring = "r\u{0}".to_owned(),
     ] {
         let mut bad = hello("x");
-        bend(&mut bad);
+        alter(&mut bad);
         let refused = Agent::start(&cluster, bad).await.refused().await;
         assert!(refused.r#final && !refused.name.is_empty(), "{refused:?}");
     }
@@ -252,9 +252,9 @@ async fn bad_input_is_refused_by_name_and_changes_nothing() {
 
 async fn refuse_bad_clusters(cluster: &Cluster) {
     let mut admin = cluster.admin(1);
-    let mut ask = async |bend: &dyn Fn(&mut Vec<v1::init_cluster_request::Server>)| {
+    let mut ask = async |alter: &dyn Fn(&mut Vec<v1::init_cluster_request::Server>)| {
         let mut servers = cluster.named();
-        bend(&mut servers);
+        alter(&mut servers);
         let request = v1::InitClusterRequest {
             feature_level: 0,
             servers,
@@ -315,9 +315,9 @@ async fn bad_calls(admin: &mut Admin) -> Vec<BadCall> {
         "RingExists",
         AlreadyExists
     );
-    let with = |bend: fn(&mut v1::CreateRingRequest)| {
+    let with = |alter: fn(&mut v1::CreateRingRequest)| {
         let mut request = create("s");
-        bend(&mut request);
+        alter(&mut request);
         request
     };
     let request = with(|request| request.slot_bits = 21);
@@ -380,9 +380,9 @@ async fn bad_calls(admin: &mut Admin) -> Vec<BadCall> {
         "AlreadyMember",
         AlreadyExists
     );
-    let with = |bend: fn(&mut v1::JoinNodeRequest)| {
+    let with = |alter: fn(&mut v1::JoinNodeRequest)| {
         let mut request = join("a");
-        bend(&mut request);
+        alter(&mut request);
         request
     };
     let request = with(|request| request.ring = "nowhere".to_owned());
@@ -479,9 +479,9 @@ async fn a_repeated_request_id_gets_the_same_answer_at_every_server() {
     assert_eq!(epochs(&cluster, 3).await.len(), 2, "EXACTLY-ONCE");
 }
 
-/// C36: resuming from the present epoch, older ones, 0, the next and the largest.
+/// Resumes from the current epoch, older epochs, 0, the next epoch and the largest possible one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c36_a_watch_resumes_from_where_the_reader_is() {
+async fn a_watch_resumes_from_the_epoch_that_the_client_holds() {
     let cluster = Cluster::three().await;
     let _agents = cluster.founded().await;
     let kept = epochs(&cluster, 1).await;
@@ -538,11 +538,11 @@ async fn c36_a_watch_resumes_from_where_the_reader_is() {
         within("watch", client.watch(request)).await.unwrap_err()
     };
     assert_eq!(cause(&error), ("UnknownRing".to_owned(), Code::NotFound));
-    report_applied_counts_and_knows_a_fork(&cluster, &newest).await;
+    report_applied_counts_and_detects_a_fork(&cluster, &newest).await;
 }
 
-/// The epoch that a stream begins with: what is newer is sent before any word of progress, which
-/// would tell its reader that it has everything.
+/// The epoch of a stream's first snapshot. It must arrive before any progress event, which would tell the
+/// watcher that it is up to date.
 async fn first_epoch(stream: &mut tonic::Streaming<v1::WatchEvent>) -> u64 {
     match next(stream).await {
         Some(Event::Full(bytes)) => {
@@ -553,7 +553,7 @@ async fn first_epoch(stream: &mut tonic::Streaming<v1::WatchEvent>) -> u64 {
     }
 }
 
-/// Events until the stream ends: never a snapshot, and a Bye at its end.
+/// Reads up to the stream's `Bye` and returns its reason. No snapshot may arrive before it.
 async fn until_bye(stream: &mut tonic::Streaming<v1::WatchEvent>) -> Reason {
     loop {
         match next(stream).await {
@@ -568,7 +568,7 @@ async fn until_bye(stream: &mut tonic::Streaming<v1::WatchEvent>) -> Reason {
     }
 }
 
-async fn report_applied_counts_and_knows_a_fork(cluster: &Cluster, newest: &v1::EpochRef) {
+async fn report_applied_counts_and_detects_a_fork(cluster: &Cluster, newest: &v1::EpochRef) {
     let mut client = WatchClient::new(channel(&cluster.endpoint(2)));
     let watch = v1::WatchRequest {
         ring: "r".to_owned(),
@@ -620,7 +620,7 @@ async fn report_applied_counts_and_knows_a_fork(cluster: &Cluster, newest: &v1::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epochs() {
+async fn duplicate_and_wiped_nodes_are_rejected_but_an_address_change_is_published() {
     let cluster = Cluster::three().await;
     cluster.create(1).await;
     let first = hello("a");
@@ -639,7 +639,7 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
     .expect("founded");
     agents[0].sees(2).await;
 
-    // The same directory in a second process, while the first speaks.
+    // A second process uses the same data directory while the first is still connected.
     let second = v1::Hello {
         boot: fresh_id(),
         endpoint: "second.example:7000".to_owned(),
@@ -658,7 +658,7 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
         );
     }
 
-    // A new directory under a member's id, once the first has gone.
+    // After the first process stops, a new data directory claims the member's ID.
     let mut agents = agents.into_iter();
     drop(agents.next());
     let emptied = v1::Hello {
@@ -681,7 +681,7 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
         refused.message
     );
 
-    // The old directory, started elsewhere: an ordinary epoch.
+    // Starting the original directory at another address publishes an ordinary epoch.
     let moved = v1::Hello {
         incarnation: 1,
         empty: false,
@@ -704,7 +704,7 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
     .await;
     assert!(next_full(&mut stream).await.0.epoch >= 2);
 
-    // Nothing may be deleted that no permit covers.
+    // The leader rejects a deletion that no permit covers.
     let leader = cluster.leader().await;
     let mut link = LinkClient::new(channel(&cluster.endpoint(leader)));
     let copies = v1::SlotSet {
@@ -727,7 +727,7 @@ async fn second_processes_and_emptied_directories_are_refused_and_moves_are_epoc
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_is_told_where_the_leader_is_when_leadership_moves() {
+async fn agents_are_redirected_to_the_new_leader() {
     let cluster = Cluster::three().await;
     let agents = cluster.founded().await;
     let old = cluster.leader().await;
@@ -746,7 +746,7 @@ async fn a_link_is_told_where_the_leader_is_when_leadership_moves() {
     agents[0]
         .wait("LeaderAt", |heard| heard.leaders.len() > told)
         .await;
-    // All are linked to the new leader, which needs nothing of the old one's memory.
+    // All agents reconnect to the new leader, which needs none of the old leader's in-memory state.
     let shown = until("links at the new leader", || async {
         let shown = cluster
             .admin(old)
@@ -764,9 +764,9 @@ async fn a_link_is_told_where_the_leader_is_when_leadership_moves() {
     assert_eq!(shown.freshness.expect("who answered").server_id, now as u64);
 }
 
-/// C55: calls against a cluster without quorum end in time and say who does not answer.
+/// Without a quorum, calls fail in bounded time and name the unresponsive servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c55_without_a_quorum_calls_end_and_name_the_silent() {
+async fn without_a_quorum_calls_fail_in_time_and_name_the_unresponsive_servers() {
     let mut cluster = Cluster::start(3, |config| {
         config.watch.behind_ms = std::num::NonZeroU32::new(1_500).expect("not 0");
     })
@@ -774,7 +774,7 @@ async fn c55_without_a_quorum_calls_end_and_name_the_silent() {
     cluster.init().await;
     let _agents = cluster.founded().await;
     let silent = [cluster.endpoint(2), cluster.endpoint(3)];
-    // One down: everything goes on.
+    // The cluster keeps working with one server down.
     cluster.stop(3).await;
     until("a leader among two", || async {
         let created = cluster.admin(1).create_ring(create("with-two")).await;
@@ -822,7 +822,7 @@ async fn c55_without_a_quorum_calls_end_and_name_the_silent() {
         "{joined}"
     );
 
-    // What is known here is still shown, with its age.
+    // A local read still returns this server's state, with its age.
     let local = within("show", admin.get_ring(get("r", LOCAL)))
         .await
         .expect("shown")
@@ -830,20 +830,20 @@ async fn c55_without_a_quorum_calls_end_and_name_the_silent() {
     assert_eq!((local.epoch, local.founded), (2, true));
     assert!(!local.freshness.expect("who answered").linearizable);
     assert_eq!(until_bye(&mut stream).await, Reason::Behind);
-    // A new reader gets what is known, then is sent elsewhere.
+    // A new watcher gets the server's last snapshot, and is then told to use another server.
     let mut stream = cluster.watch(1, None).await.expect("a stream");
     assert_eq!(next_full(&mut stream).await.0.epoch, 2);
     assert_eq!(until_bye(&mut stream).await, Reason::Behind);
 }
 
-/// C55: a leader that takes a passed-on call and never answers.
+/// The leader accepts a forwarded call and never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c55_a_leader_that_never_answers_does_not_keep_the_caller() {
+async fn a_call_forwarded_to_an_unresponsive_leader_times_out() {
     let cluster = Cluster::start(3, |config| {
         config.limits.call_ms = std::num::NonZeroU32::new(700).expect("not 0");
     })
     .await;
-    // Founding may take longer than calls are given here.
+    // Bootstrapping may take longer than this test's call timeout, so retry.
     until("a founded cluster", || async {
         let request = v1::InitClusterRequest {
             feature_level: 0,
@@ -879,14 +879,14 @@ async fn c55_a_leader_that_never_answers_does_not_keep_the_caller() {
         ("UnknownOutcome".to_owned(), Code::DeadlineExceeded),
         "{error}"
     );
-    // What needs no leader's memory goes its own way.
+    // A call that needs no state from the leader is still served.
     let epochs = epochs(&cluster, follower).await;
     assert_eq!(epochs.len(), 1);
 }
 
-/// The nodes are there; only the leader is new, and has heard none of them yet.
+/// The nodes are running, but the new leader has no heartbeat from them yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_is_founded_right_after_a_change_of_leader() {
+async fn a_ring_can_be_bootstrapped_right_after_a_leader_change() {
     let mut cluster = Cluster::three().await;
     cluster.create(1).await;
     let mut nodes = ["a", "b", "c"].map(hello);
@@ -913,7 +913,7 @@ async fn a_ring_is_founded_right_after_a_change_of_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_stops_says_so_to_its_readers() {
+async fn a_server_notifies_its_watchers_when_it_shuts_down() {
     let mut cluster = Cluster::three().await;
     cluster.create(1).await;
     let mut stream = cluster.watch(3, None).await.expect("a stream");
@@ -925,9 +925,9 @@ async fn a_server_that_stops_says_so_to_its_readers() {
     assert_eq!(ended, annulus_control_plane::Ended::Stopped);
 }
 
-/// The driver alone: with nodes that report what is wanted, a join and a drain walk all steps.
+/// The stub agents report success at once, so this tests only how the leader advances the steps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() {
+async fn a_join_and_a_drain_complete_across_a_leader_change() {
     let cluster = Cluster::paced(40).await;
     let mut agents = cluster.founded().await;
     let mut stream = cluster.watch(2, None).await.expect("a stream");
@@ -935,7 +935,7 @@ async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() 
         let (header, checksum) = next_full(&mut stream).await;
         (header.epoch, checksum)
     };
-    // In the zone of one that leaves, or the drain would narrow the spread.
+    // Use the zone of the node to be drained, or the drain would reduce the zone spread.
     let newcomer = v1::Hello {
         zone: "zone-a".to_owned(),
         ..hello("d")
@@ -967,7 +967,7 @@ async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() 
         .change_id;
     ended(&cluster, change, v1::ChangeState::Done).await;
 
-    // Copies are let go under permits, and the drained node is gone for good then.
+    // Retained replicas are deleted under permits, and the drained node is then removed.
     let shown = until("no copies are left behind", || async {
         let shown = cluster
             .admin(1)
@@ -989,7 +989,7 @@ async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() 
     assert_eq!(members, [("b", 16), ("c", 16), ("d", 16)]);
     assert_eq!((shown.short_ranges, shown.transition), (0, None));
 
-    // A watcher saw epochs rise, each naming the one before it where none was skipped.
+    // The watcher saw increasing epochs, and each consecutive snapshot references its predecessor.
     while last < shown.epoch {
         let (header, found) = next_full(&mut stream).await;
         assert!(header.epoch > last, "WATCH-MONOTONE");
@@ -998,7 +998,7 @@ async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() 
         }
         (last, checksum) = (header.epoch, found);
     }
-    // Owners may still be evened out, so a later answer may know more; what two know is equal.
+    // Primary rebalancing may still add epochs, so the servers need only agree on the epochs they share.
     let mut kept = BTreeMap::new();
     for id in 1..=3 {
         let listed = epochs(&cluster, id).await;
@@ -1017,7 +1017,7 @@ async fn a_join_and_a_drain_are_driven_to_their_end_across_a_change_of_leader() 
     }
 }
 
-/// Waits for a change's end and checks how it ended.
+/// Waits for a change to end and checks its final state.
 async fn ended(cluster: &Cluster, change: u64, expected: v1::ChangeState) {
     let waited = tokio::time::timeout(DEADLINE, async {
         loop {

@@ -172,7 +172,7 @@ async fn a_revocation_applies_at_once_and_spares_the_caller_and_the_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_trail_starts_with_the_upgrade_and_covers_backups_and_server_changes() {
+async fn the_audit_trail_starts_with_the_upgrade_and_covers_backups_and_server_changes() {
     let cluster = Cluster::start(3, |_| {}).await;
     cluster.init_at(1).await;
     let follower = cluster.follower().await;

@@ -1,5 +1,5 @@
-//! What operators may change on a running ring, by the wire: each call at a follower, what status
-//! shows of it, and what is refused by name.
+//! Operator changes to a running ring, sent through a follower: their effect on the ring status, and the
+//! reasons for which they are rejected.
 
 use crate::support::*;
 use annulus_proto::v1;
@@ -14,7 +14,7 @@ async fn shown(cluster: &Cluster) -> v1::RingStatus {
     answer.expect("the ring is shown").into_inner()
 }
 
-/// Waits until the change of this answer is done; gives the ring as it is then.
+/// Waits until the change in `answer` is done, and returns the ring's status.
 async fn done(
     cluster: &Cluster,
     answer: Result<Response<v1::MutationResponse>, Status>,
@@ -63,7 +63,7 @@ fn replication(rf: u32, w: u32, r: u32) -> v1::SetReplicationRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
+async fn operator_changes_to_a_running_ring_take_effect_or_are_rejected_with_a_reason() {
     let cluster = Cluster::paced(10).await;
     let mut agents = cluster.founded().await;
     let newcomer = v1::Hello {
@@ -76,7 +76,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
     let joined = within("join", admin.join_node(join("d"))).await;
     done(&cluster, joined).await;
 
-    // Pins are shown, honoured, and in the way of whoever would take the node away.
+    // Pins appear in the status, take effect, and block the removal of the pinned node.
     let pinned = within("pin", admin.pin_ranges(pin("d", slots(0, 3), true))).await;
     let ring = done(&cluster, pinned).await;
     let shown_pins: Vec<_> = ring
@@ -108,7 +108,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
     let unpinned = within("unpin", admin.unpin_ranges(unpin)).await;
     assert!(done(&cluster, unpinned).await.pins.is_empty());
 
-    // A zone, its drain, and what would lose one.
+    // Change a node's zone and drain a zone. Changes that would reduce the zone spread are rejected.
     let zone = v1::SetZoneRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),
@@ -132,7 +132,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
     let answer = within("drain zone", admin.drain_zone(drain_zone)).await;
     refused(answer, "ZoneLost", Code::FailedPrecondition);
 
-    // Other quorums over the same lists, and a hash that these agents cannot change.
+    // Change the quorums but not the replica sets. These agents do not support a hash change.
     let answer = within("replication", admin.set_replication(replication(3, 2, 1))).await;
     refused(answer, "Replication", Code::InvalidArgument);
     let changed = within("replication", admin.set_replication(replication(3, 3, 1))).await;
@@ -150,7 +150,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
     let answer = within("convert", admin.convert_ring(convert)).await;
     refused(answer, "CannotRepartition", Code::FailedPrecondition);
 
-    // By steps: the last change of the row is the drain. A weight of 1 has no part to give up.
+    // A stepwise drain ends with the drain itself. A weight of 1 cannot be lowered in steps.
     let weight = v1::SetWeightRequest {
         request_id: fresh_id(),
         ring: "r".to_owned(),
@@ -174,7 +174,7 @@ async fn a_running_ring_is_changed_by_operators_and_says_what_it_refuses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_in_maintenance_hands_its_ranges_over_and_is_shown() {
+async fn a_member_in_maintenance_hands_over_its_slots_and_appears_in_the_status() {
     let cluster = Cluster::three().await;
     let _agents = cluster.founded().await;
     let mut admin = cluster.admin(cluster.follower().await);
@@ -210,7 +210,7 @@ async fn a_member_in_maintenance_hands_its_ranges_over_and_is_shown() {
         (a.owned_ranges == 0 && a.maintenance_left_ms > Some(0)).then_some(())
     })
     .await;
-    // Its absence counts.
+    // The member in maintenance counts as unavailable, so a second one is rejected.
     let answer = within("maintain", admin.maintain_node(maintain("b", Some(60_000)))).await;
     refused(answer, "TooManyAway", Code::FailedPrecondition);
     let answer = within("ok", admin.ok_to_restart(ask(&["b"]))).await;
@@ -227,9 +227,9 @@ async fn a_member_in_maintenance_hands_its_ranges_over_and_is_shown() {
     .await;
 }
 
-/// One transition carries out what was asked for since the last epoch: ranges move once.
+/// One transition carries out all changes requested since the last epoch, so slots move only once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_that_come_while_an_epoch_is_waited_for_begin_together() {
+async fn changes_requested_within_one_epoch_interval_share_a_transition() {
     let cluster = Cluster::paced(10_000).await;
     let mut agents = cluster.founded().await;
     let joiners = ["d", "e", "f"];
@@ -246,10 +246,10 @@ async fn changes_that_come_while_an_epoch_is_waited_for_begin_together() {
     assert_eq!(running.changes.len(), joiners.len(), "{running:?}");
 }
 
-/// Gainers delete what they were given once everybody has left the session: also if the ring rests for a while
-/// when it is withdrawn, and nobody says anything after that.
+/// Incoming replicas delete their staging only once all members have adopted the abort. The leader must
+/// announce that even if the abort falls in the pause between epochs and no further report arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everybody_is_told_what_all_have_adopted_while_a_ring_rests() {
+async fn agents_learn_the_epoch_that_all_have_adopted_while_the_ring_is_idle() {
     let cluster = Cluster::paced(2_000).await;
     let agents = cluster.founded().await;
     let joiner = Agent::start(&cluster, hello("d")).await;

@@ -1,10 +1,10 @@
-//! Three servers over loopback: founding, proposing from anywhere, and what failures do.
+//! Raft on three servers over loopback: bootstrap, proposals through any server, and failures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers::{Cluster, PATIENCE, applied, eventually, ring_time, tick, write_ticks};
+use crate::servers::{Cluster, TIMEOUT, applied, eventually, ring_time, tick, write_ticks};
 use crate::support::until;
 use annulus_control_plane::raft::{
     Dial, InitError, MemoryStorage, Node, NodeConfig, ProposeError, ReadError, Role, Storage,
@@ -14,14 +14,14 @@ use annulus_membership::{Command, Outcome, Request, RequestId, RingCommand, Ring
 use annulus_ring::Epoch;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founded_cluster_decides_wherever_it_is_asked() {
+async fn a_bootstrapped_cluster_accepts_proposals_on_every_server() {
     let mut cluster = Cluster::new(3).await;
     let name = cluster.found().await;
-    // Asking again gets the same name; another list is refused.
+    // Repeating the bootstrap returns the same cluster ID. A different server list is rejected.
     assert_eq!(
         cluster
             .node(1)
-            .init(cluster.servers(), PATIENCE)
+            .init(cluster.servers(), TIMEOUT)
             .await
             .unwrap(),
         name
@@ -29,13 +29,13 @@ async fn a_founded_cluster_decides_wherever_it_is_asked() {
     assert_eq!(
         cluster
             .node(2)
-            .init(cluster.servers(), PATIENCE)
+            .init(cluster.servers(), TIMEOUT)
             .await
             .unwrap(),
         name
     );
     let other = BTreeMap::from([(1, cluster.servers()[&1].clone())]);
-    let error = cluster.node(1).init(other, PATIENCE).await.unwrap_err();
+    let error = cluster.node(1).init(other, TIMEOUT).await.unwrap_err();
     assert_eq!(error, InitError::AlreadyInitialised);
 
     let create = |ring: &str, id| Request {
@@ -51,21 +51,21 @@ async fn a_founded_cluster_decides_wherever_it_is_asked() {
     for (id, ring) in [(1, "one"), (2, "two"), (3, "three")] {
         let node = cluster.node(id);
         let outcome = node
-            .propose(create(ring, u128::from(id)), PATIENCE)
+            .propose(create(ring, u128::from(id)), TIMEOUT)
             .await
             .unwrap();
         let Outcome::Applied(at) = &outcome else {
             panic!("{outcome:?}")
         };
         assert_eq!(at.epoch, Epoch(1));
-        // The same request again: the same answer, and nothing changed.
+        // A repeated request gets the same response and changes nothing.
         let again = node
-            .propose(create(ring, u128::from(id)), PATIENCE)
+            .propose(create(ring, u128::from(id)), TIMEOUT)
             .await
             .unwrap();
         assert_eq!(again, outcome);
-        // Another request for the same ring: refused, without an entry.
-        let refused = node.propose(create(ring, 99), PATIENCE).await.unwrap();
+        // A new request to create the same ring is rejected without a log entry.
+        let refused = node.propose(create(ring, 99), TIMEOUT).await.unwrap();
         assert!(matches!(refused, Outcome::Rejected(_)), "{refused:?}");
     }
     cluster.all_equal().await;
@@ -103,7 +103,7 @@ async fn replication_resumes_after_two_servers_swap_addresses() {
     })
     .await;
     cables.stale.lock().unwrap().clear();
-    let outcome = cluster.node(leader).propose(tick(1, 1), PATIENCE).await;
+    let outcome = cluster.node(leader).propose(tick(1, 1), TIMEOUT).await;
     assert!(applied(&outcome.unwrap()));
     cluster.all_equal().await;
     cluster.stop_all().await;
@@ -111,13 +111,13 @@ async fn replication_resumes_after_two_servers_swap_addresses() {
 
 /// An early election may replace a leader whose lease has not expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_isolated_leader_rejects_nothing_under_its_lease() {
+async fn an_isolated_leader_does_not_reject_commands_from_its_stale_state() {
     let mut cluster = Cluster::new(3).await;
     let cables = Arc::clone(cluster.cables.insert(Arc::default()));
     cluster.found().await;
     let leader = cluster.node(cluster.leader().await);
     let invalid = tick(1, u64::MAX);
-    let outcome = leader.propose(invalid.clone(), PATIENCE).await;
+    let outcome = leader.propose(invalid.clone(), TIMEOUT).await;
     assert!(matches!(outcome, Ok(Outcome::Rejected(_))), "{outcome:?}");
     cables.cut_off(leader.server_id());
     let outcome = leader.propose(invalid, Duration::from_millis(200)).await;
@@ -127,32 +127,32 @@ async fn an_isolated_leader_rejects_nothing_under_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_others_go_on_without_the_leader_and_it_comes_back() {
+async fn the_cluster_survives_a_stopped_leader_which_later_rejoins() {
     let mut cluster = Cluster::new(3).await;
     let name = cluster.found().await;
     for round in 0..3 {
         let leader = cluster.leader().await;
         let outcome = cluster
             .node(leader)
-            .propose(tick(round * 10 + 1, 1), PATIENCE)
+            .propose(tick(round * 10 + 1, 1), TIMEOUT)
             .await;
         assert!(applied(&outcome.unwrap()));
         cluster.stop(leader).await;
         let follower = *cluster.running.keys().next().unwrap();
-        // Asked at once, while nobody leads: waits for the next leader.
+        // A proposal made while there is no leader waits for the next leader.
         let outcome = cluster
             .node(follower)
-            .propose(tick(round * 10 + 2, 1), PATIENCE)
+            .propose(tick(round * 10 + 2, 1), TIMEOUT)
             .await;
         assert!(applied(&outcome.unwrap()));
         cluster.start(leader).await;
         let back = cluster.node(leader);
-        let outcome = back.propose(tick(round * 10 + 3, 1), PATIENCE).await;
+        let outcome = back.propose(tick(round * 10 + 3, 1), TIMEOUT).await;
         assert!(applied(&outcome.unwrap()));
         cluster.all_equal().await;
         assert_eq!(ring_time(&back), (u64::try_from(round).unwrap() + 1) * 3);
     }
-    // Everything, after all were stopped.
+    // The state survives a restart of all servers.
     cluster.stop_all().await;
     for id in 1..=3 {
         cluster.start(id).await;
@@ -167,7 +167,7 @@ async fn the_others_go_on_without_the_leader_and_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_beyond_the_purge_gets_the_log_snapshot() {
+async fn a_follower_that_needs_purged_entries_gets_the_log_snapshot() {
     let mut cluster = Cluster::new(3).await;
     cluster.snapshot_every = 200;
     cluster.keep_log = 50;
@@ -191,11 +191,11 @@ async fn a_follower_beyond_the_purge_gets_the_log_snapshot() {
     assert_eq!(ring_time(&node), 1_000);
     let installed = node.standing().snapshot_index.unwrap();
     assert!(installed > 400, "{installed}");
-    // And what it installed is on its disk.
+    // The installed log snapshot survives a restart.
     cluster.stop(lagging).await;
     cluster.start(lagging).await;
     cluster.all_equal().await;
-    // Only the newest log snapshot is kept, at each.
+    // Each server keeps only its newest log snapshot.
     for id in 1..=3 {
         let files = std::fs::read_dir(cluster.directory(id).join("snapshots"))
             .unwrap()
@@ -205,10 +205,10 @@ async fn a_follower_beyond_the_purge_gets_the_log_snapshot() {
     cluster.stop_all().await;
 }
 
-/// C21 at the level of raft: ten rounds of stopping everything at a random moment.
+/// Stops all servers at a random moment, ten times by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c21_nothing_acknowledged_is_lost_over_restarts() {
-    let rounds: u128 = std::env::var("ANNULUS_C21_ROUNDS")
+async fn acknowledged_entries_survive_restarts_of_all_servers() {
+    let rounds: u128 = std::env::var("ANNULUS_RESTART_ROUNDS")
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(10);
@@ -274,15 +274,15 @@ async fn c21_nothing_acknowledged_is_lost_over_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_of_no_cluster_says_so() {
+async fn a_server_reports_that_it_belongs_to_no_cluster() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(1).await;
     let node = cluster.node(1);
     assert_eq!(node.standing().role, Role::Waiting);
-    let error = node.propose(tick(1, 1), PATIENCE).await.unwrap_err();
+    let error = node.propose(tick(1, 1), TIMEOUT).await.unwrap_err();
     assert_eq!(error, ProposeError::NotInitialised);
     assert_eq!(
-        node.linearize(PATIENCE).await.unwrap_err(),
+        node.linearize(TIMEOUT).await.unwrap_err(),
         ReadError::NotInitialised
     );
     for (servers, why) in [
@@ -304,7 +304,7 @@ async fn a_server_of_no_cluster_says_so() {
             "endpoint of server 1",
         ),
     ] {
-        let error = node.init(servers, PATIENCE).await.unwrap_err();
+        let error = node.init(servers, TIMEOUT).await.unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
     }
     cluster.stop_all().await;
@@ -321,13 +321,13 @@ async fn an_entry_over_the_limit_is_refused_before_it_is_proposed() {
     for id in [leader, follower] {
         let error = cluster
             .node(id)
-            .propose(request.clone(), PATIENCE)
+            .propose(request.clone(), TIMEOUT)
             .await
             .unwrap_err();
         assert!(matches!(error, ProposeError::TooLarge { .. }), "{error}");
     }
     assert_eq!(cluster.node(leader).standing().last_log_index, before);
-    // One right at the limit goes through, in many parts and one message.
+    // An entry just within the limit is accepted and replicated.
     until("a large entry", || async {
         let leader = cluster.node(cluster.leader().await);
         testing::write_bytes(&leader, 7 << 20).await.ok()
@@ -338,12 +338,12 @@ async fn an_entry_over_the_limit_is_refused_before_it_is_proposed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_can_be_handed_on() {
+async fn leadership_can_be_transferred() {
     let mut cluster = Cluster::new(3).await;
     cluster.found().await;
     let follower = cluster.follower().await;
     cluster.all_equal().await;
-    // Asked again: on a busy machine the third one may win what was meant for it.
+    // Retry, because on a busy machine the third server may win the election instead.
     until("the other leads", || async {
         let leader = cluster.leader().await;
         if leader != follower {
@@ -357,7 +357,7 @@ async fn leadership_can_be_handed_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_storage_survives_its_node() {
+async fn in_memory_storage_survives_a_raft_node_restart() {
     let disk = annulus_control_plane::raft::MemoryStorage::default();
     let start = || async {
         let config = NodeConfig::new(1, Storage::Memory(disk.clone()));
@@ -365,20 +365,20 @@ async fn memory_storage_survives_its_node() {
     };
     let node = start().await;
     let servers = BTreeMap::from([(1, "127.0.0.1:1".to_owned())]);
-    let name = node.init(servers, PATIENCE).await.unwrap();
-    node.propose(tick(1, 7), PATIENCE).await.unwrap();
+    let name = node.init(servers, TIMEOUT).await.unwrap();
+    node.propose(tick(1, 7), TIMEOUT).await.unwrap();
     node.shutdown().await;
     let node = start().await;
-    node.linearize(PATIENCE).await.unwrap();
+    node.linearize(TIMEOUT).await.unwrap();
     assert_eq!(ring_time(&node), 7);
     assert_eq!(node.shared().read(|state, _| state.cluster_id), Some(name));
     node.shutdown().await;
 }
 
-/// C60: a peer whose log snapshot never ends, or is larger than it claims, is cut off; so is one
-/// that speaks to the wrong server.
+/// A server ends a log snapshot transfer that never finishes, exceeds its declared size, or is addressed
+/// to another server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c60_a_peer_that_lies_about_a_log_snapshot_is_cut_off() {
+async fn a_log_snapshot_with_the_wrong_size_or_recipient_is_rejected() {
     use annulus_proto::v1;
     use annulus_proto::v1::raft_client::RaftClient;
 
@@ -417,28 +417,28 @@ async fn c60_a_peer_that_lies_about_a_log_snapshot_is_cut_off() {
         );
         async move { client.install_snapshot(request).await.unwrap_err() }
     };
-    // Claims 1,000 bytes and goes on for ever, as far as the peer is concerned.
+    // The peer declares 1,000 bytes and never stops sending.
     let cut = send(1, 1_000, u64::MAX, 600).await;
     assert_eq!(cut.code(), tonic::Code::ResourceExhausted, "{cut}");
-    // Claims more than any log snapshot may have.
+    // The peer declares more than the size limit for log snapshots.
     let cut = send(1, u64::MAX, u64::MAX, 600).await;
     assert_eq!(cut.code(), tonic::Code::ResourceExhausted, "{cut}");
-    // Sends nothing, for ever.
+    // The peer sends empty chunks forever.
     let cut = send(1, 1_000, u64::MAX, 0).await;
     assert_eq!(cut.code(), tonic::Code::InvalidArgument, "{cut}");
-    // Ends early.
+    // The peer sends fewer bytes than it declared.
     let cut = send(1, 1_000, 1, 600).await;
     assert_eq!(cut.code(), tonic::Code::DataLoss, "{cut}");
-    // Means another server.
+    // The peer addresses another server.
     let cut = send(2, 1_000, 1, 600).await;
     assert_eq!(cut.code(), tonic::Code::FailedPrecondition, "{cut}");
-    // The server is none the worse.
-    cluster.node(1).propose(tick(1, 1), PATIENCE).await.unwrap();
+    // The server still accepts proposals.
+    cluster.node(1).propose(tick(1, 1), TIMEOUT).await.unwrap();
     cluster.stop_all().await;
 }
 
-/// A voter whose directory is lost never returns under its old id: with it and a server that
-/// lagged, a majority without an acknowledged entry could be made (DURABLE-ACK).
+/// A voter that lost its directory must not return under its old ID. Together with a lagging server, it
+/// could form a majority that lacks an acknowledged entry, which violates DURABLE-ACK.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_lost_its_directory_neither_votes_nor_acknowledges() {
     let mut cluster = Cluster::new(3).await;
@@ -450,19 +450,19 @@ async fn a_server_that_lost_its_directory_neither_votes_nor_acknowledges() {
     cluster.stop(behind).await;
     cluster
         .node(leader)
-        .propose(tick(1, 7), PATIENCE)
+        .propose(tick(1, 7), TIMEOUT)
         .await
         .unwrap();
     cluster.stop(lost).await;
     std::fs::remove_dir_all(cluster.directory(lost)).unwrap();
     cluster.stop(leader).await;
 
-    // The two that lack the entry find no majority, however long they try.
+    // The two servers that lack the entry must never elect a leader.
     cluster.start(lost).await;
     cluster.start(behind).await;
     let node = cluster.node(behind);
     let term = node.standing().term;
-    // Several election timeouts: nothing tells that an election will not come.
+    // Wait for several election timeouts, because no event signals that an election will not succeed.
     for _ in 0..30 {
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert!(!node.standing().is_leader(), "elected with a lost vote");
@@ -470,11 +470,11 @@ async fn a_server_that_lost_its_directory_neither_votes_nor_acknowledges() {
     assert_eq!(node.standing().term, term, "pre-votes were granted");
     assert!(!cluster.node(lost).standing().initialised());
 
-    // With whoever holds it there is one, and the entry is there.
+    // Once the server with the entry returns, a leader is elected and the entry survives.
     cluster.start(leader).await;
     cluster.leader().await;
     for id in [leader, behind] {
-        cluster.node(id).linearize(PATIENCE).await.unwrap();
+        cluster.node(id).linearize(TIMEOUT).await.unwrap();
         assert_eq!(ring_time(&cluster.node(id)), 7);
     }
     assert!(
@@ -484,10 +484,10 @@ async fn a_server_that_lost_its_directory_neither_votes_nor_acknowledges() {
     cluster.stop_all().await;
 }
 
-/// Nobody else ever acknowledges anything to it, and nobody has to. That time passes without an
-/// acknowledgement is the condition itself; the clock is paused, so it passes at once.
+/// A single server gets no acknowledgements from peers and must not need any. The test has to let time
+/// pass, which the paused clock makes instant.
 #[tokio::test(start_paused = true)]
-async fn a_cluster_of_one_server_leads_on() {
+async fn a_single_server_stays_leader() {
     let config = NodeConfig::new(1, Storage::Memory(MemoryStorage::default()));
     let node = Node::start(config).await.unwrap();
     let servers = BTreeMap::from([(1, "localhost:7001".to_owned())]);

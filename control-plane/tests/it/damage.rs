@@ -1,6 +1,6 @@
-//! C27: a local store that is half written, damaged or held by somebody else. Either it recovers
-//! with nothing acknowledged lost, or the server stops with a message that names the place and
-//! the remedy. It never starts empty under its old id.
+//! A server's local store is partly written, damaged or locked by another process. The server must either
+//! recover every acknowledged entry, or stop with a message that names the path and the remedy. It must
+//! never start empty under its old ID.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -37,15 +37,15 @@ impl Store {
         self.dir.path().join("data")
     }
 
-    /// A copy, so that one making serves many damages.
+    /// Copies the directory, so that one store can be damaged in many ways.
     fn copy(&self) -> tempfile::TempDir {
         let copy = tempfile::tempdir().unwrap();
         copy_folder(&self.data(), &copy.path().join("data"));
         copy
     }
 
-    /// All is there, or the refusal names the place and a remedy.
-    async fn assert_whole_or_refused(&self, dir: &Path, what: &str) -> bool {
+    /// Asserts that the store opens with all its data, or that the error names the path and a remedy.
+    async fn assert_intact_or_refused(&self, dir: &Path, what: &str) -> bool {
         match open(dir).await {
             Ok(mut log) => {
                 assert_eq!(log.held().await.unwrap(), self.held, "{what}");
@@ -100,7 +100,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_a_truncated_store_is_whole_or_refused() {
+async fn a_truncated_store_recovers_fully_or_refuses_to_open() {
     let store = Store::new().await;
     let length = fs::metadata(store.data().join("store/db")).unwrap().len();
     let mut refused = 0;
@@ -113,13 +113,13 @@ async fn c27_a_truncated_store_is_whole_or_refused() {
             .unwrap();
         file.set_len(length * eighth / 8).unwrap();
         let what = format!("truncated to {eighth}/8");
-        refused += u32::from(!store.assert_whole_or_refused(&data, &what).await);
+        refused += u32::from(!store.assert_intact_or_refused(&data, &what).await);
     }
     assert!(refused > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_a_flipped_byte_is_harmless_or_refused() {
+async fn a_store_with_a_flipped_byte_recovers_fully_or_refuses_to_open() {
     let store = Store::new().await;
     let length = fs::metadata(store.data().join("store/db")).unwrap().len();
     let mut random = fastrand::Rng::with_seed(27);
@@ -136,13 +136,13 @@ async fn c27_a_flipped_byte_is_harmless_or_refused() {
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 0x40], at).unwrap();
         store
-            .assert_whole_or_refused(&data, &format!("byte {at} flipped"))
+            .assert_intact_or_refused(&data, &format!("byte {at} flipped"))
             .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_a_removed_file_is_harmless_or_refused_by_name() {
+async fn a_missing_store_file_is_harmless_or_named_in_the_error() {
     let store = Store::new().await;
     for file in files(&store.data()) {
         let name = file.strip_prefix(store.data()).unwrap().to_owned();
@@ -150,9 +150,9 @@ async fn c27_a_removed_file_is_harmless_or_refused_by_name() {
         let data = copy.path().join("data");
         fs::remove_file(data.join(&name)).unwrap();
         let whole = store
-            .assert_whole_or_refused(&data, &format!("{name:?} removed"))
+            .assert_intact_or_refused(&data, &format!("{name:?} removed"))
             .await;
-        // The lock holds nothing; all else of ours is missed.
+        // The lock file holds no data. The loss of any of these files must be detected.
         let ours = ["identity", "mark", "store/db", "store/conf"];
         if ours.iter().any(|known| name.ends_with(known)) {
             assert!(!whole, "{name:?} was not missed");
@@ -161,7 +161,7 @@ async fn c27_a_removed_file_is_harmless_or_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_empty_leftovers_are_harmless_or_refused() {
+async fn a_store_with_empty_leftover_files_recovers_fully_or_refuses_to_open() {
     let store = Store::new().await;
     for name in [
         "store/snap.0000000000001000.generating",
@@ -179,14 +179,14 @@ async fn c27_empty_leftovers_are_harmless_or_refused() {
             .open(data.join(name))
             .unwrap();
         store
-            .assert_whole_or_refused(&data, &format!("empty {name}"))
+            .assert_intact_or_refused(&data, &format!("empty {name}"))
             .await;
     }
 }
 
-/// An emptied store, or an older copy of it, beside an identity that is in use.
+/// The identity file is intact, but the store was emptied or replaced with an older copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_a_lost_store_never_starts_empty_or_old_under_its_id() {
+async fn a_server_refuses_to_start_with_an_emptied_or_outdated_store() {
     let store = Store::new().await;
     let copy = store.copy();
     let data = copy.path().join("data");
@@ -194,7 +194,7 @@ async fn c27_a_lost_store_never_starts_empty_or_old_under_its_id() {
     let error = open(&data).await.unwrap_err();
     assert!(error.to_string().contains("missing"), "{error}");
 
-    // Put back from a copy that is older than what was acknowledged since.
+    // Restore a copy that predates the last acknowledged entry.
     let old = store.copy();
     let mut log = open(&store.data()).await.unwrap();
     let pending = log.append(3, 180, 9, &[10]).await.unwrap();
@@ -207,7 +207,7 @@ async fn c27_a_lost_store_never_starts_empty_or_old_under_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c27_a_damaged_identity_is_refused_by_name() {
+async fn a_damaged_identity_file_is_named_in_the_startup_error() {
     let store = Store::new().await;
     let path = store.data().join("identity");
     for (text, part) in [
@@ -225,9 +225,9 @@ async fn c27_a_damaged_identity_is_refused_by_name() {
     }
 }
 
-/// openraft before these can lose committed entries (#1802, #1808, #1810).
+/// Older openraft versions can lose committed entries (openraft #1802, #1808, #1810).
 #[test]
-fn the_lock_file_names_an_openraft_without_known_losses() {
+fn the_locked_openraft_version_has_no_known_data_loss_bug() {
     let lock = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.lock")).unwrap();
     let versions: Vec<&str> = lock
         .split("[[package]]")
@@ -256,7 +256,7 @@ fn the_lock_file_names_an_openraft_without_known_losses() {
     }
 }
 
-/// 0.9.25 or later of 0.9; 0.10.0-alpha.27 or later.
+/// Whether `version` is at least 0.9.25 in the 0.9 series, or at least 0.10.0-alpha.27.
 fn is_safe(version: &str) -> bool {
     let (numbers, alpha) = match version.split_once("-alpha.") {
         Some((numbers, alpha)) => (numbers, alpha.parse::<u64>().ok()),

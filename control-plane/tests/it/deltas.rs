@@ -1,4 +1,5 @@
-//! Deltas on watch streams: whoever's base is kept is told what changed, and arrives at the same bytes.
+//! Deltas on watch streams. A watcher whose base epoch the server still keeps receives a delta, which
+//! must reproduce the full snapshot byte for byte.
 
 use annulus_proto::{
     delta::{self, Held},
@@ -13,7 +14,7 @@ use crate::support::{
     work::{expect, ring},
 };
 
-/// A reader that keeps what it has, as a client does.
+/// A watcher that keeps its last snapshot, as a client does.
 struct Reader {
     stream: Streaming<v1::WatchEvent>,
     held: Option<(v1::SnapshotBytes, Snapshot)>,
@@ -77,7 +78,7 @@ impl Reader {
     }
 }
 
-/// Of a server that has applied everything by then.
+/// The newest snapshot and its epoch, from a linearizable read.
 async fn newest(cluster: &Cluster, at: usize) -> (v1::SnapshotBytes, u64) {
     let request = v1::GetSnapshotRequest {
         ring: "r".to_owned(),
@@ -110,7 +111,7 @@ async fn at_rest(cluster: &Cluster, members: usize) -> (v1::SnapshotBytes, u64) 
     .await
 }
 
-/// A ring of a thousand ranges: a join changes less than half of it, so that a delta is worth it.
+/// Bootstraps a ring of 1,024 slots. A join changes fewer than half of them, so the server sends a delta.
 async fn founded(cluster: &Cluster) -> Vec<Agent> {
     let request = v1::CreateRingRequest {
         slot_bits: 10,
@@ -130,7 +131,7 @@ async fn founded(cluster: &Cluster) -> Vec<Agent> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_node_that_keeps_its_view_is_told_what_changed_and_has_the_same() {
+async fn an_agent_rebuilds_the_full_view_from_deltas() {
     let cluster = Cluster::three().await;
     let agents = founded(&cluster).await;
     let joiner = v1::Hello {
@@ -146,7 +147,7 @@ async fn a_data_node_that_keeps_its_view_is_told_what_changed_and_has_the_same()
     for (epoch, view) in &whole.views {
         let same = told.views.iter().find(|(other, _)| other == epoch);
         if let Some((_, other)) = same {
-            // What a node retains is its own.
+            // Retained replicas differ between nodes, so leave them out of the comparison.
             let retained = view.retained.clone();
             let other = v1::View {
                 retained,
@@ -160,12 +161,12 @@ async fn a_data_node_that_keeps_its_view_is_told_what_changed_and_has_the_same()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_has_a_kept_base_is_told_what_changed_and_has_the_same_bytes() {
+async fn a_watcher_with_a_recent_epoch_rebuilds_the_exact_snapshot_from_deltas() {
     let cluster = Cluster::three().await;
     let mut agents = founded(&cluster).await;
     let (founded, begun) = newest(&cluster, 1).await;
 
-    // One on every server, from nothing on, through a join.
+    // One watcher per server starts without a snapshot and follows a join.
     let mut readers = Vec::new();
     for at in 1..=3 {
         let _ = newest(&cluster, at).await;
@@ -176,7 +177,7 @@ async fn whoever_has_a_kept_base_is_told_what_changed_and_has_the_same_bytes() {
     }
     let mut away = Reader::open(&cluster, 2, None).await;
     agents.push(grows(&cluster, hello("d")).await);
-    // Under way, with the lists to come in its target.
+    // Disconnect this watcher during the transition, when its snapshot includes the target replica sets.
     away.reads_to(begun + 2).await;
     let away = away.held;
     let (last, epoch) = at_rest(&cluster, 4).await;
@@ -192,7 +193,7 @@ async fn whoever_has_a_kept_base_is_told_what_changed_and_has_the_same_bytes() {
         );
     }
 
-    // One that was away meanwhile: one delta over all these epochs.
+    // The watcher that was disconnected gets one delta for all the epochs that it missed.
     let missed = epoch - away.as_ref().expect("it read").1.epoch.0;
     let mut late = Reader::open(&cluster, 2, away).await;
     late.reads_to(epoch).await;
@@ -200,7 +201,7 @@ async fn whoever_has_a_kept_base_is_told_what_changed_and_has_the_same_bytes() {
     assert_eq!((late.fulls, late.deltas), (0, 1), "over {missed} epochs");
     assert!(missed > 1, "{missed}");
 
-    // One whose base nobody keeps.
+    // A watcher whose base epoch no server keeps gets a full snapshot.
     let mut stranger = decode(&founded);
     stranger.epoch.0 -= 1;
     let mut other = founded;

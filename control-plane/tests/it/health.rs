@@ -1,4 +1,4 @@
-//! What a supervisor hears of a server.
+//! A server's gRPC health status.
 
 use tonic_health::{
     ServingStatus,
@@ -8,7 +8,7 @@ use tonic_health::{
 use crate::support::{Cluster, channel, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_is_ready_while_it_hears_a_leader_and_until_it_is_asked_to_stop() {
+async fn a_server_is_ready_while_it_has_a_leader_and_is_not_shutting_down() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let mut client = HealthClient::new(channel(&cluster.endpoint(1)));
     let asked = client.watch(HealthCheckRequest::default());

@@ -1,14 +1,12 @@
-//! Real servers in one process: what they answer, what they refuse, and what damage does to them.
+//! Integration tests that run real servers in one process.
 //!
-//! One binary, since each would link everything anew. Tests that need a process for themselves (a
-//! quiet one, a simulated network, their own disk) stand beside this folder.
+//! They share one binary to save link time. Tests that need their own process (to measure CPU time, or to
+//! simulate the network or the disk) are in the parent directory.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
 mod api;
 mod audit;
-mod c24_old_voters;
-mod c39_largest;
 mod changes;
 mod cluster;
 mod conventions;
@@ -16,8 +14,10 @@ mod damage;
 mod deltas;
 mod divergence;
 mod health;
+mod largest_ring;
 mod lineage;
 mod monitoring;
+mod old_voters;
 mod plans;
 mod reconfigure;
 mod renewals;

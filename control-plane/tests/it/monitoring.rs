@@ -94,7 +94,7 @@ async fn load_and_skew_follow_connected_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn losing_two_of_three_replicas_makes_every_range_unavailable() {
+async fn losing_two_of_three_replicas_makes_every_slot_unavailable() {
     let (cluster, mut agents) = single_server().await;
     let ring = ring_when(&cluster, |ring| ring.founded).await;
     assert_eq!(
@@ -136,7 +136,7 @@ async fn a_blocked_transition_shows_its_backlog_and_idle_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_ring_leaves_no_series() {
+async fn a_deleted_ring_leaves_no_metric_series() {
     let (cluster, _agents) = single_server().await;
     let mut stream = cluster.watch(1, None).await.unwrap();
     next_full(&mut stream).await;
@@ -151,7 +151,7 @@ async fn a_deleted_ring_leaves_no_series() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_current_leader_exports_members() {
+async fn only_the_current_leader_exports_member_metrics() {
     let mut cluster = Cluster::three().await;
     let _agents = cluster.founded().await;
     let leader = cluster.leader().await;

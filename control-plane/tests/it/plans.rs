@@ -1,5 +1,4 @@
-//! Plans through the API of three servers: made, shown, committed to their very target, and
-//! explained afterwards.
+//! Plans through the admin API of three servers: creation, display, commit, and later explanation.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,7 @@ use tonic::{Code, Status};
 const LINEARIZABLE: i32 = v1::ReadMode::Linearizable as i32;
 const LOCAL: i32 = v1::ReadMode::Local as i32;
 
-/// Bytes and keys of each range, as agents here report them.
+/// The bytes and keys that the stub agents report for each slot.
 const RANGE: (u64, u64) = (1_000, 10);
 
 fn planned(change: Change) -> v1::PlannedChange {
@@ -142,7 +141,7 @@ async fn snapshot(cluster: &Cluster, epoch: u64) -> Snapshot {
     verify_and_decode(&bytes, expect).expect("a whole snapshot")
 }
 
-/// The lists that a snapshot's transition is to end with, by slot.
+/// The target replica sets of a snapshot's transition, by slot.
 fn target(snapshot: &Snapshot) -> BTreeMap<u32, Vec<String>> {
     let transition = snapshot.transition.as_ref().expect("a transition runs");
     let names = |list: &annulus_ring::List| -> Vec<String> {
@@ -157,7 +156,7 @@ fn target(snapshot: &Snapshot) -> BTreeMap<u32, Vec<String>> {
         .collect()
 }
 
-/// A founded ring of a, b and c, and d registered in the zone of a.
+/// A ring bootstrapped on a, b and c. Node d is registered in the zone of a.
 async fn four() -> (Cluster, Vec<Agent>) {
     let cluster = Cluster::paced(40).await;
     let mut agents = cluster.founded().await;
@@ -174,7 +173,7 @@ async fn four() -> (Cluster, Vec<Agent>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plan_is_made_anywhere_shown_and_committed_to_its_very_target() {
+async fn a_plan_made_on_any_server_commits_exactly_the_target_it_showed() {
     let (cluster, _agents) = four().await;
     let follower = cluster.follower().await;
     let before = snapshot(&cluster, 0).await;
@@ -215,7 +214,7 @@ async fn a_plan_is_made_anywhere_shown_and_committed_to_its_very_target() {
     let steps: Vec<u32> = outlook.undo.iter().map(|undo| undo.step).collect();
     assert_eq!(steps, [0, 1, 2, 3, 4, 5, 6, 7, 8]);
 
-    // A server that does not lead knows the ranges, and says that it knows no bytes.
+    // A follower knows which slots move, and reports their sizes as unknown.
     let local = within("plan", cluster.admin(follower).get_plan(get(1, LOCAL))).await;
     let local = local.expect("shown").into_inner().plan.expect("a plan");
     assert_eq!(local.lists, told.lists);
@@ -230,10 +229,10 @@ async fn a_plan_is_made_anywhere_shown_and_committed_to_its_very_target() {
         outlook.warnings
     );
 
-    commit_and_look_back(&cluster, told).await;
+    commit_and_explain(&cluster, told).await;
 }
 
-async fn commit_and_look_back(cluster: &Cluster, told: v1::PlanStatus) {
+async fn commit_and_explain(cluster: &Cluster, told: v1::PlanStatus) {
     hold(cluster, Some("a look")).await;
     let commit = plan(1);
     let answer = within("commit", cluster.admin(2).commit_plan(commit.clone())).await;
@@ -261,7 +260,7 @@ async fn commit_and_look_back(cluster: &Cluster, told: v1::PlanStatus) {
     );
 
     done(cluster, change_id).await;
-    // The plan is told as it was, from the kept snapshot of its layout.
+    // After the commit, the plan is shown unchanged, from the stored snapshot of its base layout.
     let later = shown(cluster, 1, 1).await;
     assert_eq!(later.committed, [change_id]);
     assert!(later.layout_epoch > later.base_layout_epoch);
@@ -292,7 +291,7 @@ async fn commit_and_look_back(cluster: &Cluster, told: v1::PlanStatus) {
         (&moved.before, &moved.after)
     );
     assert_eq!(last.changes[0].id, change_id);
-    // A key's story is its range's.
+    // Explaining a key gives the same result as explaining its slot.
     let by_key = range(cluster, What::Key("key".into())).await;
     let slot = annulus_ring::Slot::of(by_key.hash.expect("of a key"), 4);
     assert_eq!(by_key.slot, slot.0);
@@ -327,7 +326,7 @@ async fn why_copies_are_kept(cluster: &Cluster, moved: &v1::PlannedList) {
 type Refused = (&'static str, Status, &'static str, Code);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plans_that_cannot_be_are_refused_by_name_and_change_nothing() {
+async fn invalid_plans_are_rejected_with_a_reason_and_change_nothing() {
     use Code::{Aborted, FailedPrecondition, InvalidArgument, NotFound};
     let (cluster, _agents) = four().await;
     let before = snapshot(&cluster, 0).await;
@@ -439,7 +438,7 @@ async fn plans_that_cannot_be_are_refused_by_name_and_change_nothing() {
     );
     assert_eq!(snapshot(&cluster, 0).await, before, "nothing changed");
 
-    // Of two plans on one layout the second to be committed comes too late.
+    // Two plans share a base layout. Committing one makes the other stale.
     let first = made(&cluster, 1, vec![weight_of("b", 2)]).await;
     let second = made(&cluster, 3, vec![join_of("d")]).await;
     let list = v1::ListPlansRequest {

@@ -1,4 +1,4 @@
-//! Server changes and `initial_cluster`, including case C23: changes while a server is unreachable.
+//! Server changes and `initial_cluster`, including changes while a server is unreachable.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -196,7 +196,7 @@ async fn the_only_server_is_replaced_and_its_id_is_never_reused() {
 }
 
 #[tokio::test]
-async fn c23_a_lost_server_is_replaced_at_its_address_without_risking_quorum() {
+async fn a_lost_server_is_replaced_at_its_address_without_risking_quorum() {
     let mut servers = Servers::cluster(3).await;
     servers.wipe(3).await;
     assert_eq!(servers.run(Remove(2)).await.unwrap_err(), "QuorumAtRisk");
@@ -217,7 +217,7 @@ async fn c23_a_lost_server_is_replaced_at_its_address_without_risking_quorum() {
 }
 
 #[tokio::test]
-async fn c23_a_dead_learner_does_not_count_towards_quorum() {
+async fn a_dead_learner_does_not_count_towards_quorum() {
     let mut servers = Servers::cluster(3).await;
     servers.add_slow_learner(4).await;
     assert_eq!(
@@ -235,7 +235,7 @@ async fn c23_a_dead_learner_does_not_count_towards_quorum() {
 }
 
 #[tokio::test]
-async fn c23_the_next_leader_continues_an_interrupted_add() {
+async fn the_next_leader_finishes_adding_a_server() {
     let mut servers = Servers::cluster(3).await;
     servers.add_slow_learner(4).await;
     servers.stop(1).await;

@@ -1,4 +1,4 @@
-//! Renewals that a safety window may be counted by.
+//! The leader's confirmation of heartbeats, which renews a node's safety window.
 
 use annulus_proto::v1;
 
@@ -17,7 +17,7 @@ async fn linked(cluster: &Cluster, safety_window_ms: Option<u64>) -> Agent {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_its_majority_confirms_no_renewal() {
+async fn a_leader_without_a_quorum_confirms_no_heartbeat() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
     let agent = linked(&cluster, Some(60_000)).await;
@@ -40,7 +40,7 @@ async fn a_leader_without_its_majority_confirms_no_renewal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_no_window_is_nothing_is_confirmed() {
+async fn heartbeats_are_not_confirmed_on_a_ring_without_a_safety_window() {
     let cluster = Cluster::three().await;
     let agent = linked(&cluster, None).await;
     let heard = agent.wait("answers", |heard| heard.acks >= 5).await;

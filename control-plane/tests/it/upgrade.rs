@@ -96,7 +96,7 @@ async fn a_server_that_learns_the_level_from_a_log_snapshot_marks_its_directory(
         .init_at(
             cluster.servers(),
             Some(FeatureLevel::FIRST),
-            servers::PATIENCE,
+            servers::TIMEOUT,
         )
         .await
         .unwrap();
@@ -107,7 +107,7 @@ async fn a_server_that_learns_the_level_from_a_log_snapshot_marks_its_directory(
         annulus_membership::Command::RaiseLevel { level },
     )
     .await;
-    let raised_at = cluster.node(1).linearize(servers::PATIENCE).await.unwrap();
+    let raised_at = cluster.node(1).linearize(servers::TIMEOUT).await.unwrap();
     until("the entry to be purged", || async {
         servers::write_ticks(&cluster.node(1), 20).await;
         (1..=2)

@@ -1,5 +1,4 @@
-//! What a stream may carry besides one ring as it is: many rings, packed messages, and the word of a
-//! server that stops.
+//! Watch streams: several rings on one stream, compression, and the `Bye` of a server that shuts down.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +22,7 @@ fn request(ring: &str, also: &[&str]) -> v1::WatchRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_stream_brings_many_rings_and_ends_for_all() {
+async fn one_stream_watches_several_rings_and_ends_for_all_of_them() {
     let mut cluster = Cluster::three().await;
     for ring in ["a", "b", "c"] {
         let created = within("create", cluster.admin(1).create_ring(create(ring))).await;
@@ -58,7 +57,7 @@ async fn one_stream_brings_many_rings_and_ends_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_takes_gzip_reads_the_same_bytes() {
+async fn a_watcher_that_accepts_gzip_gets_the_same_snapshot() {
     let cluster = Cluster::three().await;
     let _agents = cluster.founded().await;
     let wide = v1::CreateRingRequest {
@@ -88,10 +87,10 @@ async fn whoever_takes_gzip_reads_the_same_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_stops_hands_over_first() {
+async fn a_leader_transfers_leadership_before_it_shuts_down() {
     let mut cluster = Cluster::three().await;
     let leader = cluster.leader().await;
-    // It can only name who has answered it.
+    // The leader can only transfer leadership to a follower that has responded to it.
     until("the others to have answered", || async {
         (cluster.server(leader).node().answered().len() == 2).then_some(())
     })

@@ -1,4 +1,4 @@
-//! Connections between servers that go silent, both ways, when one of them is cut off.
+//! Connections between servers that drop all traffic, in both directions, when one end is isolated.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 #[derive(Debug, Default)]
 pub struct Cables {
-    /// Who is cut off from all other servers: a server's number, or 0.
+    /// The ID of the isolated server, or 0 for none.
     cut: AtomicU64,
     /// Stale DNS: new connections to these servers go to these addresses.
     pub stale: Mutex<BTreeMap<u64, SocketAddr>>,
@@ -24,7 +24,7 @@ pub struct Cables {
 }
 
 impl Cables {
-    /// From now on nothing reaches this server or comes from it. 0 mends all.
+    /// Isolates `server` from all other servers. 0 ends the partition.
     pub fn cut_off(&self, server: u64) {
         self.cut.store(server, Ordering::SeqCst);
     }
@@ -33,7 +33,7 @@ impl Cables {
         ends.contains(&self.cut.load(Ordering::SeqCst))
     }
 
-    /// What server `from` dials with.
+    /// The dialer for server `from`.
     pub fn dial(self: &Arc<Self>, from: u64, servers: &BTreeMap<u64, SocketAddr>) -> Dial {
         let (cables, servers) = (Arc::clone(self), servers.clone());
         Dial::new(move |address| {
@@ -64,7 +64,7 @@ impl Cables {
     }
 }
 
-/// One connection. Once it was cut it stays silent: what it lost does not come back.
+/// One connection. Once cut, it stays dead, because the dropped bytes cannot be recovered.
 struct Cable {
     stream: TcpStream,
     ends: [u64; 2],
@@ -90,7 +90,7 @@ impl AsyncRead for Cable {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if self.is_dead() {
-            // What arrived is lost on its way; keepalive ends the connection.
+            // Drop the received bytes. A keepalive timeout eventually closes the connection.
             buffer.set_filled(before);
             return Poll::Pending;
         }

@@ -1,6 +1,6 @@
-//! Three servers' raft in this process, over real loopback TCP and real directories.
+//! Raft nodes in this process, with real loopback TCP and real directories.
 
-// Each test binary uses its part.
+// Each test binary uses only part of this module.
 #![allow(dead_code)]
 
 pub mod cables;
@@ -20,8 +20,8 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
-/// Longer than anything here takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Longer than any operation in these tests takes on a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Running {
     pub node: Node,
@@ -35,18 +35,18 @@ pub struct Cluster {
     pub running: BTreeMap<u64, Running>,
     pub snapshot_every: u64,
     pub keep_log: u64,
-    /// Cables that can be cut, where a test wants to.
+    /// Set by tests that partition the network.
     pub cables: Option<Arc<Cables>>,
 }
 
-/// Waits for a condition, not for a time.
+/// Polls `holds` until it returns a value.
 pub async fn eventually<T>(what: &str, mut holds: impl FnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
         if let Some(found) = holds() {
             return found;
         }
-        assert!(began.elapsed() < PATIENCE, "never came: {what}");
+        assert!(began.elapsed() < TIMEOUT, "never came: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -59,9 +59,10 @@ pub fn tick(id: u128, elapsed_ms: u64) -> Request {
 }
 
 impl Cluster {
-    /// Makes the places of `count` servers; none runs yet.
+    /// Allocates addresses and directories for `count` servers, without starting them.
     pub async fn new(count: u64) -> Self {
-        // RUST_LOG shows what happens; another test of the binary may have begun it.
+        // `RUST_LOG` enables logging. Another test in this binary may have installed the subscriber
+        // already.
         let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned());
         let logs = tracing_subscriber::fmt()
             .with_env_filter(filter)
@@ -101,7 +102,7 @@ impl Cluster {
             let served = Server::builder()
                 .add_service(service)
                 .serve_with_incoming_shutdown(TcpListenerStream::new(listener), async {
-                    // Told, or the cluster is gone: the same.
+                    // Stop on the signal, or when the cluster is dropped.
                     let _ = stopped.await;
                 });
             served.await.unwrap();
@@ -127,11 +128,11 @@ impl Cluster {
             stop,
             serving,
         } = self.running.remove(&id).unwrap();
-        // Its connections must go too: a task that only stopped accepting would answer the
-        // others in the dead server's name, where a dead process would not.
+        // Close the server's open connections too. Otherwise they would keep answering peers, which a
+        // dead process would not do.
         let _ = stop.send(());
         node.shutdown().await;
-        tokio::time::timeout(PATIENCE, serving)
+        tokio::time::timeout(TIMEOUT, serving)
             .await
             .unwrap()
             .unwrap();
@@ -154,12 +155,12 @@ impl Cluster {
             .collect()
     }
 
-    /// Starts all and founds the cluster.
+    /// Starts all servers and bootstraps the cluster.
     pub async fn found(&mut self) -> annulus_ring::ClusterId {
         for id in self.addresses.keys().copied().collect::<Vec<_>>() {
             self.start(id).await;
         }
-        self.node(1).init(self.servers(), PATIENCE).await.unwrap()
+        self.node(1).init(self.servers(), TIMEOUT).await.unwrap()
     }
 
     pub async fn leader(&self) -> u64 {
@@ -177,13 +178,13 @@ impl Cluster {
         *self.running.keys().find(|id| **id != leader).unwrap()
     }
 
-    /// All that run have applied the same and hold equal states.
+    /// Waits until all running servers have applied the same entries and have equal states.
     pub async fn all_equal(&self) {
         let began = Instant::now();
         loop {
             let mut states = Vec::new();
             for running in self.running.values() {
-                // An error is a leader still to come; the states are compared all the same.
+                // An error means that there is no leader yet. Compare the states anyway.
                 let _ = running.node.linearize(Duration::from_secs(5)).await;
                 let state = running
                     .node
@@ -194,7 +195,7 @@ impl Cluster {
             if states.windows(2).all(|pair| pair[0] == pair[1]) {
                 return;
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 for (running, state) in self.running.values().zip(states) {
                     println!("{:?}\n{state:?}", running.node.standing());
                 }
@@ -204,7 +205,7 @@ impl Cluster {
     }
 }
 
-/// Has a command decided once, whoever leads meanwhile.
+/// Proposes a command until it is decided. The request ID makes retries across leader changes safe.
 pub async fn decided(node: &Node, command: Command) -> Outcome {
     let request = Request {
         request_id: Some(RequestId(fastrand::u128(..))),
@@ -212,14 +213,14 @@ pub async fn decided(node: &Node, command: Command) -> Outcome {
     };
     let began = Instant::now();
     loop {
-        match node.propose(request.clone(), PATIENCE).await {
+        match node.propose(request.clone(), TIMEOUT).await {
             Ok(outcome) => return outcome,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(began.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
 
-/// Raises ring time by 1 ms in each of so many entries, made at once.
+/// Proposes `count` concurrent entries that each advance ring time by 1 ms.
 pub async fn write_ticks(node: &Node, count: usize) {
     let ticks = (0..count).map(|_| decided(node, Command::Tick { elapsed_ms: 1 }));
     let outcomes = futures::future::join_all(ticks).await;

@@ -1,5 +1,5 @@
-//! Three servers in one process on loopback, and data nodes that speak the link's protocol and
-//! hold nothing.
+//! Three servers in one process on loopback, and stub agents that speak the control stream protocol but
+//! store no data.
 
 #![allow(dead_code, reason = "each test binary uses its own part")]
 
@@ -35,10 +35,10 @@ use tonic::{
     transport::{Channel, server::TcpIncoming},
 };
 
-/// Longer than anything here takes on a busy machine.
+/// Longer than any operation in these tests takes on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Waits for `what` or fails, naming it.
+/// Awaits `future`. After [`DEADLINE`], panics with a message that names `what`.
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(DEADLINE, future).await {
         Ok(done) => done,
@@ -46,12 +46,12 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Asks again and again until there is an answer.
+/// Polls `ask` until it returns a value, for at most [`DEADLINE`].
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, ask: impl FnMut() -> F) -> T {
     within(what, answered(ask)).await
 }
 
-/// The same for who has a deadline of its own.
+/// Like [`until`], but without a deadline.
 pub async fn answered<T, F: Future<Output = Option<T>>>(mut ask: impl FnMut() -> F) -> T {
     loop {
         if let Some(answer) = ask().await {
@@ -61,14 +61,14 @@ pub async fn answered<T, F: Future<Output = Option<T>>>(mut ask: impl FnMut() ->
     }
 }
 
-/// 16 bytes never given before.
+/// A new, unique 16-byte ID.
 pub fn fresh_id() -> Bytes {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     let id = u128::from(NEXT.fetch_add(1, Ordering::Relaxed));
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-/// Name and code of a refusal.
+/// The reason name and gRPC code of a rejection.
 pub fn cause(status: &Status) -> (String, Code) {
     let refused = v1::Refused::decode(status.details()).expect("details carry the cause");
     (refused.name, status.code())
@@ -78,7 +78,7 @@ pub fn cause(status: &Status) -> (String, Code) {
 pub struct Cluster {
     pub servers: Vec<Option<Server>>,
     pub dirs: tempfile::TempDir,
-    /// While set, whoever a server dials takes the connection and never says a word.
+    /// While set, a server's new connections go to a listener that never responds.
     pub mute: Arc<AtomicBool>,
     _mute: TcpListener,
 }
@@ -93,8 +93,8 @@ pub fn channel(endpoint: &str) -> Channel {
 }
 
 impl Cluster {
-    /// Starts servers that belong to no cluster yet; `bend` changes each one's settings.
-    pub async fn start(count: u64, bend: impl Fn(&mut Config)) -> Self {
+    /// Starts servers that belong to no cluster yet. `configure` adjusts each server's settings.
+    pub async fn start(count: u64, configure: impl Fn(&mut Config)) -> Self {
         let dirs = tempfile::tempdir().expect("a folder");
         let mute = Arc::new(AtomicBool::new(false));
         let silence = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
@@ -107,9 +107,9 @@ impl Cluster {
             let ms = |value| NonZeroU32::new(value).expect("not 0");
             config.watch.progress_ms = ms(200);
             config.watch.ahead_ms = ms(400);
-            // A loaded machine may take long for an election; no test waits for this by default.
+            // Elections can be slow on a busy machine. By default, no test waits for this timeout.
             config.watch.behind_ms = ms(15_000);
-            bend(&mut config);
+            configure(&mut config);
             let (muted, nobody) = (Arc::clone(&mute), nobody.clone());
             let dial = Dial::new(move |address| {
                 let muted = muted.load(Ordering::Relaxed);
@@ -133,14 +133,14 @@ impl Cluster {
         }
     }
 
-    /// Starts and initialises three.
+    /// Starts three servers and bootstraps the cluster.
     pub async fn three() -> Self {
         let cluster = Self::start(3, |_| {}).await;
         cluster.init().await;
         cluster
     }
 
-    /// The same, with at most one epoch of a ring in so many ms.
+    /// Like [`Self::three`], but each ring publishes at most one epoch per `interval_ms`.
     pub async fn paced(interval_ms: u32) -> Self {
         let interval = NonZeroU32::new(interval_ms).expect("not 0");
         let cluster = Self::start(3, |config| config.limits.epoch_interval_ms = interval).await;
@@ -185,7 +185,7 @@ impl Cluster {
             .cluster_id
     }
 
-    /// The leader's number, as all running servers agree.
+    /// Waits until all running servers agree on a leader, and returns its ID.
     pub async fn leader(&self) -> usize {
         until("a leader that all know", || async {
             let mut leaders = self.servers.iter().flatten().map(|server| {
@@ -204,7 +204,7 @@ impl Cluster {
         .await
     }
 
-    /// A running server that does not lead.
+    /// The ID of a running follower.
     pub async fn follower(&self) -> usize {
         let leader = self.leader().await;
         (1..=self.servers.len())
@@ -218,7 +218,7 @@ impl Cluster {
         answer.expect("the ring is created").into_inner()
     }
 
-    /// A founded ring "r" of three nodes in three zones; the agents stay linked.
+    /// Bootstraps ring "r" on three nodes in three zones, and returns their connected agents.
     pub async fn founded(&self) -> Vec<Agent> {
         self.create(1).await;
         let mut agents = Vec::new();
@@ -284,7 +284,7 @@ pub fn found(nodes: &[&str]) -> v1::FoundRingRequest {
     }
 }
 
-/// The next event of a stream; none at its end.
+/// The next event of a stream, or `None` at its end.
 pub async fn next(stream: &mut Streaming<v1::WatchEvent>) -> Option<Event> {
     let event = within("an event", stream.message())
         .await
@@ -292,7 +292,7 @@ pub async fn next(stream: &mut Streaming<v1::WatchEvent>) -> Option<Event> {
     Some(event.event.expect("an event says something"))
 }
 
-/// The next full snapshot's header and checksum; progress in between is passed over.
+/// The next full snapshot's header and checksum. Skips progress events.
 pub async fn next_full(stream: &mut Streaming<v1::WatchEvent>) -> (v1::SnapshotHeader, Bytes) {
     loop {
         match next(stream).await {
@@ -306,7 +306,7 @@ pub async fn next_full(stream: &mut Streaming<v1::WatchEvent>) -> (v1::SnapshotH
     }
 }
 
-/// A node with an empty directory, in a zone of its own.
+/// The handshake of a node with an empty directory, in a zone of its own.
 pub fn hello(node: &str) -> v1::Hello {
     v1::Hello {
         ring: "r".to_owned(),
@@ -325,28 +325,29 @@ pub fn hello(node: &str) -> v1::Hello {
     }
 }
 
-/// What an agent has heard so far.
+/// What a stub agent has received so far.
 #[derive(Clone, Debug, Default)]
 pub struct Heard {
     pub welcome: Option<v1::Welcome>,
-    /// Epochs of views, in the order received, with the whole of them.
+    /// Each view with its epoch, in the order received. Deltas are expanded to full views.
     pub views: Vec<(u64, v1::View)>,
-    /// How many of them said only what changed.
+    /// How many views arrived as deltas.
     pub deltas: usize,
     pub directives: Vec<v1::Directive>,
     pub refused: Option<v1::LinkRefused>,
-    /// Where it was told that the leader is, by order.
+    /// The leader addresses that the agent was redirected to, in order.
     pub leaders: Vec<String>,
     pub acks: u64,
-    /// The last renewal on this link, and the newest that was confirmed.
+    /// The number of the last heartbeat on this stream. `confirmed` is the newest that the leader
+    /// confirmed.
     pub renewed: u64,
     pub confirmed: u64,
-    /// Sent with every renewal.
+    /// The load that the agent sends with every heartbeat.
     pub load: Option<v1::Load>,
 }
 
-/// A data node without data: it adopts every view at once, reports at once what is wanted,
-/// follows the leader, and renews.
+/// A stub agent without data. It adopts every view and reports every directive as done at once, follows
+/// leader redirects, and sends heartbeats.
 pub struct Agent {
     heard: watch::Sender<Heard>,
     task: tokio::task::JoinHandle<()>,
@@ -376,7 +377,7 @@ impl Agent {
         self.heard.send_modify(|heard| heard.load = Some(load));
     }
 
-    /// Waits until `ready` is so.
+    /// Waits until `ready` returns true.
     pub async fn wait(&self, what: &str, ready: impl Fn(&Heard) -> bool) -> Heard {
         let mut heard = self.heard.subscribe();
         let found = within(what, heard.wait_for(|heard| ready(heard))).await;
@@ -425,18 +426,19 @@ async fn one_link(
     work: &mut work::Work,
     tell: &watch::Sender<Heard>,
 ) -> Option<String> {
-    let (say, said) = mpsc::channel(16);
+    let (sender, receiver) = mpsc::channel(16);
     let message = |message| v1::FromAgent {
         message: Some(message),
     };
-    say.send(message(from_agent::Message::Hello(hello.clone())))
+    sender
+        .send(message(from_agent::Message::Hello(hello.clone())))
         .await
         .ok()?;
     let node = hello.node_id.clone();
     let client = LinkClient::new(channel(endpoint));
     let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
     let mut stream = client
-        .open(ReceiverStream::new(said))
+        .open(ReceiverStream::new(receiver))
         .await
         .ok()?
         .into_inner();
@@ -450,7 +452,7 @@ async fn one_link(
                 seq += 1;
                 tell.send_modify(|heard| heard.renewed = seq);
                 let load = tell.borrow().load.clone();
-                say.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None, load }))).await.ok()?;
+                sender.send(message(from_agent::Message::Renew(v1::Renew { seq, tls: None, load }))).await.ok()?;
                 continue;
             }
         };
@@ -465,7 +467,8 @@ async fn one_link(
                 let epoch = work.view(&node, &view);
                 hello.adopted_epoch = epoch;
                 let report = work.report(&node);
-                say.send(message(from_agent::Message::Report(report)))
+                sender
+                    .send(message(from_agent::Message::Report(report)))
                     .await
                     .ok()?;
                 tell.send_modify(|heard| {
@@ -476,7 +479,8 @@ async fn one_link(
             to_agent::Message::Directive(directive) => {
                 work.directive(directive.clone());
                 let report = work.report(&node);
-                say.send(message(from_agent::Message::Report(report)))
+                sender
+                    .send(message(from_agent::Message::Report(report)))
                     .await
                     .ok()?;
                 tell.send_modify(|heard| heard.directives.push(directive));

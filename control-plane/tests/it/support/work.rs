@@ -1,5 +1,5 @@
-//! What a data node that holds nothing would report: every range is empty, so every position is
-//! the reign's first, every digest is the same, and every copy is made at once.
+//! The reports of a node that stores no data. Every slot is empty, so each position is the first of its
+//! ownership term, all digests are equal, and copying takes no time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub fn ring() -> RingName {
     RingName::new("r").expect("a name")
 }
 
-/// Any snapshot of it.
+/// Verification settings that accept any snapshot of `ring`.
 pub fn expect(ring: &RingName) -> Expect<'_> {
     Expect {
         cluster_id: None,
@@ -25,19 +25,19 @@ pub fn expect(ring: &RingName) -> Expect<'_> {
     }
 }
 
-/// One node's memory.
+/// The state of one stub node.
 #[derive(Debug, Default)]
 pub struct Work {
     view: Option<(Snapshot, Vec<u64>)>,
-    /// The last one, whole.
+    /// The last view, with any delta expanded.
     whole: Option<v1::View>,
     directive: v1::Directive,
-    /// By session.
+    /// The slots of retained replicas, by session.
     retained: BTreeMap<u64, BTreeSet<u32>>,
 }
 
 impl Work {
-    /// The whole view, where it says only what changed since the last one.
+    /// Expands a delta into a full view. Returns a full view unchanged.
     pub fn whole(&mut self, mut view: v1::View) -> v1::View {
         if let Some(delta) = view.delta.take() {
             let before = self.whole.take().expect("one came before");
@@ -65,7 +65,7 @@ impl Work {
         view
     }
 
-    /// Takes in a view; gives its epoch.
+    /// Adopts a view and returns its epoch.
     pub fn view(&mut self, node: &str, view: &v1::View) -> u64 {
         let bytes = view.snapshot.as_ref().expect("a view has a snapshot");
         let now = verify_and_decode(bytes, expect(&ring())).expect("a whole snapshot");
@@ -81,7 +81,7 @@ impl Work {
         epoch
     }
 
-    /// A transition that ended with its new lists leaves the losers' copies behind.
+    /// When a transition completes, its outgoing replicas become retained replicas.
     fn retain(&mut self, node: &str, before: &Snapshot, now: &Snapshot) {
         let (Some(ended), None) = (&before.transition, &now.transition) else {
             return;
@@ -98,7 +98,7 @@ impl Work {
         }
     }
 
-    /// Takes in what is wanted; deletes what may be.
+    /// Stores a directive, and deletes the retained replicas that it has permits for.
     pub fn directive(&mut self, directive: v1::Directive) {
         for permit in &directive.permits {
             if let Some(kept) = self.retained.get_mut(&permit.session) {
@@ -110,7 +110,7 @@ impl Work {
         self.directive = directive;
     }
 
-    /// The whole report.
+    /// The node's full report.
     pub fn report(&self, node: &str) -> v1::Report {
         let Some((snapshot, reigns)) = &self.view else {
             return v1::Report::default();
@@ -130,7 +130,7 @@ impl Work {
         let Some(me) = handle(snapshot, node) else {
             return report;
         };
-        // A range weighs 1,000 bytes and has 10 keys, wherever it is.
+        // Every replica of a slot has 1,000 bytes and 10 keys.
         let table = &snapshot.layout.slots;
         let held = table.slots().filter(|slot| table.list(*slot).contains(&me));
         let held = held.count() as u64;
@@ -167,7 +167,7 @@ impl Work {
                         session,
                         at(slot.0),
                     );
-                    // Those that stay may be asked to compare themselves, too.
+                    // The leader may also ask replicas that stay for a digest.
                     steady(&mut report, snapshot, me, slot, at(slot.0));
                 }
                 _ => steady(&mut report, snapshot, me, slot, at(slot.0)),
@@ -246,7 +246,7 @@ fn moving(
     }
 }
 
-/// Every list's members compare themselves with their owner, whether asked or not.
+/// Reports matching digests for the owner and each replica, whether or not the leader asked for them.
 fn steady(report: &mut v1::Report, snapshot: &Snapshot, me: Handle, slot: Slot, at: v1::Position) {
     let list = snapshot.layout.slots.list(slot);
     let blank = v1::SlotReport {

@@ -106,7 +106,7 @@ fn level_1_stores_no_records_or_revocations() {
 }
 
 #[test]
-fn a_flood_evicts_only_records_of_its_own_class() {
+fn a_flood_of_audit_records_evicts_only_records_of_the_same_class() {
     let mut state = cluster(2);
     apply(&mut state, None, record(None, Verdict::DONE));
     let rejected = Verdict::Rejected {

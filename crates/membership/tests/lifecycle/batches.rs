@@ -36,7 +36,7 @@ fn set_times(world: &mut World, suspect_ms: u64, down_ms: u64) -> Result<(), Rej
 }
 
 #[test]
-fn a_slow_pair_does_not_delay_other_pairs() {
+fn a_slow_handover_does_not_delay_handovers_between_other_nodes() {
     let (mut world, _) = cluster();
     world.drain("a").unwrap();
     let slow = started(&mut world);

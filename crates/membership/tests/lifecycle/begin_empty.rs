@@ -1,4 +1,4 @@
-//! Ranges of which nobody survives: who may begin them anew, and on which evidence.
+//! Slots that lost every replica: which nodes may restart them empty, and on what evidence.
 
 use annulus_membership::{
     Burial, Change, EvidenceFault, NodeEvidence, PinKind, Rejection, RingCommand, RingState, Spans,
@@ -14,15 +14,16 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// The living act and are heard.
-fn goes_on(world: &mut World, ms: u64) {
+/// Advances the clock, and lets the surviving nodes act and report.
+fn advance(world: &mut World, ms: u64) {
     world.now_ms += ms;
     for node in ["d", "e", "f"] {
         world.node_acts(&id(node));
     }
 }
 
-/// All that the dead held alone is given up; the leader would let it begin anew now.
+/// A world in which the operator gave up the slots that only dead nodes held, and the leader's proposal
+/// to restart those slots empty.
 fn about_to_begin() -> (World, Vec<SlotChange>, Vec<NodeEvidence>) {
     let mut world = World::new(World::config(3, 3));
     let zones = ["z1", "z2", "z3", "z1", "z2", "z3"];
@@ -33,7 +34,7 @@ fn about_to_begin() -> (World, Vec<SlotChange>, Vec<NodeEvidence>) {
     world.found(&nodes, false).unwrap();
     world.run_to_rest();
     for _ in 0..12 {
-        goes_on(&mut world, 1_000);
+        advance(&mut world, 1_000);
         world.leader_acts();
     }
     for node in DEAD {
@@ -57,13 +58,13 @@ fn about_to_begin() -> (World, Vec<SlotChange>, Vec<NodeEvidence>) {
             return (world, lists, evidence);
         }
         world.leader_acts();
-        goes_on(&mut world, 100);
+        advance(&mut world, 100);
     }
     panic!("nothing begins anew");
 }
 
 #[test]
-fn a_range_begins_anew_only_at_living_members_that_set_aside_what_they_held() {
+fn a_slot_restarts_empty_only_on_live_members_that_set_aside_their_old_data() {
     let (mut world, lists, evidence) = about_to_begin();
     assert!(!lists.is_empty());
     let layout = world.ring_state().layout_epoch;
@@ -87,14 +88,14 @@ fn a_range_begins_anew_only_at_living_members_that_set_aside_what_they_held() {
     let reason = EvidenceFault::Incarnation(other[0].node.clone());
     assert_eq!(begin(&lists, &other), Err(Rejection::Evidence { reason }));
 
-    let bent = |to: &dyn Fn(&mut SlotChange)| {
-        let mut bent = lists.clone();
-        to(&mut bent[0]);
-        bent
+    let altered = |to: &dyn Fn(&mut SlotChange)| {
+        let mut altered = lists.clone();
+        to(&mut altered[0]);
+        altered
     };
-    // Handles are given in order of id: 0 is a.
-    let dead = bent(&|change| change.to[1] = annulus_ring::Handle(0));
-    let short = bent(&|change| change.to.truncate(2));
+    // Handles are assigned in order of node ID, so 0 is node a.
+    let dead = altered(&|change| change.to[1] = annulus_ring::Handle(0));
+    let short = altered(&|change| change.to.truncate(2));
     for (lists, wanted) in [
         (dead, TargetFault::NotEligible(0)),
         (
@@ -112,7 +113,7 @@ fn a_range_begins_anew_only_at_living_members_that_set_aside_what_they_held() {
             Err(Rejection::BadTarget { slot, reason })
         );
     }
-    let elsewhere = bent(&|change| change.slot.0 ^= 1);
+    let elsewhere = altered(&|change| change.slot.0 ^= 1);
     assert_eq!(begin(&elsewhere, &evidence), Err(Rejection::StaleTarget));
 
     assert_eq!(begin(&lists, &evidence), Ok(()));
@@ -123,9 +124,9 @@ fn a_range_begins_anew_only_at_living_members_that_set_aside_what_they_held() {
     );
 }
 
-/// As a pin does that gave way to the only copy of its range.
+/// A pin can stay unsatisfied if it conflicts with keeping the only replica of its slot.
 #[test]
-fn a_pin_that_is_not_kept_yet_is_told() {
+fn an_unsatisfied_pin_causes_a_warning() {
     let mut world = World::new(World::config(3, 1));
     for (node, zone) in [("a", "z1"), ("b", "z2")] {
         world.agent(node, zone, 100);
@@ -152,10 +153,10 @@ fn a_pin_that_is_not_kept_yet_is_told() {
     );
 }
 
-/// A range began anew while `a` was down. Somebody takes care of `a` and says so, it comes back, and the
-/// list is filled up at once: maintenance lasts for days.
+/// A slot restarted empty while `a` was down. An operator puts `a` in maintenance, and it returns. The
+/// short replica set must be refilled at once, because maintenance can last for days.
 #[test]
-fn who_comes_back_in_maintenance_gets_the_ranges_that_lack_it() {
+fn a_node_that_returns_in_maintenance_refills_short_replica_sets() {
     let mut world = World::new(World::config(3, 3));
     let nodes = [("a", "z1"), ("b", "z2"), ("c", "z3")];
     for (node, zone) in nodes {
@@ -167,7 +168,7 @@ fn who_comes_back_in_maintenance_gets_the_ranges_that_lack_it() {
     world.falls_silent(&a);
     world.run_until("others own its ranges", |world| !world.owns(&a));
     let slot = Slot(0);
-    world.bend(|ring| {
+    world.edit_ring(|ring| {
         let [b, c] = ["b", "c"].map(|node| ring.members[&id(node)].handle);
         ring.slots.set(slot, &[b, c]);
     });

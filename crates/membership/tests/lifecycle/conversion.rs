@@ -1,13 +1,13 @@
-//! What a leader knows of slots when they get other names.
+//! The leader's reports when a conversion renumbers the slots.
 
 use super::support::World;
 use annulus_membership::RingCommand;
 use annulus_ring::NodeId;
 
-/// The driver looks when it comes to it; a link may be open and a whole report there before. Forgotten
-/// with what was said under the old names, it would not be said again.
+/// An agent can reconnect and send a full report before the leader next reconciles. If the leader
+/// discarded that report along with those under the old slot numbers, the agent would not resend it.
 #[test]
-fn what_is_said_under_the_new_names_before_the_leaders_first_look_is_kept() {
+fn the_leader_keeps_reports_that_arrive_right_after_a_doubling() {
     let mut world = World::new(World::config(2, 2));
     for (id, zone) in [("a", "z1"), ("b", "z2")] {
         world.agent(id, zone, 100);

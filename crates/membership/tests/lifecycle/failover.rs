@@ -1,4 +1,4 @@
-//! What a failover asks for, and each reason that refuses it.
+//! The preconditions of a failover, and each reason for rejecting one.
 
 use annulus_membership::{
     HandOver, NodeEvidence, Rejection, RingCommand, WaveFault, WaveId, waiting_for,
@@ -43,7 +43,7 @@ fn say(world: &mut World, node: &str, availability: Availability) {
     world.ring_command(said).unwrap();
 }
 
-/// The slots that `a` owns, and who is second and third in the first of them.
+/// The slots that `a` owns, and the second and third replica of the first of those slots.
 fn owned(world: &World) -> (Vec<Slot>, NodeId, NodeId) {
     let ring = world.ring_state();
     let own = ring.members[&id("a")].handle;
@@ -100,7 +100,7 @@ fn succeed(
 }
 
 #[test]
-fn an_intent_is_refused_by_name() {
+fn an_invalid_failover_intent_is_rejected_with_a_reason() {
     let mut world = a_is_down();
     let (slots, second, _) = owned(&world);
     let one = &slots[..1];
@@ -142,7 +142,7 @@ fn an_intent_is_refused_by_name() {
 }
 
 #[test]
-fn with_w_of_one_no_other_member_can_stand_for_the_owner() {
+fn a_write_quorum_of_one_prevents_failover() {
     let mut config = World::config(2, 3);
     config.replication.w = 1;
     config.replication.r = 3;
@@ -161,9 +161,9 @@ fn with_w_of_one_no_other_member_can_stand_for_the_owner() {
     assert_eq!(refused, quorum);
 }
 
-/// Stories F2, F3, F4: whose refusal counts, and that tails are read after it.
+/// A failover needs valid seals from enough replicas, and the successor must have read their tails.
 #[test]
-fn a_successor_without_the_tails_of_enough_members_is_refused() {
+fn a_failover_is_rejected_until_the_successor_has_the_tails_of_enough_replicas() {
     let mut world = a_is_down();
     let (slots, second, third) = owned(&world);
     let one = &slots[..1];
@@ -173,11 +173,11 @@ fn a_successor_without_the_tails_of_enough_members_is_refused() {
         found: 1,
         needed: 2,
     };
-    // Its own alone; another's that it did not read.
+    // Too few: only the successor's seal, or a second seal from a replica whose tail it did not read.
     assert_eq!(fault(succeed(&mut world, vec![own.clone()], &[])), short);
     let unread = succeed(&mut world, vec![own.clone(), other.clone()], &[]);
     assert_eq!(fault(unread), short);
-    // Refused since before the intent, or in another life.
+    // A seal does not count if it predates the failover intent or comes from another incarnation.
     let early = NodeEvidence {
         acked_epoch: Epoch(other.acked_epoch.0 - 1),
         ..other.clone()
@@ -190,12 +190,12 @@ fn a_successor_without_the_tails_of_enough_members_is_refused() {
     };
     let refused = succeed(&mut world, vec![own.clone(), reborn], &[&third]);
     assert_eq!(fault(refused), WaveFault::Incarnation);
-    // One node twice is one; the successor refuses too.
+    // A node listed twice counts once, and the successor itself must seal.
     let twice = succeed(&mut world, vec![own.clone(), own.clone()], &[&third]);
     assert_eq!(fault(twice), short);
     let absent = succeed(&mut world, vec![other.clone()], &[&third]);
     assert_eq!(fault(absent), WaveFault::NotHeld);
-    // A planned commit does not end it, nor the other way round.
+    // The commit of a planned handover cannot end a failover.
     let wave = world.ring_state().last_wave;
     let planned = HandOver::Commit {
         wave,
@@ -230,7 +230,7 @@ fn a_successor_without_the_tails_of_enough_members_is_refused() {
 }
 
 #[test]
-fn an_intent_changes_its_ranges_for_writes_and_no_others() {
+fn a_failover_intent_updates_the_last_change_of_its_own_slots_only() {
     let mut world = a_is_down();
     let (slots, second, _) = owned(&world);
     let before = world.ring_state().clone();
@@ -246,11 +246,11 @@ fn an_intent_changes_its_ranges_for_writes_and_no_others() {
 }
 
 #[test]
-fn what_cannot_fail_over_is_named() {
+fn the_status_names_slots_that_cannot_fail_over() {
     let mut world = a_is_down();
     let (_, second, _) = owned(&world);
     world.now_ms += 20_000;
-    // Only the nodes that share no range of a with `second` speak on.
+    // Every node except `a` and `second` keeps sending heartbeats.
     let ids: Vec<NodeId> = world.nodes.keys().cloned().collect();
     let speaking = ids
         .iter()
@@ -273,7 +273,7 @@ fn what_cannot_fail_over_is_named() {
 }
 
 #[test]
-fn members_that_fall_silent_together_are_down_in_one_epoch() {
+fn members_that_become_unresponsive_together_are_marked_down_in_one_epoch() {
     let mut world = World::new(World::config(3, 3));
     let all = ["a", "b", "c", "d", "e", "f"];
     for (node, zone) in all.into_iter().zip(["z1", "z1", "z2", "z2", "z3", "z3"]) {

@@ -1,9 +1,8 @@
-//! What becomes of each kind of change when something fails at each of its steps: one table, made by
-//! playing every cell to its end. `UPDATE_GOLDEN=1` (`cargo x golden`) writes it anew; a changed
-//! answer is a changed promise.
+//! Runs each kind of change with each failure at each step, and compares the outcomes with a golden
+//! table. `UPDATE_GOLDEN=1` (`cargo x golden`) regenerates it. A changed outcome is a changed guarantee.
 //!
-//! In every cell the promises of the state hold, whoever is waited for is named, and the change ends
-//! once the failure is over or an operator has said what there is to say.
+//! In every cell of the table, the invariants hold, the status names the node that the change waits for,
+//! and the change ends once the failure is over or an operator has intervened.
 
 use std::{fmt::Write, fs, path::Path};
 
@@ -41,9 +40,9 @@ fn founded() -> World {
     world
 }
 
-/// A kind of change: as it is told, what is there before, and what is asked.
+/// A kind of change: its label in the table, its setup, and the change itself.
 struct Kind {
-    told: &'static str,
+    label: &'static str,
     before: fn(&mut World),
     change: fn() -> Change,
 }
@@ -69,7 +68,7 @@ fn pin() -> Change {
 
 const KINDS: [Kind; 10] = [
     Kind {
-        told: "remove a --dead",
+        label: "remove a --dead",
         before: a_dies,
         change: || Change::Remove {
             node: id("a"),
@@ -77,7 +76,7 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "replace a by x",
+        label: "replace a by x",
         before: nothing,
         change: || Change::Replace {
             node: id("a"),
@@ -86,7 +85,7 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "replace a by x --dead",
+        label: "replace a by x --dead",
         before: a_dies,
         change: || Change::Replace {
             node: id("a"),
@@ -95,7 +94,7 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "zone of a: z2",
+        label: "zone of a: z2",
         before: nothing,
         change: || Change::Zone {
             node: id("a"),
@@ -104,7 +103,7 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "drain zone z1",
+        label: "drain zone z1",
         before: nothing,
         change: || Change::DrainZone {
             zone: Zone::new("z1").unwrap(),
@@ -112,17 +111,17 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "replication 4, from 3",
+        label: "replication 4, from 3",
         before: nothing,
         change: || replicas(4, 3, 2),
     },
     Kind {
-        told: "replication 2, from 3",
+        label: "replication 2, from 3",
         before: nothing,
         change: || replicas(2, 2, 1),
     },
     Kind {
-        told: "weight of a: 300, from 100",
+        label: "weight of a: 300, from 100",
         before: nothing,
         change: || Change::Weight {
             node: id("a"),
@@ -130,12 +129,12 @@ const KINDS: [Kind; 10] = [
         },
     },
     Kind {
-        told: "pin everything to a",
+        label: "pin everything to a",
         before: nothing,
         change: pin,
     },
     Kind {
-        told: "unpin everything from a",
+        label: "unpin everything from a",
         before: |world| {
             world.change(pin()).unwrap();
             world.run_to_rest();
@@ -153,21 +152,21 @@ fn a_dies(world: &mut World) {
     world.run_until("successors of a", |world| !world.owns(&id("a")));
 }
 
-/// Or gone.
+/// Whether the node is down or no longer a member.
 fn is_down(world: &World, node: &NodeId) -> bool {
     let member = world.ring_state().members.get(node);
     member.is_none_or(|member| member.availability == Availability::Down)
 }
 
-/// Who has a part in the running transition, as it was planned.
-struct Parts {
+/// The nodes that have a role in the running transition.
+struct Roles {
     gainer: Option<NodeId>,
-    /// Owner of a range that moves, and of it afterwards; no other part if possible.
+    /// A node that owns a moving slot before and after the move, and if possible has no other role.
     owner: Option<NodeId>,
     loser: Option<NodeId>,
 }
 
-impl Parts {
+impl Roles {
     fn of(world: &World) -> Self {
         let ring = world.ring_state();
         let target = &ring.transition.as_ref().unwrap().target;
@@ -191,18 +190,18 @@ impl Parts {
     }
 }
 
-/// What fails, or is asked for meanwhile.
+/// A failure, or an operator command, that interrupts the change.
 enum Failure {
     Silent(NodeId),
     Dead(NodeId),
-    /// A new leader hears nobody for a minute.
+    /// A new leader receives no heartbeats for a minute.
     Leader,
     Asked(RingCommand),
 }
 
 impl Failure {
-    /// What comes of it.
-    fn befalls(&self, mut cell: Cell) -> String {
+    /// Injects the failure and describes the outcome.
+    fn inject(&self, mut cell: Cell) -> String {
         match self {
             Self::Silent(node) => {
                 cell.world.falls_silent(node);
@@ -282,7 +281,7 @@ fn maintain(node: &NodeId, seconds: Option<u64>) -> RingCommand {
     }
 }
 
-/// What may befall any change in which these have a part, as it is told.
+/// Every failure to try on a change with these participants, with its label in the table.
 fn failures(parts: &[(&str, Option<NodeId>)]) -> Vec<(String, Failure)> {
     let mut failures = Vec::new();
     for (part, node) in parts {
@@ -299,10 +298,10 @@ fn failures(parts: &[(&str, Option<NodeId>)]) -> Vec<(String, Failure)> {
     failures
 }
 
-/// Names the cell when a promise breaks inside.
-struct Named<'a>(&'a str, &'a str, &'a str);
+/// Prints the table cell on a panic.
+struct PanicContext<'a>(&'a str, &'a str, &'a str);
 
-impl Drop for Named<'_> {
+impl Drop for PanicContext<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}, {}, {}", self.0, self.1, self.2);
@@ -310,14 +309,14 @@ impl Drop for Named<'_> {
     }
 }
 
-/// A row for each failure, and what it gives at each point; equal neighbours are one line.
-fn rows(told: &str, points: &[(String, Cell)], failures: &[(String, Failure)]) -> String {
-    let mut text = format!("\n{told}\n");
+/// One row per failure, with its outcome at each point. Adjacent points with equal outcomes share a line.
+fn rows(label: &str, points: &[(String, Cell)], failures: &[(String, Failure)]) -> String {
+    let mut text = format!("\n{label}\n");
     for (name, failure) in failures {
         let mut given: Vec<(String, &str, &str)> = Vec::new();
         for (point, cell) in points {
-            let _named = Named(told, name, point);
-            let answer = failure.befalls(cell.clone());
+            let _named = PanicContext(label, name, point);
+            let answer = failure.inject(cell.clone());
             match given.last_mut().filter(|(last, ..)| *last == answer) {
                 Some((_, _, to)) => *to = point,
                 None => given.push((answer, point, point)),
@@ -348,11 +347,11 @@ fn moves(kind: &Kind) -> String {
             world.ring_command(RingCommand::Abort { change }).unwrap();
         }
         world.run_until(at.as_str(), |world| world.step() == Some(at));
-        parts.get_or_insert_with(|| Parts::of(&world));
+        parts.get_or_insert_with(|| Roles::of(&world));
         let cell = Cell::at(&world, What::Change(change));
         points.push((at.number().to_string(), cell));
     }
-    let Parts {
+    let Roles {
         gainer,
         owner,
         loser,
@@ -369,10 +368,10 @@ fn moves(kind: &Kind) -> String {
         ("abort".to_owned(), RingCommand::Abort { change }),
     ];
     failures.extend(asked.map(|(name, command)| (name, Failure::Asked(command))));
-    rows(kind.told, &points, &failures)
+    rows(kind.label, &points, &failures)
 }
 
-/// Maintenance has no steps: asked for, ranges on their way, nothing left.
+/// Maintenance has no transition steps. Its points are: requested, handing over, and done.
 fn maintenance() -> String {
     let (mut world, a) = (founded(), id("a"));
     world.ring_command(maintain(&a, Some(120))).unwrap();
@@ -400,7 +399,7 @@ fn maintenance() -> String {
 }
 
 #[test]
-fn every_change_survives_every_failure_at_every_step_as_written() {
+fn every_change_handles_every_failure_at_every_step_as_the_golden_table_says() {
     let mut text = String::from(HEAD);
     std::thread::scope(|scope| {
         let kinds = KINDS.each_ref().map(|kind| scope.spawn(|| moves(kind)));

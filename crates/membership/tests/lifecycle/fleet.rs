@@ -238,7 +238,7 @@ fn assert_at_most(found: [u64; 4], limits: [u64; 4]) {
 }
 
 #[test]
-fn fleets_of_6_and_120_nodes_meet_the_epoch_goals() {
+fn failovers_joins_and_drains_take_few_epochs_on_6_and_120_nodes() {
     for size in [6, 120] {
         assert_at_most(epochs(size), [6, 12, 20, 20]);
     }

@@ -317,7 +317,7 @@ fn jump_numbers_nodes_in_join_order_and_shrinks_only_at_the_end() {
 }
 
 #[test]
-fn what_a_layout_cannot_do_is_refused() {
+fn changes_that_a_layout_does_not_support_are_rejected() {
     let mut world = ring(durable(Strategy::Slots), 0..6);
     assert_unsupported(world.create("other", cache(Strategy::Jump, 2)));
     let tokens = |count| Strategy::Tokens { count };
@@ -523,7 +523,7 @@ fn a_large_ring_starts_a_chain_that_keeps_two_replicas_and_every_zone() {
     for (at, id) in ids.iter().enumerate() {
         world.agent(id.as_str(), &format!("z{}", at % 3), 100);
     }
-    world.bend(|ring| {
+    world.edit_ring(|ring| {
         ring.config.slot_bits = 14;
         ring.slots = SlotTable::empty(14, 3);
         ring.reigns.resize(1 << 14, ring.reigns[0]);

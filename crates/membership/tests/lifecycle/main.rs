@@ -1,6 +1,10 @@
-//! The life of rings, members and transitions, without I/O: scripted and shuffled.
+//! Scripted and randomized tests of the lifecycle of rings, members and transitions, without I/O.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the test harness uses files, the environment and threads"
+)]
 
 mod audit;
 mod availability;
@@ -17,6 +21,6 @@ mod quorums;
 mod recovery;
 mod scenarios;
 mod shuffle;
-mod stories;
 mod support;
 mod window;
+mod write_safety;

@@ -1,4 +1,4 @@
-//! What is kept of plans, and that a plan's parts agree with what came of it.
+//! Which plans the state keeps, and whether a plan's predictions match the result.
 
 use annulus_membership::{
     Burial, Change, Lack, PinKind, PlanId, Rejection, RingCommand, Spans,
@@ -9,7 +9,7 @@ use annulus_ring::{Availability, NodeId, Replication, Slot, Weight, Zone};
 
 use super::support::World;
 
-/// Founded on six nodes in three zones; x is registered.
+/// A ring bootstrapped on six nodes in three zones. Node x is registered but has not joined.
 fn world() -> World {
     let mut world = World::new(World::config(4, 3));
     for (at, id) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
@@ -29,7 +29,7 @@ fn weight(id: &str, weight: u32) -> Change {
 }
 
 #[test]
-fn the_oldest_plans_make_room() {
+fn the_oldest_plans_are_evicted_at_the_limit() {
     let mut world = world();
     let made = MAX_PLANS as u32 + 3;
     for heavier in 1..=made {
@@ -59,7 +59,7 @@ fn a_plan_of_too_many_changes_is_refused() {
 }
 
 #[test]
-fn what_a_plan_foretold_is_what_came() {
+fn a_committed_plan_has_the_result_that_it_predicted() {
     let mut world = world();
     let join = Change::Join {
         node: NodeId::new("x").unwrap(),
@@ -69,7 +69,7 @@ fn what_a_plan_foretold_is_what_came() {
     };
     let plan = world.plan(&[join, weight("b", 50)]).unwrap();
     let planned = world.ring_state().plans[&plan].clone();
-    let told = world.told_plan(plan, Some(1_000));
+    let told = world.describe_plan(plan, Some(1_000));
     world.commit(plan).unwrap();
     world.run_until("the end", |world| world.ring_state().transition.is_none());
     let ring = world.ring_state();
@@ -87,7 +87,7 @@ fn what_a_plan_foretold_is_what_came() {
     }
 }
 
-/// A change that can be asked for can be planned; what else it needs to pass comes first.
+/// Every change that can be requested can also be planned. Some need other changes to run first.
 #[test]
 fn every_kind_of_change_can_be_planned() {
     let id = |node: &str| NodeId::new(node).unwrap();
@@ -123,7 +123,7 @@ fn every_kind_of_change_can_be_planned() {
     for change in kinds {
         let mut world = world();
         let plan = world.plan(std::slice::from_ref(&change)).unwrap();
-        let told = world.told_plan(plan, Some(1_000));
+        let told = world.describe_plan(plan, Some(1_000));
         let ring = world.ring_state();
         let outlook = outlook(&Base::of(ring), &ring.plans[&plan], ring, None, None);
         assert_eq!(outlook.spread.short_after, 0, "{change:?}: {told}");
@@ -138,7 +138,7 @@ fn every_kind_of_change_can_be_planned() {
 }
 
 #[test]
-fn the_dead_are_planned_out_too() {
+fn a_forced_removal_can_be_planned() {
     let mut world = world();
     let dead = NodeId::new("a").unwrap();
     let remove = Change::Remove {
@@ -161,9 +161,9 @@ fn the_dead_are_planned_out_too() {
     assert!(refused.is_err(), "its agent is refused from the commit on");
 }
 
-/// Where nothing is lacking the permit comes, and while something is it does not.
+/// A deletion permit is granted exactly when the explanation lists no unmet condition.
 #[test]
-fn why_copies_are_kept_agrees_with_their_permits() {
+fn the_reasons_for_retaining_a_replica_agree_with_its_deletion_permit() {
     let mut world = world();
     world.join("x").unwrap();
     world.run_until("the end", |world| world.ring_state().transition.is_none());

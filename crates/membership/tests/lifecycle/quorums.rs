@@ -1,5 +1,5 @@
-//! What other quorums ask of members that gain nothing: proof before the switch, and an ear on the
-//! way back.
+//! What a quorum change requires of the replicas that stay: a proof of completeness before the switch,
+//! and an acknowledgement during a rollback.
 
 use super::support::World;
 use annulus_membership::{Change, ChangeId, RingCommand, due, waiting_for};
@@ -27,10 +27,10 @@ fn at(world: &World, step: Step) -> bool {
     running.is_some_and(|transition| transition.step == step)
 }
 
-/// Everybody adopts; of what they report, `said` is told.
-fn report(world: &mut World, told: impl Fn(&NodeId) -> bool, live: bool) {
+/// The nodes that satisfy `selected` adopt the newest epoch and report.
+fn report(world: &mut World, selected: impl Fn(&NodeId) -> bool, live: bool) {
     let ids: Vec<NodeId> = world.nodes.keys().cloned().collect();
-    for id in ids.iter().filter(|id| told(id)) {
+    for id in ids.iter().filter(|id| selected(id)) {
         world.node_adopts(id);
         let mut report = world.node_report(id);
         report
@@ -50,10 +50,10 @@ fn next(world: &mut World) -> Option<RingCommand> {
     )
 }
 
-/// Five copies become three: a write that a and two that leave hold is acknowledged, and would be
-/// missed by a read of the two that stay beside a.
+/// Five replicas become three. A write acknowledged by node a and the two outgoing replicas would be
+/// missed by a read from the other two replicas that stay.
 #[test]
-fn members_that_stay_prove_what_they_hold_before_fewer_copies_are_read() {
+fn remaining_replicas_prove_completeness_before_reads_use_fewer_replicas() {
     for (rf, to) in [(5, (3, 2, 2)), (3, (3, 3, 1))] {
         let mut world = world(rf);
         replication(&mut world, to.0, to.1, to.2);
@@ -66,14 +66,14 @@ fn members_that_stay_prove_what_they_hold_before_fewer_copies_are_read() {
             &world.reports,
             world.now_ms,
         );
-        let told = waits.iter().any(|line| line.contains("to catch up on"));
-        assert!(told, "{waits:?}");
+        let selected = waits.iter().any(|line| line.contains("to catch up on"));
+        assert!(selected, "{waits:?}");
         report(&mut world, |_| true, true);
         let advance = next(&mut world).expect("proven");
         let RingCommand::Advance { evidence, .. } = &advance else {
             panic!("{advance:?}");
         };
-        // What the leader leaves out, `decide` misses.
+        // `decide` rejects the step if the leader omits part of the evidence.
         let mut less = evidence.clone();
         less.copies.pop();
         let transition = world.ring_state().transition.as_ref().unwrap().id;
@@ -91,9 +91,9 @@ fn members_that_stay_prove_what_they_hold_before_fewer_copies_are_read() {
     }
 }
 
-/// Gainers bring as much as losers take: nothing more is asked.
+/// The new replica sets already hold every acknowledged write, so no extra proof is needed.
 #[test]
-fn members_that_stay_prove_nothing_where_the_new_lists_hold_enough_anyway() {
+fn remaining_replicas_need_no_proof_when_the_replication_factor_grows() {
     let mut world = world(3);
     replication(&mut world, 5, 3, 3);
     world.run_until("joint", |world| at(world, Step::Joint));
@@ -104,9 +104,9 @@ fn members_that_stay_prove_nothing_where_the_new_lists_hold_enough_anyway() {
     ));
 }
 
-/// A member that answered a read by the new r must not do so after the old w counts again.
+/// A member must stop serving reads with the new r before writes use the old w again.
 #[test]
-fn the_way_back_waits_for_everybody_who_may_have_read_by_the_new_quorums() {
+fn a_rollback_waits_for_every_replica_that_may_serve_reads_with_the_new_quorum() {
     let mut world = world(3);
     let change = replication(&mut world, 3, 3, 1);
     world.run_until("switched", |world| at(world, Step::Switched));
@@ -130,9 +130,9 @@ fn the_way_back_waits_for_everybody_who_may_have_read_by_the_new_quorums() {
     assert_eq!(world.ring_state().config.replication.w, 2);
 }
 
-/// What is said of a copy before it is deleted takes room in the log: thousands go in parts.
+/// The evidence for a deletion permit takes space in the log, so large deletions use several entries.
 #[test]
-fn thousands_of_copies_are_deleted_in_parts() {
+fn thousands_of_retained_replicas_are_deleted_in_several_entries() {
     let mut world = World::new(World::config(12, 3));
     for id in ["a", "b", "c"] {
         world.agent(id, "z1", 100);

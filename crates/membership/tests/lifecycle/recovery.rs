@@ -133,7 +133,7 @@ fn freeze() -> RingCommand {
 }
 
 #[test]
-fn a_restored_ring_does_not_change() {
+fn a_restored_ring_rejects_changes_until_it_is_recovered() {
     let mut world = cluster();
     world.drain("a").unwrap();
     let mut state = world.state.clone().restored(NOW_MS);
@@ -197,7 +197,7 @@ fn a_second_restore_is_newer_even_if_the_clock_went_back() {
 }
 
 #[test]
-fn absent_members_need_confirmation_and_stop_renewals() {
+fn recovery_needs_absent_members_confirmed_and_stops_lease_renewals() {
     let (backup, world) = outdated_backup();
     let state = backup.restored(NOW_MS);
     let partial = assessed(&state, &world, "b c");
@@ -244,7 +244,7 @@ fn an_absent_member_returns_unless_it_was_wiped_or_saw_a_lost_epoch() {
 }
 
 #[test]
-fn the_nodes_win_against_servers_that_reissued_their_epoch() {
+fn recovery_prefers_the_nodes_layout_when_servers_reissued_the_same_epoch() {
     let (mut state, world) = outdated_backup();
     let ring = state.rings.get_mut(&name()).unwrap();
     (ring.epoch, ring.previous_checksum) = (world.ring_state().epoch.next(), Checksum([9; 32]));

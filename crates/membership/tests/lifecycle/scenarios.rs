@@ -1,7 +1,7 @@
-//! Scenario tables: `membership/scenarios/*.txt`, read like a story, reviewed like code.
+//! Runs the scripted scenarios in `membership/scenarios/*.txt`.
 //!
-//! A block of commands, a line of dashes, then what is to be seen: answers, epoch, members and the
-//! ranges that changed since the last block. `UPDATE_GOLDEN=1` (`cargo x golden`) writes them anew.
+//! Each block has commands, a line of dashes, and the expected output: responses, epoch, members and the
+//! slots that changed since the last block. `UPDATE_GOLDEN=1` (`cargo x golden`) regenerates the output.
 
 use std::{collections::BTreeMap, fmt::Write, fs, path::Path};
 
@@ -16,11 +16,11 @@ struct Stage {
     world: Option<World>,
     shown: BTreeMap<Slot, String>,
     answers: String,
-    /// The leader's last word for a node, as shown.
+    /// The liveness that was last printed for a node.
     word: &'static str,
-    /// Once a scenario moves nodes between zones.
+    /// Set once a scenario moves nodes between zones.
     shows_zones: bool,
-    /// Once a scenario changes it.
+    /// Set once a scenario changes the replication settings.
     shows_replication: bool,
 }
 
@@ -111,7 +111,7 @@ impl Stage {
                 self.command(command)
             }
             "abort-repartition" => self.command(RingCommand::AbortRepartition),
-            // On the word of these members, whatever it is.
+            // Finish the conversion with evidence from the named members, whatever their real state.
             "finish" => {
                 let ring = self.world().ring_state().clone();
                 let begun = ring.conversion.as_ref().map_or(Epoch(0), |one| one.begun);
@@ -239,7 +239,9 @@ impl Stage {
             }
             "outlook" => {
                 let plan = PlanId(number(words[1]));
-                let told = self.world().told_plan(plan, option("limit").map(number));
+                let told = self
+                    .world()
+                    .describe_plan(plan, option("limit").map(number));
                 self.answers.push_str(&told);
                 Ok(())
             }
@@ -269,7 +271,11 @@ impl Stage {
             "empty-disk" => {
                 let node = NodeId::new(words[1]).unwrap();
                 let birth = annulus_membership::Birth(u128::MAX);
-                self.world().nodes.get_mut(&node).unwrap().start_anew(birth);
+                self.world()
+                    .nodes
+                    .get_mut(&node)
+                    .unwrap()
+                    .reset_directory(birth);
                 self.world().link(&node)
             }
             "slow" => {
@@ -321,7 +327,8 @@ impl Stage {
         self.world().nodes.get_mut(&id).unwrap()
     }
 
-    /// For so many seconds everybody goes on, but this node if it is silent; its words are shown.
+    /// Runs the world for `seconds` and prints the liveness changes of the first of `ids`. If
+    /// `is_silent`, those nodes send no heartbeats.
     fn pass(&mut self, ids: &str, seconds: u64, is_silent: bool) {
         let world = self.world.as_mut().unwrap();
         let silent: Vec<NodeId> = ids.split(',').map(|id| NodeId::new(id).unwrap()).collect();
@@ -402,7 +409,7 @@ impl Stage {
         }
     }
 
-    /// `join x drain y weight z=3 replace a=b`: a plan of these changes.
+    /// Plans the changes in `words`, such as `join x drain y weight z=3 replace a=b`.
     fn plan(&mut self, words: &[&str]) -> Result<(), Rejection> {
         let node = |id: &str| NodeId::new(id).unwrap();
         let changes: Vec<Change> = words
@@ -572,7 +579,7 @@ impl Stage {
     }
 }
 
-/// `3,5-7`, or whatever was written, as it was written.
+/// Parses slot spans such as `3,5-7`, without sorting or validating them.
 fn spans(text: &str) -> Spans {
     let slot = |text: &str| Slot(text.parse().unwrap());
     let span = |text: &str| match text.split_once('-') {
@@ -582,7 +589,7 @@ fn spans(text: &str) -> Spans {
     Spans(text.split(',').map(span).collect())
 }
 
-/// `none`, `time:MS` or `hits:PERMILLE:MS`.
+/// Parses `none`, `time:MS` or `hits:PERMILLE:MS`.
 fn warm_up(text: &str) -> WarmUp {
     let parts: Vec<&str> = text.split(':').collect();
     match parts[..] {
@@ -598,7 +605,7 @@ fn warm_up(text: &str) -> WarmUp {
     }
 }
 
-/// `RF:W:R`.
+/// Parses `RF:W:R`.
 fn quorums(text: Option<&str>) -> Option<Replication> {
     let parts: Vec<u8> = text?.split(':').map(|n| n.parse().unwrap()).collect();
     let [rf, w, r] = parts[..] else {
@@ -607,7 +614,7 @@ fn quorums(text: Option<&str>) -> Option<Replication> {
     Some(Replication { rf, w, r })
 }
 
-/// Runs a scenario's commands and writes what is seen after each block.
+/// Runs a scenario's commands, and returns the script with the actual output after each block.
 fn play(script: &str) -> String {
     let mut stage = Stage {
         world: None,
@@ -646,7 +653,7 @@ fn play(script: &str) -> String {
 }
 
 #[test]
-fn scenarios_read_as_written() {
+fn scenario_scripts_produce_their_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let mut files: Vec<_> = fs::read_dir(&folder)
         .unwrap()

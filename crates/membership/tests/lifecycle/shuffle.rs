@@ -1,20 +1,21 @@
-//! Seeded shuffles: commands, late and repeated reports, new leaders, in any order. Every promise
-//! of the state is checked after every entry; then the world is left alone and must come to rest.
+//! Seeded random sequences of commands, late and duplicate reports, and leader changes. Every invariant
+//! is checked after every entry. The ring is then left alone and must become idle.
 
 use super::support::World;
 use annulus_membership::{Change, ChangePhase, PinKind, Report, RingCommand, Spans};
 use annulus_ring::{FeatureLevel, NodeId, Replication, Slot, Step, Weight, Zone};
 
-/// How many seeds; `ANNULUS_SEEDS` runs more, `ANNULUS_SEED` exactly one (`cargo x shuffle SEED`).
+/// The default number of seeds. `ANNULUS_SEEDS` overrides it, and `ANNULUS_SEED` selects a single seed
+/// (`cargo x shuffle SEED`).
 const SEEDS: u64 = 60;
 const STEPS: usize = 400;
 
 struct Shuffle {
     world: World,
-    chance: fastrand::Rng,
-    /// Reports on their way: they may come late, twice or never.
+    rng: fastrand::Rng,
+    /// Reports in flight. They may arrive late, twice or never.
     late: Vec<(NodeId, Report)>,
-    /// Plans committed.
+    /// The number of plans committed.
     commits: u32,
 }
 
@@ -28,25 +29,25 @@ impl Shuffle {
         world.found(&["a", "b", "c", "d", "e", "f"], false).unwrap();
         Self {
             world,
-            chance: fastrand::Rng::with_seed(seed),
+            rng: fastrand::Rng::with_seed(seed),
             late: Vec::new(),
             commits: 0,
         }
     }
 
     fn any_node(&mut self) -> NodeId {
-        let at = self.chance.usize(..self.world.nodes.len());
+        let at = self.rng.usize(..self.world.nodes.len());
         self.world.nodes.keys().nth(at).unwrap().clone()
     }
 
     fn step(&mut self) {
-        self.world.now_ms += self.chance.u64(..400);
-        match self.chance.u32(..100) {
+        self.world.now_ms += self.rng.u64(..400);
+        match self.rng.u32(..100) {
             0..=1 => {
                 let id = format!("n{}", self.world.nodes.len());
                 if self.world.nodes.len() < 12 {
                     self.world
-                        .agent(&id, ["z1", "z2", "z3"][self.chance.usize(..3)], 100);
+                        .agent(&id, ["z1", "z2", "z3"][self.rng.usize(..3)], 100);
                 }
             }
             2..=5 => {
@@ -72,12 +73,12 @@ impl Shuffle {
             10..=11 => {
                 let waiting: Vec<_> = self.world.ring_state().changes.keys().copied().collect();
                 if !waiting.is_empty() {
-                    let change = waiting[self.chance.usize(..waiting.len())];
+                    let change = waiting[self.rng.usize(..waiting.len())];
                     let _ = self.world.ring_command(RingCommand::Abort { change });
                 }
             }
             12 => self.world.new_leader(),
-            13..=17 => self.end_or_brake(),
+            13..=17 => self.end_or_pause(),
             18..=19 => {
                 let id = self.any_node();
                 let _ = self.world.link(&id);
@@ -103,31 +104,30 @@ impl Shuffle {
         }
     }
 
-    /// What makes nobody come or go by itself: weights, zones, pins, quorums; now and then a whole
-    /// zone goes.
+    /// A random change of weights, zones, pins or quorums, or occasionally a zone drain.
     fn other_change(&mut self) -> Change {
         let node = self.any_node();
-        let zone = Zone::new(["z1", "z2", "z3", "z4"][self.chance.usize(..4)]).unwrap();
-        let accept = self.chance.bool();
-        match self.chance.u8(..9) {
+        let zone = Zone::new(["z1", "z2", "z3", "z4"][self.rng.usize(..4)]).unwrap();
+        let accept = self.rng.bool();
+        match self.rng.u8(..9) {
             0..=2 => {
-                let weight = Weight::new([0, 50, 100, 200][self.chance.usize(..4)]).unwrap();
+                let weight = Weight::new([0, 50, 100, 200][self.rng.usize(..4)]).unwrap();
                 Change::Weight { node, weight }
             }
             3 => Change::Zone { node, zone, accept },
             4 => Change::DrainZone { zone, accept },
             5 => {
-                let (first, kinds) = (self.chance.u32(..8), [PinKind::Member, PinKind::Owner]);
-                let last = self.chance.u32(first..8);
+                let (first, kinds) = (self.rng.u32(..8), [PinKind::Member, PinKind::Owner]);
+                let last = self.rng.u32(first..8);
                 let slots = Spans(vec![(Slot(first), Slot(last))]);
-                let kind = kinds[self.chance.usize(..2)];
+                let kind = kinds[self.rng.usize(..2)];
                 Change::Pin { node, slots, kind }
             }
             6 => Change::Unpin { node, slots: None },
             _ => {
-                // Back to three more often than not, or most drains would be refused.
-                let rf = [3, 3, 2, 4, 5][self.chance.usize(..5)];
-                let w = self.chance.u8(rf / 2 + 1..=rf);
+                // Favor rf 3, or most drains would be rejected.
+                let rf = [3, 3, 2, 4, 5][self.rng.usize(..5)];
+                let w = self.rng.u8(rf / 2 + 1..=rf);
                 let r = rf + 1 - w;
                 let to = Replication { rf, w, r };
                 Change::Replication { to, accept: false }
@@ -135,8 +135,8 @@ impl Shuffle {
         }
     }
 
-    /// Settles or withdraws what was switched on; else pauses, holds, or lets go again.
-    fn end_or_brake(&mut self) {
+    /// Settles or aborts a switched transition. Otherwise sets or clears a pause or a deletion hold.
+    fn end_or_pause(&mut self) {
         let switched = self
             .world
             .ring_state()
@@ -144,26 +144,26 @@ impl Shuffle {
             .as_ref()
             .filter(|transition| transition.step == Step::Switched)
             .map(|transition| transition.changes[0]);
-        let reason = self.chance.bool().then(|| "a look".to_owned());
+        let reason = self.rng.bool().then(|| "a look".to_owned());
         let command = match switched {
-            Some(change) if self.chance.u8(..3) > 0 => RingCommand::Abort { change },
+            Some(change) if self.rng.u8(..3) > 0 => RingCommand::Abort { change },
             Some(_) => RingCommand::Settle,
-            None if self.chance.u8(..6) == 0 => RingCommand::Maintain {
+            None if self.rng.u8(..6) == 0 => RingCommand::Maintain {
                 node: self.any_node(),
-                for_ms: self.chance.bool().then_some(2_000),
-                accept: self.chance.bool(),
+                for_ms: self.rng.bool().then_some(2_000),
+                accept: self.rng.bool(),
             },
-            None if self.chance.u8(..8) > 0 => RingCommand::Pause { reason: None },
-            None if self.chance.bool() => RingCommand::Pause { reason },
+            None if self.rng.u8(..8) > 0 => RingCommand::Pause { reason: None },
+            None if self.rng.bool() => RingCommand::Pause { reason },
             None => RingCommand::Hold { reason },
         };
         let _ = self.world.ring_command(command);
     }
 
-    /// Commits the last plan, or makes one of a change or two.
+    /// Commits the last plan, or makes a plan of one or two changes.
     fn plan_or_commit(&mut self) {
         let last = self.world.ring_state().plans.keys().next_back().copied();
-        if let Some(plan) = last.filter(|_| self.chance.bool()) {
+        if let Some(plan) = last.filter(|_| self.rng.bool()) {
             let command = RingCommand::CommitPlan { plan };
             if self.world.ring_command(command).is_ok() {
                 self.commits += 1;
@@ -179,26 +179,26 @@ impl Shuffle {
         let drain = Change::Drain {
             node: self.any_node(),
         };
-        let changes = match self.chance.u8(..3) {
+        let changes = match self.rng.u8(..3) {
             0 => vec![join],
             1 => vec![drain],
             _ => vec![join, drain],
         };
         if let Ok(plan) = self.world.plan(&changes) {
-            self.world.told_plan(plan, Some(1_000));
-            // At once, or whenever it is tried again: then mostly too late.
-            if self.chance.bool() && self.world.commit(plan).is_ok() {
+            self.world.describe_plan(plan, Some(1_000));
+            // Commit now, or in a later step, when the plan is usually stale.
+            if self.rng.bool() && self.world.commit(plan).is_ok() {
                 self.commits += 1;
             }
         }
     }
 
-    /// A report arrives; `again`: and stays on its way for another time.
+    /// Delivers a delayed report. With `again`, it also stays in flight for a duplicate delivery.
     fn deliver(&mut self, again: bool) {
         if self.late.is_empty() {
             return;
         }
-        let at = self.chance.usize(..self.late.len());
+        let at = self.rng.usize(..self.late.len());
         let (id, report) = if again {
             self.late[at].clone()
         } else {
@@ -217,10 +217,10 @@ fn seeds() -> std::ops::Range<u64> {
     }
 }
 
-/// Names the seed when a promise breaks inside.
-struct Named(u64);
+/// Prints the seed on a panic.
+struct PanicContext(u64);
 
-impl Drop for Named {
+impl Drop for PanicContext {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("seed {}: replay with `cargo x shuffle {}`", self.0, self.0);
@@ -235,7 +235,7 @@ fn promises_hold_under_shuffled_commands_and_reports() {
     let seeds = seeds();
     let count = seeds.end - seeds.start;
     for seed in seeds {
-        let _named = Named(seed);
+        let _named = PanicContext(seed);
         let mut shuffle = Shuffle::new(seed);
         (0..STEPS).for_each(|_| shuffle.step());
         let world = &mut shuffle.world;
@@ -267,7 +267,7 @@ fn promises_hold_under_shuffled_commands_and_reports() {
     if count < SEEDS {
         return;
     }
-    // A run that moved nothing proves nothing.
+    // Check that the seeds reached each kind of event often enough to test it.
     for (what, times, least) in [
         ("switches", switches, 10),
         ("aborts", aborts, 10),

@@ -1,7 +1,7 @@
-//! The safety window: who is taken for dead may serve until it has run out, and is waited for where
-//! nobody else can refuse in its place.
+//! The safety window. A node that is removed by force may serve until its window expires. The leader
+//! waits for that when the other replicas' seals cannot fence the node.
 //!
-//! a, b and c hold everything, g takes the place of c.
+//! Nodes a, b and c hold every slot, and g replaces c.
 
 use annulus_membership::{
     Burial, Change, ChangeId, Rejection, RingCommand, RingConfig, RingState, SAFETY_WINDOW_MS,
@@ -12,8 +12,8 @@ use annulus_ring::{NodeId, Replication, Slot, Step};
 use super::support::World;
 
 const WINDOW_MS: u64 = 60_000;
-/// A tenth and a second more.
-const RUN_OUT_S: u64 = 67;
+/// The window plus its safety margin of 10% and one second.
+const EXPIRY_SECONDS: u64 = 67;
 
 fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
@@ -27,7 +27,7 @@ fn config(w: u8, r: u8, safety_window_ms: Option<u64>) -> RingConfig {
     }
 }
 
-/// c has been silent for long enough to be down.
+/// A world in which c has been unresponsive long enough to be marked down.
 fn without_c(config: RingConfig) -> World {
     let mut world = World::new(config);
     for (node, zone) in [("a", "z1"), ("b", "z2"), ("c", "z3"), ("g", "z3")] {
@@ -39,7 +39,7 @@ fn without_c(config: RingConfig) -> World {
     world
 }
 
-/// Seconds go by, and c is silent.
+/// Runs the world for `seconds`, during which c sends no heartbeats.
 fn pass(world: &mut World, seconds: u64) {
     for _ in 0..seconds {
         world.now_ms += 1_000;
@@ -84,7 +84,7 @@ fn waits(world: &World) -> String {
 }
 
 #[test]
-fn a_ring_says_what_window_it_can_have() {
+fn ring_creation_validates_the_safety_window() {
     let refused = |config: RingConfig| {
         let mut world = World::new(World::config(1, 3));
         let command = RingCommand::Create {
@@ -108,10 +108,10 @@ fn a_ring_says_what_window_it_can_have() {
         (config(2, 2, Some(longest)), "taken"),
         (config(2, 2, Some(shortest - 1)), "SafetyWindow"),
         (config(2, 2, Some(longest + 1)), "SafetyWindow"),
-        // Two owners could both acknowledge: the window is what stops one of them.
+        // With w = 1, two owners could both acknowledge writes. Only the window stops the old one.
         (config(1, 3, None), "Replication"),
         (config(1, 3, Some(WINDOW_MS)), "taken"),
-        // A read that misses a write is no matter of time.
+        // A window cannot help when read and write quorums do not overlap.
         (config(1, 2, Some(WINDOW_MS)), "Replication"),
         (
             RingConfig {
@@ -126,7 +126,7 @@ fn a_ring_says_what_window_it_can_have() {
 }
 
 #[test]
-fn quorums_may_change_to_ones_that_a_window_fences() {
+fn a_safety_window_allows_a_change_to_quorums_that_need_one() {
     let to = Replication { rf: 3, w: 1, r: 3 };
     let asked = |window_ms| {
         let mut world = without_c(config(2, 2, window_ms));
@@ -137,9 +137,9 @@ fn quorums_may_change_to_ones_that_a_window_fences() {
     asked(Some(WINDOW_MS)).unwrap();
 }
 
-/// With r = 1 the dead one alone may answer a read, and only its window ends that.
+/// With r = 1, the node presumed dead can serve reads on its own until its window expires.
 #[test]
-fn old_reads_of_the_dead_end_with_its_window() {
+fn a_forced_removal_waits_out_the_safety_window_when_the_read_quorum_is_one() {
     let mut world = without_c(config(3, 1, None));
     let unsaid = replace_c(&mut world, Burial::default());
     assert!(
@@ -149,7 +149,7 @@ fn old_reads_of_the_dead_end_with_its_window() {
 
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
     let change = replace_c(&mut world, Burial::default()).unwrap();
-    pass(&mut world, RUN_OUT_S - 1);
+    pass(&mut world, EXPIRY_SECONDS - 1);
     assert_eq!(step(&world), Some(Step::Switched), "{}", waits(&world));
     assert!(
         waits(&world).contains("c was declared dead, but may serve"),
@@ -162,10 +162,10 @@ fn old_reads_of_the_dead_end_with_its_window() {
     assert_eq!(step(&world), None, "{}", waits(&world));
 }
 
-/// With w = 1 an owner acknowledges by itself. What it held alone is quoted as lost; what it might
-/// yet acknowledge ends with its window.
+/// With w = 1, an owner acknowledges writes on its own. The operator accepts the loss of those that only
+/// it held, and its window stops it from acknowledging more.
 #[test]
-fn a_successor_waits_for_the_window_of_an_owner_that_needs_nobody() {
+fn a_failover_waits_out_the_safety_window_when_the_write_quorum_is_one() {
     let lost = |world: &World| Burial {
         lost: Spans::of(world.ring_state().slots.slots()),
         ..Burial::default()
@@ -183,7 +183,7 @@ fn a_successor_waits_for_the_window_of_an_owner_that_needs_nobody() {
     assert!(!owned.is_empty());
     let burial = lost(&world);
     replace_c(&mut world, burial).unwrap();
-    pass(&mut world, RUN_OUT_S - 1);
+    pass(&mut world, EXPIRY_SECONDS - 1);
     assert_eq!(
         owned_by(world.ring_state(), "c"),
         owned,
@@ -194,21 +194,21 @@ fn a_successor_waits_for_the_window_of_an_owner_that_needs_nobody() {
     assert_eq!(owned_by(world.ring_state(), "c"), [], "{}", waits(&world));
 }
 
-/// What is heard by one leader, the next one does not know.
+/// A new leader does not know when its predecessor last received a heartbeat.
 #[test]
-fn a_new_leader_waits_for_a_whole_window() {
+fn a_new_leader_waits_for_a_full_safety_window() {
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
     let change = replace_c(&mut world, Burial::default()).unwrap();
-    pass(&mut world, RUN_OUT_S - 5);
+    pass(&mut world, EXPIRY_SECONDS - 5);
     world.new_leader();
-    pass(&mut world, RUN_OUT_S - 1);
+    pass(&mut world, EXPIRY_SECONDS - 1);
     assert!(!world.ring_state().changes[&change].ran_out);
     pass(&mut world, 8);
     assert!(world.ring_state().changes[&change].ran_out);
 }
 
 #[test]
-fn only_who_is_taken_for_dead_and_has_a_window_runs_out_of_it() {
+fn window_expiry_is_recorded_only_for_a_forced_removal_on_a_ring_with_a_window() {
     let ran_out = |change| RingCommand::WindowRanOut { change };
     for window_ms in [None, Some(WINDOW_MS)] {
         let mut world = without_c(config(2, 2, window_ms));
@@ -225,18 +225,18 @@ fn only_who_is_taken_for_dead_and_has_a_window_runs_out_of_it() {
     }
 }
 
-/// Another change that takes it for dead, after it has come back, begins to count anew.
+/// If the node returns and is later removed by force again, the wait for its window restarts.
 #[test]
-fn a_withdrawn_burial_leaves_nothing() {
+fn aborting_a_forced_removal_resets_the_wait_for_the_safety_window() {
     let mut world = without_c(config(3, 1, Some(WINDOW_MS)));
     let change = replace_c(&mut world, Burial::default()).unwrap();
-    pass(&mut world, RUN_OUT_S - 5);
+    pass(&mut world, EXPIRY_SECONDS - 5);
     world.ring_command(RingCommand::Abort { change }).unwrap();
     pass(&mut world, 2);
-    // Its directory is of a join that was given up: it begins another life.
+    // The directory of g belongs to the aborted join, so g starts a new incarnation.
     world.link(&id("g")).unwrap();
     let change = replace_c(&mut world, Burial::default()).unwrap();
-    pass(&mut world, RUN_OUT_S - 1);
+    pass(&mut world, EXPIRY_SECONDS - 1);
     assert!(!world.ring_state().changes[&change].ran_out);
     pass(&mut world, 8);
     assert!(world.ring_state().changes[&change].ran_out);

@@ -1,6 +1,6 @@
-//! Clients: each routes by an epoch that it was given once, often an old one, and goes on after a refusal
-//! by the client library's own table (`ring/src/forward.rs`). What one of them was told is written, every
-//! exact read that any of them makes later must find.
+//! Simulated clients. Each routes by a possibly stale epoch, and retries by the client library's own
+//! rules (`ring/src/forward.rs`). Once a write is acknowledged to any client, every later linearizable
+//! read must see it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,29 +13,29 @@ use annulus_ring::{
 
 use super::{node::Node, world::World};
 
-/// As the client library's by default.
+/// The client library's default.
 const MAX_TRIES: u32 = 8;
 const PAUSE: Duration = Duration::from_millis(20);
-/// What callers allow a request.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a client hears of the control plane while it makes a request.
+/// When a client receives new epochs from the control plane during a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The newest epoch, when it waits.
+    /// The client gets the newest epoch when it waits for one.
     Comes,
-    /// The same, and while the first attempt is under way.
+    /// Like `Comes`, and also during the first attempt.
     Early,
-    /// Nothing.
+    /// The client gets no new epoch.
     Never,
 }
 
-/// Why a node did not serve.
+/// Why a node did not serve a request.
 enum Unserved {
-    /// Nobody answers there.
+    /// No process listens at the node's address.
     Unreached,
     Refused(Refusal),
-    /// Written, and too few hold it.
+    /// The owner stored the write, but it did not reach a quorum.
     Unknown,
 }
 
@@ -45,19 +45,19 @@ impl<E: Into<Refusal>> From<E> for Unserved {
     }
 }
 
-/// One request on its way.
-struct Trip {
+/// The retry state of one request.
+struct PendingRequest {
     held: Arc<Lookup>,
     tries: u32,
     left: Duration,
     waited: Epoch,
     hinted: Option<NodeId>,
-    /// Whom it asked since the last pause.
+    /// The nodes tried since the last backoff.
     asked: Vec<NodeId>,
 }
 
-impl Trip {
-    /// Whom the list names first, of those that were not asked and may answer.
+impl PendingRequest {
+    /// The first untried replica that may serve the request.
     fn choose(&self, key: &[u8], intent: Intent) -> Option<Member> {
         let route = self.held.route(key).ok()?;
         let fresh = |member: &&Member| !self.has_asked(member);
@@ -104,18 +104,18 @@ impl Trip {
 }
 
 impl World {
-    /// Makes a client's request, all of it at this moment; whether it was served.
+    /// Runs a client's request with all its retries, atomically. Returns whether it was served.
     pub fn ask(&mut self, client: usize, intent: Intent, key: &[u8], news: News) -> bool {
         let Some(newest) = self.newest() else {
             return false;
         };
-        // Before it hears of a ring with owners it has nothing to route by.
+        // A client needs a snapshot with owners before it can route.
         let held = self.clients[client].take();
         let held = held.filter(|held| held.route(key).is_ok());
-        let mut trip = Trip {
+        let mut trip = PendingRequest {
             held: held.unwrap_or_else(|| newest.clone()),
             tries: 0,
-            left: PATIENCE,
+            left: REQUEST_TIMEOUT,
             waited: Epoch(0),
             hinted: None,
             asked: Vec::new(),
@@ -128,7 +128,7 @@ impl World {
 
     fn follow(
         &mut self,
-        trip: &mut Trip,
+        trip: &mut PendingRequest,
         intent: Intent,
         key: &[u8],
         news: News,
@@ -200,7 +200,7 @@ impl World {
         }
     }
 
-    /// One attempt, as the reference store serves it.
+    /// Serves one attempt, as the reference store would.
     fn serve(
         &mut self,
         asked: &Member,
@@ -233,7 +233,7 @@ impl World {
                 if self.voters(&asked.node_id, slot) < view.confirmations(slot) {
                     return Err(Unserved::Unreached);
                 }
-                self.must_have_been(slot, at, "read");
+                self.check_not_stale(slot, at, "read");
             }
             Intent::Write => {
                 let before = at;
@@ -246,16 +246,16 @@ impl World {
                 {
                     return Err(Unserved::Unknown);
                 }
-                self.must_have_been(slot, before, "written");
-                self.must_reign(&view, slot, at);
+                self.check_not_stale(slot, before, "written");
+                self.check_current_term(&view, slot, at);
                 self.acknowledged.insert(slot, at);
             }
         }
         Ok(())
     }
 
-    /// An answer is never older than what some client was told before.
-    fn must_have_been(&mut self, slot: Slot, at: Position, done: &str) {
+    /// Checks that a response is not older than any write that was already acknowledged.
+    fn check_not_stale(&mut self, slot: Slot, at: Position, done: &str) {
         let before = self.acknowledged.get(&slot).copied();
         if before > Some(at) {
             let what =
@@ -264,8 +264,8 @@ impl World {
         }
     }
 
-    /// Nothing is acknowledged in a reign that is over.
-    fn must_reign(&mut self, view: &NodeView, slot: Slot, at: Position) {
+    /// Checks that no request is acknowledged in an ownership term that has ended.
+    fn check_current_term(&mut self, view: &NodeView, slot: Slot, at: Position) {
         let ring = self.ring_state().expect("it has members");
         let reign = ring.reigns.get(slot.index()).copied();
         // The rollback of a single replica takes effect when the old owner adopts it. Until then that
@@ -282,13 +282,13 @@ impl World {
         }
     }
 
-    /// The node whose process listens there.
+    /// The node, if it is running and listens at `endpoint`.
     fn listens(&self, node: &NodeId, endpoint: &Endpoint) -> Option<&Node> {
         let node = self.nodes.get(node)?;
         (node.runs && node.registration.endpoint == *endpoint).then_some(node)
     }
 
-    /// Whether a node's own clock lets it serve.
+    /// Rejects the request if the node's safety window has expired.
     fn in_window(&self, node: &NodeId, slot: Slot) -> Result<(), Refusal> {
         let (node, ring) = (&self.nodes[node], self.ring_state());
         let window = ring.and_then(|ring| ring.config.safety_window_ms);
@@ -299,7 +299,7 @@ impl World {
         Err(Refusal::WindowOver { epoch, slot })
     }
 
-    /// How many of the read set confirm the owner's reign, itself included.
+    /// How many nodes of the read set, including the owner, confirm the owner's term.
     fn voters(&self, owner: &NodeId, slot: Slot) -> usize {
         let view = &self.nodes[owner].view;
         let (reign, epoch) = (view.reign(slot), view.epoch());
@@ -316,7 +316,7 @@ impl World {
             .count()
     }
 
-    /// The owner writes, and sends it to everybody who must have it: who holds it then.
+    /// Writes on the owner and replicates to the write set. Returns the nodes that stored the write.
     fn replicate(&mut self, owner: &NodeId, slot: Slot, at: Position) -> Vec<Handle> {
         let view = self.nodes[owner].view.clone();
         let mut holders = Vec::new();

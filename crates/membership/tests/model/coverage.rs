@@ -1,5 +1,5 @@
-//! What a run has seen: legal edges, failures at every step, every kind of rejection. A run that
-//! never went somewhere proves nothing about it.
+//! Counts what a run has exercised: state changes, failures at each step, and each kind of rejection. A
+//! run proves nothing about cases that it never reached.
 
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -11,10 +11,10 @@ use annulus_ring::{Step, admission::Intent, forward::Next};
 
 use super::{promises::Seen, variants};
 
-/// From, by which command, to.
+/// A state change: the old state, the command, and the new state.
 pub type Edge = (String, String, String);
 
-/// Names of rejections that nothing gives now: each must stay unseen, or leave the list.
+/// Rejections that no command can cause now, with the reason. The run fails if it sees one.
 const UNREACHABLE: &[(&str, &str)] = &[
     ("NotActive", "no rule gives it; kept since logs may hold it"),
     (
@@ -27,7 +27,7 @@ const UNREACHABLE: &[(&str, &str)] = &[
     ),
 ];
 
-/// Commands that every ring refuses.
+/// Commands that are always rejected.
 const NEVER_ACCEPTED: &[(&str, &str)] = &[];
 
 /// Commands and rejections that the main run leaves to the restore episodes and to
@@ -41,7 +41,7 @@ fn is_required(name: &str) -> bool {
     !TESTED_ELSEWHERE.split(' ').any(|other| other == name)
 }
 
-/// A way in which the world fails.
+/// A kind of failure that the model injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
     GainerDies,
@@ -103,7 +103,8 @@ impl Failure {
         }
     }
 
-    /// Whether it can be: nobody gains, is a source or loses while nothing moves.
+    /// Whether this failure is possible at `step`. Roles such as incoming replica need a running
+    /// transition.
     fn can_be_at(self, step: Option<Step>) -> bool {
         match self {
             Self::GainerDies | Self::SourceDies | Self::LoserDies => step.is_some(),
@@ -124,7 +125,7 @@ impl Failure {
     }
 }
 
-/// No step, then all of them.
+/// The table's columns: no transition, then each step.
 fn columns() -> impl Iterator<Item = Option<Step>> {
     std::iter::once(None).chain(Step::ALL.into_iter().map(Some))
 }
@@ -136,11 +137,11 @@ fn step_name(step: Option<Step>) -> &'static str {
 #[derive(Default)]
 pub struct Coverage {
     pub moves: u64,
-    /// Moves by which some entry was accepted.
+    /// Moves that led to at least one accepted entry.
     pub accepted_moves: u64,
     pub entries: u64,
     pub accepted: u64,
-    /// Per verb: drawn, and with an accepted entry.
+    /// Per verb: how often it was drawn, and how often it led to an accepted entry.
     pub verbs: BTreeMap<&'static str, (u64, u64)>,
     pub node_edges: BTreeMap<Edge, u64>,
     pub step_edges: BTreeMap<Edge, u64>,
@@ -151,11 +152,11 @@ pub struct Coverage {
     failures: BTreeMap<(Failure, Option<Step>), u64>,
     rejections: BTreeMap<String, u64>,
     commands: BTreeMap<String, (u64, u64)>,
-    /// Changes that ran, by kind and step entered.
+    /// How often each kind of change entered each step.
     changes: BTreeMap<(&'static str, Step), u64>,
-    /// Requests of clients: served, given up.
+    /// Client requests by kind: how many were served, and how many failed.
     requests: BTreeMap<&'static str, (u64, u64)>,
-    /// What clients did after an attempt that failed.
+    /// How often clients took each retry action after a failed attempt.
     nexts: BTreeMap<&'static str, u64>,
 }
 
@@ -176,7 +177,7 @@ impl Coverage {
         *self.failures.entry((failure, step)).or_default() += 1;
     }
 
-    /// What became of a client's request.
+    /// Counts the outcome of a client's request.
     pub fn request(&mut self, intent: Intent, is_served: bool) {
         let name = match intent {
             Intent::Write => "write",
@@ -188,7 +189,7 @@ impl Coverage {
         *given_up += u64::from(!is_served);
     }
 
-    /// What a client did after an attempt.
+    /// Counts a client's retry action.
     pub fn next(&mut self, next: Next) {
         let name = match next {
             Next::Reroute => "reroute",
@@ -236,7 +237,7 @@ impl Coverage {
         }
     }
 
-    /// Changes that were accepted, and that a later entry refused.
+    /// Counts queued changes that this entry rejected.
     fn refused_later(&mut self, before: &RingState, after: &RingState) {
         for (id, record) in &after.changes {
             let ChangePhase::Refused(rejection) = &record.phase else {
@@ -360,7 +361,7 @@ impl Coverage {
         sum(&mut self.nexts, other.nexts);
     }
 
-    /// Rows of which fewer than `least` were seen, and those that should not be.
+    /// The rows seen fewer than `least` times, and the rows that were seen but should be unreachable.
     pub fn missing(&self, least: u64) -> Vec<String> {
         let mut missing = Vec::new();
         let mut need = |what: String, count: u64| {
@@ -408,7 +409,7 @@ impl Coverage {
         missing
     }
 
-    /// All of it, to be read.
+    /// The full coverage table as text.
     pub fn table(&self) -> String {
         let mut text = String::new();
         let line = &mut text;
@@ -478,7 +479,7 @@ impl Coverage {
         text
     }
 
-    /// One line on the size of the run.
+    /// A one-line summary of the run's size.
     pub fn sum(&self) -> String {
         let percent = |part: u64, whole: u64| 100 * part / whole.max(1);
         format!(
@@ -491,7 +492,7 @@ impl Coverage {
     }
 }
 
-/// Where a repartition, or the switch of a single replica, stands.
+/// The current phase of a repartition, or of the switch of a single replica.
 fn phase(ring: &RingState) -> Option<&'static str> {
     if ring.repartition.is_some() {
         return Some(ring.conversion.as_ref().map_or("copying", |_| "stopped"));
@@ -517,7 +518,7 @@ fn with_fault(rejection: &str, fault: &impl std::fmt::Debug) -> String {
     format!("{rejection}/{}", variants::name(fault))
 }
 
-/// Its name, and that of its fault, if it has one.
+/// The rejection's name, followed by the name of its fault if it has one.
 pub fn rejection_name(rejection: &Rejection) -> String {
     match rejection {
         Rejection::BadTarget { reason, .. } => with_fault("BadTarget", reason),
@@ -528,7 +529,7 @@ pub fn rejection_name(rejection: &Rejection) -> String {
     }
 }
 
-/// Names of all rejections, those with a fault once per fault.
+/// The names of all rejections. A rejection that carries a fault is listed once per fault.
 fn rejections() -> Vec<String> {
     let with = |name: &str, faults: &[&str]| -> Vec<String> {
         faults
@@ -548,7 +549,7 @@ fn rejections() -> Vec<String> {
     names.collect()
 }
 
-/// Names of all commands, changes and hand-overs once per kind.
+/// The names of all commands. Changes and handovers are listed once per kind.
 fn commands() -> Vec<String> {
     let with = |name: &str, kinds: &[&str]| -> Vec<String> {
         kinds.iter().map(|kind| format!("{name}/{kind}")).collect()

@@ -1,5 +1,5 @@
-//! Runs: an episode is a world drawn from (seed, number), moved at random, then left alone until it
-//! rests. Nothing else goes into it, so the two numbers replay it exactly.
+//! An episode builds a world from a seed and an episode number, makes random moves, and then runs until
+//! the ring is idle. There is no other input, so the two numbers replay it exactly.
 
 pub mod level_two;
 
@@ -17,18 +17,18 @@ use super::{
     world::{Planted, World},
 };
 
-/// Random moves of one episode.
+/// The number of random moves in an episode.
 const MOVES: usize = 500;
-/// Moves of a world at its limits.
+/// The number of random moves in an episode at the size limits.
 const CROWDED_MOVES: usize = 45;
-/// Each kind of rare world comes once in so many episodes.
-const CROWDS: u64 = 600;
+/// Each rare kind of episode occurs once in this many episodes.
+const RARE_EPISODE_PERIOD: u64 = 600;
 /// Episodes from this number on restore backups.
 pub const FIRST_WITH_RESTORES: u64 = 1_000_000_000;
-/// What every move costs, in ms of everybody's clock.
+/// How far each move advances the clock, in ms.
 const MOVE_MS: u64 = 100;
 
-/// What became of an episode.
+/// The result of an episode.
 pub struct Run {
     pub moves: Vec<Move>,
     pub violation: Option<Violation>,
@@ -38,7 +38,7 @@ pub struct Run {
 struct Episode {
     world: World,
     moves: Vec<Move>,
-    chance: Rng,
+    rng: Rng,
 }
 
 impl Episode {
@@ -49,7 +49,7 @@ impl Episode {
         }
     }
 
-    fn say(&mut self, line: &str) {
+    fn run_line(&mut self, line: &str) {
         self.go(Move::parse(line).expect("it is a move"));
     }
 
@@ -58,68 +58,68 @@ impl Episode {
             if self.world.violation.is_some() {
                 return;
             }
-            let next = verb::draw(&self.world, &mut self.chance);
+            let next = verb::draw(&self.world, &mut self.rng);
             self.go(next);
         }
     }
 
-    /// Moves of the one verb that its words can be drawn for.
+    /// Makes up to `moves` moves of the verb `name`, with random arguments.
     fn draw_only(&mut self, name: &str, moves: usize) {
         let verb = verb::by_name(name).expect("it is a verb");
         for _ in 0..moves {
-            if let Some(words) = (verb.draw)(&self.world, &mut self.chance) {
+            if let Some(words) = (verb.draw)(&self.world, &mut self.rng) {
                 self.go(Move::new(verb, words));
             }
         }
     }
 
-    /// A ring and its agents; mostly it is founded at once.
+    /// Creates a ring and its agents, and usually bootstraps it at once.
     fn begins(&mut self) {
-        let chance = &mut self.chance;
-        let rf: u8 = [3, 3, 3, 3, 3, 3, 2, 2, 2, 1, 5][chance.usize(..11)];
-        let bits = [2, 2, 3, 3, 3, 4, 5, 1][chance.usize(..8)];
-        let (w, r) = match chance.u8(..8) {
+        let rng = &mut self.rng;
+        let rf: u8 = [3, 3, 3, 3, 3, 3, 2, 2, 2, 1, 5][rng.usize(..11)];
+        let bits = [2, 2, 3, 3, 3, 4, 5, 1][rng.usize(..8)];
+        let (w, r) = match rng.u8(..8) {
             0 | 1 => (rf, 1),
             2 => (1, rf),
             _ => (rf / 2 + 1, rf / 2 + 1),
         };
-        let window = ["", "", " window=5000", " window=9000"][chance.usize(..4)];
-        let soak = [500, 2_000, 4_000][chance.usize(..3)];
-        let grace = [300, 2_500, 8_000, 30_000][chance.usize(..4)];
-        let nodes = chance.usize(4..9);
-        let zones = [3, 3, 2, 1][chance.usize(..4)];
-        let weightless = chance.u8(..5) == 0;
-        let early = chance.u8(..3) == 0;
-        let is_founded = chance.u8(..4) > 0;
-        let founders = chance.usize(3..=nodes.min(6));
+        let window = ["", "", " window=5000", " window=9000"][rng.usize(..4)];
+        let soak = [500, 2_000, 4_000][rng.usize(..3)];
+        let grace = [300, 2_500, 8_000, 30_000][rng.usize(..4)];
+        let nodes = rng.usize(4..9);
+        let zones = [3, 3, 2, 1][rng.usize(..4)];
+        let weightless = rng.u8(..5) == 0;
+        let early = rng.u8(..3) == 0;
+        let is_founded = rng.u8(..4) > 0;
+        let founders = rng.usize(3..=nodes.min(6));
 
         let ring = format!("bits={bits} rf={rf} w={w} r={r} soak={soak} grace={grace}{window}");
         if early {
-            self.say(&format!("early {ring}"));
+            self.run_line(&format!("early {ring}"));
         }
-        self.say(&format!("ring {ring}"));
+        self.run_line(&format!("ring {ring}"));
         for at in 0..nodes {
             let weight = if weightless && at < 2 { 0 } else { 100 };
-            self.say(&format!("agent n{at} z{} {weight}", at % zones + 1));
+            self.run_line(&format!("agent n{at} z{} {weight}", at % zones + 1));
         }
         if weightless {
-            self.say("found accept n0 n1");
+            self.run_line("found accept n0 n1");
         }
         if !is_founded {
-            self.say("found strict n0 n1");
+            self.run_line("found strict n0 n1");
             self.draw(40);
         }
         if weightless && is_founded {
-            // Joins are collected, and taken by a founding that names nobody.
-            self.say("join n2");
-            self.say("join n3");
-            self.say("found strict");
+            // Joins before the bootstrap are queued. A bootstrap that names no nodes uses them.
+            self.run_line("join n2");
+            self.run_line("join n3");
+            self.run_line("found strict");
         }
         let names: Vec<String> = (0..founders).map(|at| format!("n{at}")).collect();
         if zones < usize::from(rf) {
-            self.say(&format!("found strict {}", names.join(" ")));
+            self.run_line(&format!("found strict {}", names.join(" ")));
         }
-        self.say(&format!("found accept {}", names.join(" ")));
+        self.run_line(&format!("found accept {}", names.join(" ")));
     }
 
     /// Bootstraps a ring in one of the layouts, and returns its kind.
@@ -133,15 +133,15 @@ impl Episode {
             ("tokens:8", "cache", [1, 2]),
             ("slots", "durable", [2, 2]),
         ][(turn % 7) as usize];
-        let (rf, zones) = (rfs[self.chance.usize(..2)], self.chance.usize(1..4));
-        let (bits, seed) = (self.chance.u8(3..5), self.chance.u8(..));
-        self.say("upgrades");
-        self.say(&format!(
+        let (rf, zones) = (rfs[self.rng.usize(..2)], self.rng.usize(1..4));
+        let (bits, seed) = (self.rng.u8(3..5), self.rng.u8(..));
+        self.run_line("upgrades");
+        self.run_line(&format!(
             "ring layout={layout} kind={kind} bits={bits} rf={rf} seed={seed} soak=1500 grace=500"
         ));
-        (0..8).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % zones + 1)));
+        (0..8).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % zones + 1)));
         self.draw_only("layout", 1);
-        self.say("found accept n5 n1 n2 n3 n4 n0 n6");
+        self.run_line("found accept n5 n1 n2 n3 n4 n0 n6");
         kind
     }
 
@@ -150,80 +150,80 @@ impl Episode {
     fn varies_layout(&mut self, turn: u64) {
         let kind = self.begins_in_layout(turn);
         if turn.is_multiple_of(2) {
-            // Too many tokens.
-            self.say("weight n0 10000");
-            self.say("layout tokens:16384");
-            self.say("abort 1");
-            self.say("abort 2");
+            // This weight and token count together exceed the token limit.
+            self.run_line("weight n0 10000");
+            self.run_line("layout tokens:16384");
+            self.run_line("abort 1");
+            self.run_line("abort 2");
         }
         for to in ["tokens:3", "rendezvous", "tokens:2"] {
             if kind == "durable" {
                 self.starts_chain(to);
             }
             self.draw(MOVES / 5);
-            self.say("rests");
+            self.run_line("rests");
         }
     }
 
     /// Random moves, interrupted by restores of old and recent backups.
     fn restores(&mut self, number: u64) {
-        self.say("upgrades");
+        self.run_line("upgrades");
         if number.is_multiple_of(4) {
             self.begins_in_layout(number / 4);
         } else {
             self.begins();
         }
         for round in 0..12 {
-            if round == 0 || self.chance.u8(..4) == 0 {
-                self.say("saves-backup");
+            if round == 0 || self.rng.u8(..4) == 0 {
+                self.run_line("saves-backup");
             }
             self.draw_only("forgets", 1);
             self.draw_only("sets-times", 1);
-            (0..self.chance.u8(..10)).for_each(|_| self.say("goes"));
-            let moves = self.chance.usize(..60);
+            (0..self.rng.u8(..10)).for_each(|_| self.run_line("goes"));
+            let moves = self.rng.usize(..60);
             self.draw(moves);
-            self.say("restores-backup");
+            self.run_line("restores-backup");
             self.draw(5);
-            self.say("resume");
-            self.say("unhold");
+            self.run_line("resume");
+            self.run_line("unhold");
         }
-        self.say("rests");
+        self.run_line("rests");
     }
 
-    /// Runs a conversion into a later link, which random moves alone rarely reach.
+    /// Advances a layout change past the first transition of its chain, which random moves rarely do.
     fn starts_chain(&mut self, layout: &str) {
-        self.say(&format!("layout {layout}"));
+        self.run_line(&format!("layout {layout}"));
         let is_first_link = |ring: &RingState| ring.chain.is_none() && ring.transition.is_some();
         for _ in 0..80 {
-            self.say("goes");
+            self.run_line("goes");
             if !self.world.ring_state().is_some_and(is_first_link) {
                 break;
             }
         }
         self.draw_only("forges", 2);
-        (0..self.chance.u8(..40)).for_each(|_| self.say("goes"));
-        self.say("forges step-too-early 0");
+        (0..self.rng.u8(..40)).for_each(|_| self.run_line("goes"));
+        self.run_line("forges step-too-early 0");
     }
 
     fn crowds(&mut self, kind: u64) {
-        self.say("ring bits=2 rf=3 soak=500 grace=500");
+        self.run_line("ring bits=2 rf=3 soak=500 grace=500");
         let zones = if kind == 3 { 2 } else { 3 };
         for at in 0..4 {
-            self.say(&format!("agent n{at} z{} 100", at % zones + 1));
+            self.run_line(&format!("agent n{at} z{} 100", at % zones + 1));
         }
-        self.say("found accept n0 n1 n2 n3");
-        self.say("agent n4 z3 100");
+        self.run_line("found accept n0 n1 n2 n3");
+        self.run_line("agent n4 z3 100");
         match kind {
             0 => {
-                self.say("crowds-members");
+                self.run_line("crowds-members");
                 self.draw_only("join", CROWDED_MOVES);
             }
             1 => {
-                self.say("crowds-queue");
+                self.run_line("crowds-queue");
                 self.draw_only("weight", CROWDED_MOVES);
             }
             2 => {
-                self.say("crowds-rings");
+                self.run_line("crowds-rings");
                 self.draw_only("another-ring", CROWDED_MOVES);
             }
             _ => self.thins_out(),
@@ -232,178 +232,182 @@ impl Episode {
 }
 
 impl Episode {
-    /// Plans that are committed, too late, twice, or after who they name has begun another life.
+    /// Commits plans in time, too late, twice, or after a node in the plan got a new incarnation.
     fn plans(&mut self) {
-        self.say("ring bits=3 rf=3 soak=300 grace=300");
-        (0..6).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 3 + 1)));
-        self.say("found accept n0 n1 n2 n3");
+        self.run_line("ring bits=3 rf=3 soak=300 grace=300");
+        (0..6).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 3 + 1)));
+        self.run_line("found accept n0 n1 n2 n3");
         for round in 0..24_usize {
-            let other = format!("n{}", 4 + self.chance.usize(..2));
-            let weight = [50, 100, 200][self.chance.usize(..3)];
-            let member = format!("n{}", self.chance.usize(..4));
+            let other = format!("n{}", 4 + self.rng.usize(..2));
+            let weight = [50, 100, 200][self.rng.usize(..3)];
+            let member = format!("n{}", self.rng.usize(..4));
             match round % 6 {
-                0 | 3 => self.say(&format!("plans join {other}, weight {member} {weight}")),
-                1 | 4 => self.say(&format!("plans drain {other}")),
-                _ => self.say(&format!("plans weight {member} {weight}")),
+                0 | 3 => self.run_line(&format!("plans join {other}, weight {member} {weight}")),
+                1 | 4 => self.run_line(&format!("plans drain {other}")),
+                _ => self.run_line(&format!("plans weight {member} {weight}")),
             }
-            self.say("forges plan-that-splits 0");
+            self.run_line("forges plan-that-splits 0");
             self.draw_only("plans", 1);
-            match self.chance.u8(..4) {
-                0 => self.say(&format!("empties {other}")),
+            match self.rng.u8(..4) {
+                0 => self.run_line(&format!("empties {other}")),
                 1 => self.draw_only("drops-plan", 1),
                 _ => {}
             }
             self.draw_only("commits-plan", 3);
-            (0..30).for_each(|_| self.say("goes"));
-            self.say("tick 400");
-            (0..6).for_each(|_| self.say("goes"));
-            self.say(&format!("renews {other}"));
+            (0..30).for_each(|_| self.run_line("goes"));
+            self.run_line("tick 400");
+            (0..6).for_each(|_| self.run_line("goes"));
+            self.run_line(&format!("renews {other}"));
             self.draw_only("commits-plan", 2);
         }
-        self.say("rests");
+        self.run_line("rests");
     }
 
-    /// One node has everything, and somebody else would take its place.
+    /// Replaces the only member of a ring.
     fn replaces_the_only_one(&mut self) {
-        self.say("ring bits=2 rf=3 soak=500 grace=500");
-        (0..4).for_each(|at| self.say(&format!("agent n{at} z1 100")));
-        self.say("found accept n0");
-        (0..CROWDED_MOVES).for_each(|at| self.say(&format!("replace n0 n{}", at % 3 + 1)));
+        self.run_line("ring bits=2 rf=3 soak=500 grace=500");
+        (0..4).for_each(|at| self.run_line(&format!("agent n{at} z1 100")));
+        self.run_line("found accept n0");
+        (0..CROWDED_MOVES).for_each(|at| self.run_line(&format!("replace n0 n{}", at % 3 + 1)));
     }
 
-    /// More pins than a ring has room for.
+    /// Requests more pins than the limit allows.
     fn pins_all(&mut self) {
-        self.say("ring bits=14 rf=3 soak=500 grace=500");
-        (0..3).for_each(|at| self.say(&format!("agent n{at} z{} 100", at + 1)));
-        self.say("found accept n0 n1 n2");
-        (0..CROWDED_MOVES).for_each(|at| self.say(&format!("pins-all n{}", at % 3)));
+        self.run_line("ring bits=14 rf=3 soak=500 grace=500");
+        (0..3).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at + 1)));
+        self.run_line("found accept n0 n1 n2");
+        (0..CROWDED_MOVES).for_each(|at| self.run_line(&format!("pins-all n{}", at % 3)));
     }
 
     /// Handovers that would seal too many slots at once.
     fn exceeds_seal_limit(&mut self) {
-        self.say("upgrades");
-        self.say("ring bits=11 rf=3 soak=500 grace=500");
-        (0..3).for_each(|at| self.say(&format!("agent n{at} z{} 100", at + 1)));
-        self.say("found accept n0 n1 n2");
-        (0..CROWDED_MOVES).for_each(|_| self.say("crowds-seals"));
+        self.run_line("upgrades");
+        self.run_line("ring bits=11 rf=3 soak=500 grace=500");
+        (0..3).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at + 1)));
+        self.run_line("found accept n0 n1 n2");
+        (0..CROWDED_MOVES).for_each(|_| self.run_line("crowds-seals"));
     }
 
     /// Drained nodes die while they still retain copies, and are removed.
     fn removes_drained_nodes(&mut self) {
-        self.say("ring bits=4 rf=3 soak=300 grace=3600000");
-        (0..9).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 3 + 1)));
-        self.say("found accept n0 n1 n2 n3 n4 n5 n6 n7 n8");
+        self.run_line("ring bits=4 rf=3 soak=300 grace=3600000");
+        (0..9).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 3 + 1)));
+        self.run_line("found accept n0 n1 n2 n3 n4 n5 n6 n7 n8");
         for at in 3..9 {
-            self.say(&format!("drain n{at}"));
+            self.run_line(&format!("drain n{at}"));
             for pick in 0..40 {
-                self.say("goes");
+                self.run_line("goes");
                 if self
                     .world
                     .ring_state()
                     .is_some_and(|ring| !ring.waves.is_empty())
                 {
-                    self.say(&format!("forges wave-end-in-another-life {pick}"));
+                    self.run_line(&format!("forges wave-end-in-another-life {pick}"));
                 }
             }
-            self.say(&format!("dies n{at}"));
-            self.say("waits");
-            (0..3).for_each(|_| self.say("leads"));
-            self.say(&format!("remove n{at} stopped=ops"));
+            self.run_line(&format!("dies n{at}"));
+            self.run_line("waits");
+            (0..3).for_each(|_| self.run_line("leads"));
+            self.run_line(&format!("remove n{at} stopped=ops"));
         }
     }
 
-    /// Owners fall silent one after the other, and their failovers are forged.
+    /// Owners become unresponsive one after another, and forged failovers are proposed for them.
     fn fails_over(&mut self) {
-        self.say("ring bits=3 rf=3 soak=300 grace=300");
-        (0..4).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 3 + 1)));
-        self.say("found accept n0 n1 n2 n3");
+        self.run_line("ring bits=3 rf=3 soak=300 grace=300");
+        (0..4).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 3 + 1)));
+        self.run_line("found accept n0 n1 n2 n3");
         for round in 0..16 {
             let node = format!("n{}", round % 4);
-            self.say(&format!("dies {node}"));
-            self.say("waits");
+            self.run_line(&format!("dies {node}"));
+            self.run_line("waits");
             for pick in 0..4 {
-                self.say("leads");
-                self.say(&format!("forges failover-on-too-few {pick}"));
-                self.say(&format!("forges failover-of-the-living {pick}"));
-                self.say("everybody");
+                self.run_line("leads");
+                self.run_line(&format!("forges failover-on-too-few {pick}"));
+                self.run_line(&format!("forges failover-of-the-living {pick}"));
+                self.run_line("everybody");
             }
-            self.say(&format!("returns {node}"));
-            (0..12).for_each(|_| self.say("goes"));
+            self.run_line(&format!("returns {node}"));
+            (0..12).for_each(|_| self.run_line("goes"));
         }
     }
 
-    /// All members of some ranges die for good, again and again, and others take their places.
-    fn begins_anew(&mut self) {
-        self.say("ring bits=3 rf=3 soak=300 grace=300");
-        (0..6).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 3 + 1)));
-        self.say("found accept n0 n1 n2 n3 n4 n5");
+    /// Repeatedly kills every replica of some slots, which then restart empty on other nodes.
+    fn restarts_slots_empty(&mut self) {
+        self.run_line("ring bits=3 rf=3 soak=300 grace=300");
+        (0..6).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 3 + 1)));
+        self.run_line("found accept n0 n1 n2 n3 n4 n5");
         for round in 0..6 {
             let dead: Vec<String> = (0..3).map(|at| format!("n{}", (round + at) % 6)).collect();
             dead.iter()
-                .for_each(|node| self.say(&format!("dies {node}")));
-            self.say("waits");
-            // Each of them is an entry.
-            (0..3).for_each(|_| self.say("leads"));
+                .for_each(|node| self.run_line(&format!("dies {node}")));
+            self.run_line("waits");
+            // The leader needs one entry per dead node.
+            (0..3).for_each(|_| self.run_line("leads"));
             for node in &dead {
                 let id = NodeId::new(node).expect("it is a name");
                 let [lost, empty] = quotes(&self.world, &id);
-                self.say(&format!("remove {node}{lost}{empty} stopped=ops"));
+                self.run_line(&format!("remove {node}{lost}{empty} stopped=ops"));
                 self.draw_only("forges", 2);
             }
-            (0..40).for_each(|_| self.say("goes"));
-            self.say("tick 400");
-            (0..10).for_each(|_| self.say("goes"));
+            (0..40).for_each(|_| self.run_line("goes"));
+            self.run_line("tick 400");
+            (0..10).for_each(|_| self.run_line("goes"));
             for node in &dead {
-                self.say(&format!("returns {node}"));
-                self.say(&format!("renews {node}"));
-                self.say(&format!("join {node} accept"));
+                self.run_line(&format!("returns {node}"));
+                self.run_line(&format!("renews {node}"));
+                self.run_line(&format!("join {node} accept"));
             }
-            (0..40).for_each(|_| self.say("goes"));
-            self.say("tick 400");
-            // Until whoever was down is taken for up again.
-            (0..8).for_each(|_| self.say("waits"));
+            (0..40).for_each(|_| self.run_line("goes"));
+            self.run_line("tick 400");
+            // Wait until the nodes that were down are marked up again.
+            (0..8).for_each(|_| self.run_line("waits"));
         }
-        self.say("rests");
+        self.run_line("rests");
     }
 
-    /// Pins that a forged target passes over.
+    /// Adds and removes pins, and forges targets that ignore them.
     fn pins_and_unpins(&mut self) {
-        self.say("ring bits=3 rf=2 soak=300 grace=300");
-        (0..6).for_each(|at| self.say(&format!("agent n{at} z{} 100", at % 2 + 1)));
-        self.say("found accept n0 n1 n2 n3 n4 n5");
+        self.run_line("ring bits=3 rf=2 soak=300 grace=300");
+        (0..6).for_each(|at| self.run_line(&format!("agent n{at} z{} 100", at % 2 + 1)));
+        self.run_line("found accept n0 n1 n2 n3 n4 n5");
         for round in 0..12 {
-            let node = format!("n{}", self.chance.usize(..6));
-            self.say(&format!(
+            let node = format!("n{}", self.rng.usize(..6));
+            self.run_line(&format!(
                 "pin {node} member {}+{}",
                 round % 8,
                 (round + 3) % 8
             ));
-            (0..4)
-                .for_each(|pick| self.say(&format!("forges target-that-passes-over-a-pin {pick}")));
-            // Whether who is being looked after has died, nobody can know.
-            self.say(&format!("maintain {node} 1000 accept"));
-            (0..4).for_each(|_| self.say(&format!("remove {node}")));
-            self.say(&format!("maintain {node} 0"));
-            (0..30).for_each(|_| self.say("goes"));
-            self.say("tick 400");
-            (0..6).for_each(|_| self.say("goes"));
-            self.say(&format!("unpin {node}"));
+            (0..4).for_each(|pick| {
+                self.run_line(&format!("forges target-that-passes-over-a-pin {pick}"))
+            });
+            // Try to remove a node in maintenance, whose absence does not show that it is dead.
+            self.run_line(&format!("maintain {node} 1000 accept"));
+            (0..4).for_each(|_| self.run_line(&format!("remove {node}")));
+            self.run_line(&format!("maintain {node} 0"));
+            (0..30).for_each(|_| self.run_line("goes"));
+            self.run_line("tick 400");
+            (0..6).for_each(|_| self.run_line("goes"));
+            self.run_line(&format!("unpin {node}"));
         }
     }
 
-    /// Lists are as short as no rule leaves them, and somebody would delete another copy.
+    /// Makes replica sets shorter than the rules allow, then tries to delete a retained replica.
     fn thins_out(&mut self) {
-        ["hold", "drain n3"].iter().for_each(|line| self.say(line));
-        (0..40).for_each(|_| self.say("goes"));
+        ["hold", "drain n3"]
+            .iter()
+            .for_each(|line| self.run_line(line));
+        (0..40).for_each(|_| self.run_line("goes"));
         ["unhold", "tick 9000", "thins"]
             .iter()
-            .for_each(|line| self.say(line));
-        (0..CROWDED_MOVES).for_each(|pick| self.say(&format!("forges permit-of-the-last {pick}")));
+            .for_each(|line| self.run_line(line));
+        (0..CROWDED_MOVES)
+            .for_each(|pick| self.run_line(&format!("forges permit-of-the-last {pick}")));
     }
 }
 
 impl World {
-    /// One move, and what it costs in time.
+    /// Makes one move and advances the clock.
     pub fn step(&mut self, next: &Move) {
         let accepted = self.coverage.accepted;
         self.now_ms += MOVE_MS;
@@ -417,31 +421,31 @@ impl World {
     }
 }
 
-/// One whole episode.
+/// Runs one episode.
 pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     let mut episode = Episode {
         world: World::new(),
         moves: Vec::new(),
-        chance: Rng::with_seed(
+        rng: Rng::with_seed(
             seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 .wrapping_add(number),
         ),
     };
     episode.world.planted = planted;
-    let panicked = catch_unwind(AssertUnwindSafe(|| match number % CROWDS {
+    let panicked = catch_unwind(AssertUnwindSafe(|| match number % RARE_EPISODE_PERIOD {
         _ if number >= FIRST_WITH_RESTORES => episode.restores(number),
         kind @ 11..15 => episode.crowds(kind - 11),
         115 => episode.replaces_the_only_one(),
         116 => episode.pins_all(),
         117 => episode.exceeds_seal_limit(),
         128..130 => {
-            episode.say("upgrades");
+            episode.run_line("upgrades");
             episode.fails_over();
         }
         130..136 => episode.removes_drained_nodes(),
         118 => episode.pins_and_unpins(),
         119..124 => episode.fails_over(),
-        124..128 => episode.begins_anew(),
+        124..128 => episode.restarts_slots_empty(),
         _ if number % level_two::PERIOD == level_two::REPARTITIONS => episode.repartitions(),
         _ if number % level_two::PERIOD == level_two::SINGLE_REPLICAS => {
             episode.moves_single_replicas();
@@ -451,7 +455,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
         _ => {
             episode.begins();
             episode.draw(MOVES);
-            episode.say("rests");
+            episode.run_line("rests");
         }
     }));
     Run {
@@ -461,7 +465,7 @@ pub fn play(seed: u64, number: u64, planted: Option<Planted>) -> Run {
     }
 }
 
-/// The same moves again, or some of them.
+/// Replays `moves` on a new world.
 pub fn replay(moves: &[Move], planted: Option<Planted>) -> (World, Option<Violation>) {
     let mut world = World::new();
     world.planted = planted;

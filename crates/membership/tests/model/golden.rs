@@ -1,5 +1,5 @@
-//! The golden tables: every legal edge that the model has seen, and what each command gives at each
-//! step. `cargo x golden` (`UPDATE_GOLDEN=1`) writes them anew; a changed line is a changed lifecycle.
+//! The golden tables: every state change that the model has seen, and each command's result at each step.
+//! `cargo x golden` (`UPDATE_GOLDEN=1`) regenerates them. A changed line means a changed lifecycle.
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 
@@ -18,7 +18,7 @@ fn path(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// Compares with what is checked in, or writes it.
+/// Compares `text` with the golden file, or rewrites the file if `UPDATE_GOLDEN` is set.
 fn compare(name: &str, text: &str) {
     let path = path(name);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -33,13 +33,13 @@ fn compare(name: &str, text: &str) {
     );
 }
 
-/// The edges of a run are those of `golden/edges.txt`: none more, and after a long run none fewer.
-pub fn edges_are_as_written(coverage: &Coverage, is_long: bool) {
+/// Checks that the run saw only the state changes in `golden/edges.txt`. A long run must see all of them.
+pub fn edges_match_golden(coverage: &Coverage, is_long: bool) {
     let line = |(from, by, to): &Edge| format!("{from:<14} {by:<10} {to}");
     let mut nodes: BTreeSet<String> = coverage.node_edges.keys().map(line).collect();
     let mut steps: BTreeSet<String> = coverage.step_edges.keys().map(line).collect();
     if !is_long {
-        // A short run may miss what is rare.
+        // A short run may miss rare state changes.
         let written = fs::read_to_string(path("edges.txt")).unwrap_or_default();
         let (of_nodes, of_steps) = written.split_once("# steps\n").unwrap_or_default();
         let lines = |text: &str| -> BTreeSet<String> {
@@ -65,8 +65,8 @@ pub fn edges_are_as_written(coverage: &Coverage, is_long: bool) {
     compare("edges.txt", &text);
 }
 
-/// One join and one drain, by which every step has gainers, losers and an owner that leaves.
-const STORY: &str = "
+/// A join and a drain, so that every step has incoming replicas, outgoing replicas and an outgoing owner.
+const SCRIPT: &str = "
 ring bits=2 rf=3
 agent n0 z1 100
 agent n1 z2 100
@@ -79,8 +79,8 @@ join n3
 drain n1
 ";
 
-/// What is tried at each step, besides every forgery.
-const TRIED: &[&str] = &[
+/// The moves tried at each step, in addition to every forged command.
+const MOVES_TO_TRY: &[&str] = &[
     "leads",
     "join n4",
     "join n3",
@@ -101,9 +101,9 @@ const TRIED: &[&str] = &[
     "unhold",
 ];
 
-/// The world of the story at a step, everybody having said everything; 0: nothing moves yet.
+/// The script's world at `step`, after all nodes have reported. With `None`, no transition has started.
 fn at(step: Option<Step>) -> World {
-    let mut moves = verb::parse(STORY).unwrap();
+    let mut moves = verb::parse(SCRIPT).unwrap();
     if step.is_none() {
         moves.retain(|next| !["join", "drain"].contains(&next.verb().name));
     }
@@ -135,7 +135,7 @@ fn at(step: Option<Step>) -> World {
     world
 }
 
-/// "-> joint", "yes" where nothing moves on, or the rejection.
+/// The result of a move: the new step (as in "-> joint"), "yes" if the step stays, or the rejection.
 fn tried(step: Option<Step>, line: &str) -> String {
     let mut world = at(step);
     world.last = None;
@@ -161,7 +161,7 @@ fn tried(step: Option<Step>, line: &str) -> String {
 }
 
 #[test]
-fn commands_give_at_each_step_what_is_written() {
+fn each_command_at_each_step_gives_the_result_in_the_golden_table() {
     let steps: Vec<Option<Step>> = std::iter::once(None)
         .chain(Step::ALL.into_iter().map(Some))
         .collect();
@@ -170,7 +170,10 @@ fn commands_give_at_each_step_what_is_written() {
          # having reported: `yes` leaves the step, `-` has nothing to be said of.\n",
     );
     let forged = moves::forgeries::all().map(|(name, _)| format!("forges {name} 0"));
-    let lines = TRIED.iter().map(|line| (*line).to_owned()).chain(forged);
+    let lines = MOVES_TO_TRY
+        .iter()
+        .map(|line| (*line).to_owned())
+        .chain(forged);
     for line in lines {
         let mut given: Vec<(String, u8, u8)> = Vec::new();
         for step in &steps {

@@ -21,7 +21,7 @@ enum Check {
 #[derive(Clone, Copy, Debug)]
 struct Received {
     mark: Position,
-    /// A record is missing, or a former owner's unacknowledged one is there. Only a digest can tell.
+    /// A record is missing, or a divergent record is present. Only a digest reveals this.
     differs: bool,
     check: Check,
 }
@@ -76,7 +76,8 @@ impl Node {
         self.kept.entry(cutover.session).or_default().extend(old);
         let intake = self.intake.take();
         if let Some(intake) = intake.filter(|one| one.session == cutover.session) {
-            // Above every old position. The CUTOVER invariant checks that it contains them all.
+            // The new base is above every old position. The CUTOVER invariant checks that no write is
+            // missing.
             let base = Position::new(cutover.epoch, 0);
             self.live = intake.hosted.iter().map(|slot| (*slot, base)).collect();
         }

@@ -1,11 +1,15 @@
-//! A seeded, exactly replayable model of one ring: random changes, deaths, returns, emptied disks,
-//! late, repeated and lost reports, new and deposed leaders, forged commands, and clients with old epochs,
-//! with every promise of the state checked after each entry.
+//! A seeded, replayable model of one ring. It generates random changes, crashes, restarts, wiped disks,
+//! late, duplicate and lost reports, new and deposed leaders, forged commands, and clients with stale
+//! epochs. Every invariant is checked after each entry.
 //!
-//! `cargo x model --steps 1000000 --seed 1` runs the long form and prints what it has seen. A broken
-//! promise is shrunk to a short scenario; put into `found/`, it is replayed for ever.
+//! `cargo x model --steps 1000000 --seed 1` does a long run and prints its coverage. A violation is
+//! shrunk to a short scenario. Save that in `found/` to make it a regression test.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the test harness uses files, the environment and threads"
+)]
 
 mod client;
 mod coverage;
@@ -17,8 +21,8 @@ mod moves;
 mod node;
 mod promises;
 mod run;
+mod self_test;
 mod shrink;
-mod trial;
 mod variants;
 mod verb;
 mod world;

@@ -1,5 +1,5 @@
-//! An honest data node, with positions instead of data: what it holds is the truth that promises
-//! are checked against. It makes everything durable before it says it.
+//! A correct data node that stores positions instead of data. The invariants are checked against what it
+//! really holds. It persists everything before it reports it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,34 +16,35 @@ use annulus_ring::{
     copies::{Copy, Held, Holding, Told},
 };
 
-use super::{intake::Intake, world::Shown};
+use super::{intake::Intake, world::EpochView};
 
-/// A copy in staging.
+/// A staging replica.
 #[derive(Clone, Debug, Default)]
 pub struct Staged {
     pub attempt: u32,
-    /// Cut of the complete copy.
+    /// The cut at which the slot was copied, once the copy is complete.
     pub cut: Option<Position>,
-    /// Held without holes up to here.
+    /// The watermark: the replica has every write up to this position.
     pub mark: Option<Position>,
-    /// A record was dropped on the way: only a digest can tell.
+    /// A record was lost during the copy. Only a digest reveals this.
     pub damaged: bool,
 }
 
-/// What a node gets of a range's owner while that owner runs.
+/// What a node can learn from a slot's running owner.
 #[derive(Clone, Copy, Debug)]
 pub struct Head {
-    /// Its last write.
+    /// The position of the owner's last write.
     pub at: Position,
-    /// Where it made its last digest.
+    /// The cut of the owner's last digest.
     pub cut: Option<Position>,
-    /// It gives this node its records when asked.
+    /// Whether the owner admits this node's requests for records.
     pub answers: bool,
-    /// How it stamps the writes that it sends to this node by itself.
+    /// The stamp on the writes that the owner replicates to this node.
     pub sent: Option<ReplicaStamp>,
 }
 
-/// Whose tails a failover's successor reads, and the highest position in them, by the wave's slots.
+/// The nodes whose tails a failover's successor reads, and the highest position for each slot of the
+/// batch.
 pub type Tails = (Vec<NodeId>, Vec<Position>);
 
 /// A batch up to this ID is over for the node unless the directive lists it.
@@ -51,12 +52,12 @@ fn horizon(directive: &Directive) -> WaveId {
     directive.waves_over.max(directive.last_wave)
 }
 
-/// Whether nothing lies between two writes.
+/// Whether `next` comes directly after `one`.
 fn follows(one: Position, next: Position) -> bool {
     next == Position::new(one.reign, one.seq + 1)
 }
 
-/// What a slot becomes when the ring is cut twice as fine.
+/// The two slots that a doubling makes of `slot`.
 pub fn halves(slot: Slot) -> [Slot; 2] {
     [Slot(2 * slot.0), Slot(2 * slot.0 + 1)]
 }
@@ -65,47 +66,47 @@ pub fn halves(slot: Slot) -> [Slot; 2] {
 pub struct Node {
     pub registration: Registration,
     pub incarnation: Incarnation,
-    /// Its process runs.
+    /// Whether the node's process is running.
     pub runs: bool,
-    /// It has a link to the present leader.
+    /// Whether the node has a control stream to the current leader.
     pub linked: bool,
-    /// When it sent its last renewal that counts.
+    /// When the node sent the last heartbeat that renewed its safety window.
     pub renewed_ms: u64,
     pub adopted: Epoch,
-    /// Ranges held whole, served, and up to where.
+    /// The watermark of each live replica.
     pub live: BTreeMap<Slot, Position>,
     pub staging: BTreeMap<(SessionId, Slot), Staged>,
-    /// What it has received in the running repartition.
+    /// The data received in the running repartition.
     pub intake: Option<Intake>,
-    /// Copies kept after their range was lost.
+    /// Retained replicas, by session.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
-    /// The batches sealed here, with F.
+    /// The batches sealed here, with each slot's final position.
     pub sealed: BTreeMap<WaveId, Vec<Position>>,
-    /// Ranges whose owner is refused here, by wave, with the refused reign.
+    /// The sealed slots and their ownership terms, by batch.
     seals: BTreeMap<WaveId, Vec<(Slot, Epoch)>>,
-    /// Ranges that list this node, and of which it holds nothing.
+    /// Slots whose replica set includes this node, but for which it has no data.
     unheld: BTreeSet<Slot>,
-    /// By which it admits requests.
+    /// The view by which the node admits requests.
     pub view: NodeView,
     confirmed: BTreeMap<WaveId, Vec<Position>>,
-    /// The failovers whose owners are fenced here: their tails stay as they are.
+    /// The failovers for which this node has sealed the old owner's term, so that its tails are final.
     pub fenced: BTreeSet<WaveId>,
-    /// The failovers whose tails it stored, and whose they were.
+    /// The failovers in which this node stored tails as the successor, and the nodes that sent them.
     succeeded: BTreeMap<WaveId, Vec<NodeId>>,
     /// The highest batch ID that a directive has accounted for.
     pub horizon: WaveId,
-    /// The state that its last view was made from; see [`Shown::state`].
+    /// The state that its last view was made from; see [`EpochView::state`].
     pub persisted: Option<Arc<RingState>>,
-    /// J of the ranges it owns, by session.
+    /// The joint position of each owned slot, by session: its last write when the joint step was adopted.
     pub joint: BTreeMap<(SessionId, Slot), Position>,
-    /// Ranges it owns as far as it knows.
+    /// The slots that the node owns in its own view.
     owned: Vec<Slot>,
     cuts: BTreeMap<Slot, Position>,
     /// The next copy drops a record.
     pub drops_a_record: bool,
-    /// What it said last: durable, so a new link opens with it.
+    /// The last report. It is durable, and starts each new control stream.
     pub report: Report,
-    /// The directory it had before its disk was emptied.
+    /// The node's directory from before its disk was wiped.
     pub aside: Option<Box<Node>>,
 }
 
@@ -157,8 +158,8 @@ impl Node {
         }
     }
 
-    /// Draws a new birth for a new directory, as an agent does when it is told `discard`.
-    pub fn start_anew(&mut self, birth: Birth) {
+    /// Starts over with an empty directory and a new ID, as an agent does when told to `discard`.
+    pub fn reset_directory(&mut self, birth: Birth) {
         let registration = Registration {
             birth,
             ..self.registration.clone()
@@ -179,14 +180,14 @@ impl Node {
     pub fn empty_disk(&mut self, birth: Birth, living: Option<(Birth, Incarnation)>) {
         let mut old = self.clone();
         let older = old.aside.take();
-        self.start_anew(birth);
+        self.reset_directory(birth);
         let lives = |node: &Self| node.is(living);
         self.aside = older
             .filter(|older| lives(older) && !lives(&old))
             .or_else(|| Some(Box::new(old)));
     }
 
-    /// The old disk is put back, and this one set aside.
+    /// Swaps the current directory with the saved old one.
     pub fn restore(&mut self) {
         if let Some(old) = self.aside.take() {
             let new = std::mem::replace(self, *old);
@@ -197,7 +198,7 @@ impl Node {
         }
     }
 
-    /// This directory or the one set aside, whichever is of that life.
+    /// The current or the saved directory, whichever belongs to `incarnation`.
     pub fn life(&self, incarnation: Incarnation) -> Option<&Self> {
         if self.incarnation == incarnation {
             return Some(self);
@@ -207,7 +208,7 @@ impl Node {
             .filter(|aside| aside.incarnation == incarnation)
     }
 
-    /// Every copy becomes copies of the two halves of its range, here and in the directory set aside.
+    /// Splits every replica in two for a doubling, in the current and the saved directory.
     pub fn split(&mut self) {
         let live = std::mem::take(&mut self.live).into_iter();
         self.live = live
@@ -231,15 +232,15 @@ impl Node {
         }
     }
 
-    /// Its process is over, and another one knows nothing of the ring until a server has welcomed it.
+    /// Simulates a process restart: the node has no view of the ring until its next handshake.
     pub fn forget(&mut self) {
         self.view = NodeView::unknown(self.view.ring.clone(), self.view.node.clone());
         self.intake.iter_mut().for_each(Intake::restart);
         self.report.repartition = None;
     }
 
-    /// Stores a write that an owner sends here, or its own; whether it is held then, with all before it.
-    /// Real replicas hold it without those too, and say so: fewer writes are acknowledged here.
+    /// Stores a local or replicated write. Returns whether the node now has it and all earlier writes.
+    /// Real replicas also acknowledge a write after a gap, so the model acknowledges fewer writes.
     pub fn take(&mut self, slot: Slot, copy: Copy, at: Position) -> bool {
         let held = match copy {
             Copy::Live => self.live.get_mut(&slot),
@@ -254,7 +255,7 @@ impl Node {
             .is_some()
     }
 
-    /// One write to each range for which it admits one, that nobody else gets yet.
+    /// Stores one unreplicated write in each slot for which the node admits writes.
     pub fn write(&mut self) {
         for (slot, at) in &mut self.live {
             let admitted = self.view.judge_place(self.view.place(*slot)).is_ok();
@@ -265,17 +266,17 @@ impl Node {
         }
     }
 
-    /// Where it stands in a range that it may be read for.
+    /// The watermark and the last digest cut of a live replica.
     pub fn head(&self, slot: Slot) -> Option<(Position, Option<Position>)> {
         let at = *self.live.get(&slot)?;
         Some((at, self.cuts.get(&slot).copied()))
     }
 
-    /// Adopts the newest epoch and does what it and the directive ask. Answers with the retained
-    /// copies that were deleted under a permit.
+    /// Adopts the newest epoch, and does the work that it and the directive require. Returns the retained
+    /// replicas that were deleted under a permit.
     pub fn act(
         &mut self,
-        (ring, shown, told): (&RingState, &Shown, Told<'_>),
+        (ring, shown, told): (&RingState, &EpochView, Told<'_>),
         directive: &Directive,
         heads: &[Option<Head>],
         tails: &BTreeMap<WaveId, Tails>,
@@ -283,10 +284,10 @@ impl Node {
         self.persisted.clone_from(&shown.state);
         self.cut_over(ring);
         if ring.epoch > self.adopted && ring.seals_at_switch() {
-            // Writes may have followed an earlier joint step.
+            // Discard the joint positions of an earlier joint step, because writes may have followed it.
             self.joint.clear();
         }
-        // Refused first: what it then adopts of a silent owner's writes is none.
+        // Seal first, so that no further write from an unresponsive owner is stored below.
         self.refuse(ring, directive);
         let me = self.handle(ring);
         if let (Some(me), true) = (me, ring.epoch > self.adopted) {
@@ -303,7 +304,7 @@ impl Node {
             }
         }
         if ring.conversion.is_some() {
-            // It serves nobody.
+            // The node is not a member, so it serves no slot.
             self.owned.clear();
         }
         if directive.everyone_adopted >= ring.epoch {
@@ -323,7 +324,7 @@ impl Node {
         deleted
     }
 
-    /// What is asked of its copies before it serves under a new epoch, by the agent's own rule.
+    /// Updates the replicas before the node serves under a new epoch, using the real agent's rules.
     fn obey(&mut self, told: Told<'_>, me: Handle) {
         let asked = told.before(me, &self.held(), true, self.adopted);
         self.retain(asked.retain);
@@ -346,7 +347,7 @@ impl Node {
                 self.staging.insert((session, slot), staged);
             }
         }
-        // Refused, whatever is held of it.
+        // The node must not serve these slots, whatever data it has for them.
         self.live.retain(|slot, _| !asked.unheld.contains(slot));
         self.unheld = asked.unheld;
         let found = asked.found.into_iter();
@@ -358,7 +359,7 @@ impl Node {
         self.retain(told.given_up(me, &self.held()));
     }
 
-    fn judges_by(&self, ring: &RingState, shown: &Shown, own: Option<Handle>) -> NodeView {
+    fn judges_by(&self, ring: &RingState, shown: &EpochView, own: Option<Handle>) -> NodeView {
         NodeView {
             incarnation: Some(self.incarnation),
             lookup: Some(shown.lookup.clone()),
@@ -423,7 +424,8 @@ impl Node {
             return;
         };
         if sets.owner() != Some(me) {
-            // What the owner gives when it is asked, which nobody does who refuses it, and what it sends.
+            // A replica catches up by fetching from the owner, unless it sealed the term, or from
+            // replicated writes.
             let refuses = self.view.seals.get(&slot) == Some(&reign);
             let takes = |head: &Head| {
                 let sent = head.sent.map(|sent| self.view.judge_replica(slot, sent));
@@ -439,7 +441,7 @@ impl Node {
             && sets.step.is_some()
         {
             let key = (transition.session(), slot);
-            // A failover voids what was said of an older reign.
+            // A failover invalidates a joint position from an older ownership term.
             let said = self.joint.entry(key).or_insert(*at);
             if said.reign < reign {
                 *said = *at;
@@ -454,7 +456,7 @@ impl Node {
         }
     }
 
-    /// The last position of a slot that it holds, live or ready to be promoted.
+    /// The last position of the slot's live replica, or of a staging replica that is ready for promotion.
     pub fn last(&self, ring: &RingState, slot: Slot) -> Option<Position> {
         let staged = ring.transition.as_ref().and_then(|running| {
             let staged = self.staging.get(&(running.session(), slot))?;
@@ -463,7 +465,7 @@ impl Node {
         staged.or(self.live.get(&slot).copied())
     }
 
-    /// Whether a read that reaches it, now or once it has woken up, finds all of the range.
+    /// Whether the node has all of the slot, in a live replica or in staging that it will promote.
     pub fn holds(&self, slot: Slot) -> bool {
         let whole = |((_, of), staged): (&(SessionId, Slot), &Staged)| {
             *of == slot && staged.mark.is_some() && !staged.damaged
@@ -473,7 +475,7 @@ impl Node {
 
     fn gain(&mut self, key: (SessionId, Slot), step: Step, head: Option<Head>) {
         match step {
-            // Before the epoch was served under.
+            // The staging replica was already promoted or demoted when the node adopted the epoch.
             Step::Switched | Step::FlippingBack => {}
             Step::Prepared
             | Step::Writing
@@ -490,7 +492,7 @@ impl Node {
                     return;
                 };
                 if staged.damaged && staged.cut <= head.cut {
-                    // The digest at a younger cut differed: once more, from the beginning.
+                    // The digests differed at a newer cut, so start a new copy attempt.
                     *staged = Staged {
                         attempt: staged.attempt + 1,
                         ..Staged::default()
@@ -526,7 +528,7 @@ impl Node {
         }
     }
 
-    /// As the successor: stores what the others hold since they refuse, before it says so.
+    /// As a failover's successor, stores the sealed replicas' tails before it reports them as read.
     fn succeed(&mut self, directive: &Directive, tails: &BTreeMap<WaveId, Tails>) {
         for WaveOrder { wave, .. } in &directive.waves {
             let Some((from, positions)) = tails.get(&wave.id) else {
@@ -541,7 +543,7 @@ impl Node {
         }
     }
 
-    /// Refuses writes of the wave's ranges in the reign that runs.
+    /// Seals the batch's slots in their current ownership terms.
     fn seal(&mut self, ring: &RingState, wave: &Wave) {
         let reign = |slot: &Slot| (*slot, ring.reigns[slot.index()]);
         let slots = wave.slots.iter().map(reign).collect();
@@ -559,7 +561,7 @@ impl Node {
                 continue;
             }
             if wave.owner == *self.id() {
-                // Sealed once: from then on nothing is written, so F stays.
+                // Seal only once. No write follows, so the final positions cannot change.
                 if wave.id > self.horizon && !self.sealed.contains_key(&wave.id) {
                     let held = |slot| self.live.get(slot).copied().unwrap_or_default();
                     let positions = wave.slots.iter().map(held).collect();

@@ -1,4 +1,4 @@
-//! The run itself, and the scenarios that earlier runs have found.
+//! The main model tests, and the regression scenarios from earlier runs.
 
 #![allow(
     clippy::disallowed_types,
@@ -19,14 +19,15 @@ use std::{
 
 use super::{coverage::Coverage, episode, golden, promises::Violation, shrink, verb};
 
-/// Steps of an ordinary `cargo test`; `ANNULUS_MODEL_STEPS` and `ANNULUS_MODEL_SEED` change both, and
-/// `ANNULUS_MODEL_EPISODE` has it begin with a later episode: with one that broke a promise.
+/// The number of steps in an ordinary `cargo test`. `ANNULUS_MODEL_STEPS` overrides it,
+/// `ANNULUS_MODEL_SEED` sets the seed, and `ANNULUS_MODEL_EPISODE` sets the first episode, to reproduce a
+/// failure.
 const STEPS: u64 = 20_000;
-/// From so many steps on every row of the table must be full.
-const LONG: u64 = 1_000_000;
-/// How often each row is seen in the long form.
-const OFTEN: u64 = 100;
-/// Percent of the steps by which some entry is accepted.
+/// A run with at least this many steps must cover every row of the coverage table.
+const LONG_RUN_STEPS: u64 = 1_000_000;
+/// How often a long run must see each row.
+const MIN_ROW_COUNT: u64 = 100;
+/// The minimum percentage of steps that must lead to an accepted entry.
 const ACCEPTED_PERCENT: u64 = 30;
 
 pub fn number(name: &str, or: u64) -> u64 {
@@ -38,11 +39,11 @@ pub fn number(name: &str, or: u64) -> u64 {
     }
 }
 
-/// Plays episodes `first`, the next, ... until they have made so many moves in sum, on all cores. What comes
-/// out is the same on any number of them: episodes that somebody else began too many are left out.
+/// Runs episodes from `first` on, on all cores, until they total `steps` moves. The result does not
+/// depend on the number of cores, because surplus episodes are discarded.
 ///
 /// # Panics
-/// If a promise is broken, with the shortest scenario found that breaks it.
+/// If an invariant is violated. The message has the shortest scenario found that violates it.
 fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicU64::new(first);
@@ -79,7 +80,7 @@ fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
                 episodes += 1;
                 if coverage.moves >= steps {
                     is_enough.store(true, Ordering::Relaxed);
-                    // Or who has more to say waits for ever.
+                    // Close the channel, or workers with unsent results would block forever.
                     drop(played);
                     return (coverage, episodes - first);
                 }
@@ -89,10 +90,10 @@ fn play_until(seed: u64, first: u64, steps: u64) -> (Coverage, u64) {
     })
 }
 
-/// Shrinks what broke a promise, and says it.
+/// Shrinks the moves that caused a violation, and panics with the resulting scenario.
 pub fn tell(seed: u64, episode: u64, moves: Vec<verb::Move>, violation: Violation) -> ! {
     let count = moves.len();
-    // Shrinking takes minutes where each try must wait until nothing moves any more.
+    // Save the full scenario first, because shrinking can take minutes.
     let whole = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed}-{episode}.txt"));
     let counterexample = shrink::Counterexample { moves, violation };
     fs::write(&whole, counterexample.scenario()).unwrap();
@@ -127,12 +128,12 @@ fn every_promise_holds_through_random_changes_and_failures() {
         accepted >= ACCEPTED_PERCENT,
         "only {accepted} % of the steps were accepted"
     );
-    let is_long = steps >= LONG;
-    golden::edges_are_as_written(&coverage, is_long);
-    let missing = coverage.missing(OFTEN);
+    let is_long = steps >= LONG_RUN_STEPS;
+    golden::edges_match_golden(&coverage, is_long);
+    let missing = coverage.missing(MIN_ROW_COUNT);
     assert!(
         !is_long || missing.is_empty(),
-        "seen fewer than {OFTEN} times in {} steps (a move in tests/model/moves reaches it):\n{}",
+        "seen fewer than {MIN_ROW_COUNT} times in {} steps (a move in tests/model/moves reaches it):\n{}",
         coverage.moves,
         missing.join("\n")
     );
@@ -169,7 +170,7 @@ fn every_promise_holds_on_every_layout() {
     assert!(coverage.step_edges.keys().any(|edge| edge.1 == "Realign"));
 }
 
-/// The short run ends before these episodes.
+/// Runs these episodes explicitly, because the default short run ends before it reaches them.
 #[test]
 fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
     for (number, row) in [
@@ -182,9 +183,9 @@ fn every_promise_holds_at_the_seal_limit_and_in_concurrent_failovers() {
     }
 }
 
-/// What once broke a promise is kept as a scenario, and replayed.
+/// Replays the scenarios in `found/`, each of which once violated an invariant.
 #[test]
-fn scenarios_that_broke_a_promise_break_none_now() {
+fn saved_counterexamples_no_longer_violate_an_invariant() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/model/found");
     let mut files: Vec<_> = fs::read_dir(&folder)
         .unwrap()

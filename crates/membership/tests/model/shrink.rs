@@ -1,20 +1,20 @@
-//! A counterexample made short: moves are left out, in halves, quarters and so on, as long as the
-//! same promise still breaks (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing
-//! input", 2002, greedily).
+//! Shrinks a counterexample by removing halves, quarters and so on of its moves while the same invariant
+//! still fails. This is a greedy form of Zeller and Hildebrandt, "Simplifying and isolating
+//! failure-inducing input", 2002.
 
 use super::{episode, promises::Violation, verb::Move, world::Planted};
 
-/// Moves replayed at most, so that a red run ends soon.
+/// The most moves to replay, so that a failing run ends soon.
 const BUDGET: usize = 200_000;
 
-/// A scenario that breaks a promise.
+/// A scenario that violates an invariant.
 pub struct Counterexample {
     pub moves: Vec<Move>,
     pub violation: Violation,
 }
 
 impl Counterexample {
-    /// To be pasted into a file under `membership/tests/model/found`.
+    /// The scenario as text, for a file in `membership/tests/model/found`.
     pub fn scenario(&self) -> String {
         let mut text = format!("# {}\n", self.violation.to_string().replace('\n', " "));
         for next in &self.moves {
@@ -25,7 +25,7 @@ impl Counterexample {
     }
 }
 
-/// The shortest list of these moves that was found to break `violation`'s promise.
+/// The shortest subsequence of `moves` found that violates the same invariant.
 pub fn shrink(moves: Vec<Move>, violation: Violation, planted: Option<Planted>) -> Counterexample {
     let mut best = Counterexample { moves, violation };
     let mut spent = 0;
@@ -47,7 +47,7 @@ pub fn shrink(moves: Vec<Move>, violation: Violation, planted: Option<Planted>) 
             let (world, violation) = episode::replay(&rest, planted);
             match violation.filter(|one| one.promise == best.violation.promise) {
                 Some(violation) => {
-                    // Whatever comes after the break tells nothing.
+                    // Drop the moves after the violation.
                     let made = world.coverage.moves as usize;
                     let mut rest = rest;
                     rest.truncate(made.max(1));

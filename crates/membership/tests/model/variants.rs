@@ -1,5 +1,4 @@
-//! The names of an enum's variants as serde knows them, so that a table of them can never miss one
-//! that was added.
+//! Lists an enum's variants through serde, so that a coverage table cannot miss a new one.
 
 use serde::{
     Deserialize, Deserializer,
@@ -10,14 +9,14 @@ use serde::{
 /// Names of `T`'s variants, in their order. Empty if `T` is no enum.
 pub fn of<T: for<'de> Deserialize<'de>>() -> &'static [&'static str] {
     let mut names: &'static [&'static str] = &[];
-    // It always fails, after it was asked for one of its variants.
-    let _ = T::deserialize(Asker(&mut names));
+    // Deserialization always fails, but only after it has passed the variant names to the deserializer.
+    let _ = T::deserialize(VariantCollector(&mut names));
     names
 }
 
-struct Asker<'a>(&'a mut &'static [&'static str]);
+struct VariantCollector<'a>(&'a mut &'static [&'static str]);
 
-impl<'de> Deserializer<'de> for Asker<'_> {
+impl<'de> Deserializer<'de> for VariantCollector<'_> {
     type Error = Error;
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -40,14 +39,14 @@ impl<'de> Deserializer<'de> for Asker<'_> {
     }
 }
 
-/// The variant of a value, by its `Debug`, which begins with it.
+/// The name of a value's variant, taken from the start of its `Debug` output.
 pub fn name(value: &impl std::fmt::Debug) -> String {
     struct First(String);
     impl std::fmt::Write for First {
         fn write_str(&mut self, text: &str) -> std::fmt::Result {
             let end = text.find([' ', '(', '{']);
             self.0.push_str(&text[..end.unwrap_or(text.len())]);
-            // An error ends the writing, which is all that is wanted.
+            // Return an error to stop formatting once the name is complete.
             if end.is_some() {
                 Err(std::fmt::Error)
             } else {
@@ -61,7 +60,7 @@ pub fn name(value: &impl std::fmt::Debug) -> String {
 }
 
 #[test]
-fn variants_are_named_as_they_are_written() {
+fn enum_variant_names_match_the_source() {
     use annulus_membership::{PermitFault, Rejection};
     let faults = of::<PermitFault>();
     assert_eq!(faults, ["Grace", "Moving", "Unverified", "TooFew"]);

@@ -1,7 +1,7 @@
-//! The language of the model: a move is one line of text, so that a run is a list of lines that can
-//! be printed, pasted, shortened and replayed.
+//! The model's script language. A move is one line of text, so a run can be printed, shortened and
+//! replayed.
 //!
-//! A new command, or a new way to fail, comes in by one [`Verb`] in one of the tables of `moves`.
+//! To model a new command or failure, add a [`Verb`] to one of the tables in `moves`.
 
 use std::{fmt, sync::OnceLock};
 
@@ -13,13 +13,14 @@ use super::{moves, world::World};
 
 /// One kind of move.
 pub struct Verb {
-    /// The first word of its line.
+    /// The first word of the move's line.
     pub name: &'static str,
-    /// How often it is drawn, against the sum of all; 0: only where an episode says so.
+    /// The relative frequency in random draws. With 0, the verb is used only when an episode names it.
     pub weight: u32,
-    /// The other words, for the world as it is; none: there is nothing to do this to.
+    /// Draws random arguments for the current state. Returns `None` if the verb does not apply.
     pub draw: fn(&World, &mut Rng) -> Option<String>,
-    /// Does it. What no longer fits the world (a move before it was left out) does nothing.
+    /// Performs the move. Does nothing if it no longer applies, as when shrinking removed an earlier
+    /// move.
     pub act: fn(&mut World, Words<'_>),
 }
 
@@ -35,7 +36,7 @@ impl Move {
         Self { verb, words }
     }
 
-    /// A move by its line.
+    /// Parses one line of a scenario.
     pub fn parse(line: &str) -> Result<Self, String> {
         let (name, words) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
         let verb = by_name(name).ok_or_else(|| format!("there is no move {name:?}"))?;
@@ -61,7 +62,7 @@ impl fmt::Display for Move {
     }
 }
 
-/// A scenario: one move a line; empty lines and lines with `#` are for people.
+/// Parses a scenario with one move per line. Skips empty lines and `#` comments.
 pub fn parse(text: &str) -> Result<Vec<Move>, String> {
     text.lines()
         .map(str::trim)
@@ -79,12 +80,12 @@ pub fn by_name(name: &str) -> Option<&'static Verb> {
     verbs().find(|verb| verb.name == name)
 }
 
-/// Draws a move that can be made now.
-pub fn draw(world: &World, chance: &mut Rng) -> Move {
+/// Draws a random move that applies to the current state.
+pub fn draw(world: &World, rng: &mut Rng) -> Move {
     static SUMS: OnceLock<Vec<(u32, &'static Verb)>> = OnceLock::new();
     let sums = SUMS.get_or_init(|| {
         let mut sum = 0;
-        // To find out which of them breaks a promise.
+        // Excluding verbs helps to find the one that causes a violation.
         let without = std::env::var("ANNULUS_MODEL_WITHOUT").unwrap_or_default();
         let wanted = |verb: &&Verb| !without.split(',').any(|name| name == verb.name);
         let weighty = verbs().filter(|verb| verb.weight > 0).filter(wanted);
@@ -97,20 +98,20 @@ pub fn draw(world: &World, chance: &mut Rng) -> Move {
     });
     let total = sums.last().expect("some verb has weight").0;
     loop {
-        let at = chance.u32(..total);
+        let at = rng.u32(..total);
         let (_, verb) = sums[sums.partition_point(|(sum, _)| *sum <= at)];
-        if ["goes", "leads"].contains(&verb.name) && chance.u8(..lingers(world)) > 0 {
+        if ["goes", "leads"].contains(&verb.name) && rng.u8(..slowdown(world)) > 0 {
             continue;
         }
-        if let Some(words) = (verb.draw)(world, chance) {
+        if let Some(words) = (verb.draw)(world, rng) {
             return Move::new(verb, words);
         }
     }
 }
 
-/// How many times longer this moment lasts than it would: some pass too fast for failures and
-/// forgeries to hit them often.
-fn lingers(world: &World) -> u8 {
+/// The factor by which to prolong the current state. Some states would otherwise pass too quickly for
+/// failures and forged commands to hit them.
+fn slowdown(world: &World) -> u8 {
     let Some(ring) = world.ring_state() else {
         return 1;
     };
@@ -131,7 +132,7 @@ fn lingers(world: &World) -> u8 {
     }
 }
 
-/// The words of a move, after its verb.
+/// The arguments of a move.
 #[derive(Clone, Copy)]
 pub struct Words<'a>(pub &'a str);
 
@@ -171,12 +172,12 @@ impl<'a> Words<'a> {
     }
 }
 
-/// A verb of which nothing is to be drawn but its name.
+/// Draws the arguments of a verb that takes none.
 pub fn plain(_: &World, _: &mut Rng) -> Option<String> {
     Some(String::new())
 }
 
-/// One of `from`.
-pub fn one_of<'a, T>(from: &'a [T], chance: &mut Rng) -> Option<&'a T> {
-    (!from.is_empty()).then(|| &from[chance.usize(..from.len())])
+/// A random element of `from`.
+pub fn one_of<'a, T>(from: &'a [T], rng: &mut Rng) -> Option<&'a T> {
+    (!from.is_empty()).then(|| &from[rng.usize(..from.len())])
 }

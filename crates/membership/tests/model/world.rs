@@ -1,5 +1,5 @@
-//! One state machine, its twin one entry behind, the leader's reports, a deposed leader, letters on
-//! their way, and data nodes. Whatever is applied is judged by every promise.
+//! The model's world: a state machine, a twin that is one entry behind, the leader's reports, a deposed
+//! leader, reports in flight, and data nodes. Every applied entry is checked against every invariant.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,18 +19,18 @@ use super::{
     promises::{self, Memory, Seen, Violation},
 };
 
-/// Clients of the ring.
+/// The number of simulated clients.
 pub const CLIENTS: usize = 4;
-/// Requests whose answers are kept to be asked again.
-const SAID: usize = 32;
-/// Letters and proposals on their way.
-pub const ON_ITS_WAY: usize = 24;
-/// The whole state is compared with its twin this often, in entries.
-const TWINS_COMPARED: u64 = 32;
+/// The number of answered requests that are kept for retries.
+const MAX_ANSWERED: usize = 32;
+/// The most reports, and the most proposals, that may be in flight.
+pub const MAX_IN_FLIGHT: usize = 24;
+/// The number of entries between full comparisons of the state with its twin.
+const TWIN_CHECK_INTERVAL: u64 = 32;
 
-/// A report on its way.
+/// A report in flight.
 #[derive(Clone)]
-pub struct Letter {
+pub struct InFlightReport {
     pub node: NodeId,
     pub incarnation: Incarnation,
     pub report: Report,
@@ -38,14 +38,14 @@ pub struct Letter {
 
 /// A request that was answered.
 #[derive(Clone)]
-pub struct Said {
+pub struct Answered {
     pub id: RequestId,
     pub command: Command,
     pub outcome: Outcome,
 }
 
-/// An epoch with what only members are told of it.
-pub struct Shown {
+/// The view of one epoch: its snapshot, and the per-slot data that only agents get.
+pub struct EpochView {
     pub lookup: Arc<Lookup>,
     pub reigns: Arc<[Epoch]>,
     pub last_changes: Arc<[Epoch]>,
@@ -53,7 +53,7 @@ pub struct Shown {
     pub state: Option<Arc<RingState>>,
 }
 
-/// An extra check, to try the model itself with.
+/// An extra invariant, used to test the model itself.
 pub type Planted = fn(&Seen<'_>) -> Result<(), String>;
 
 /// A deliberate fault in every data node, which the invariants must detect.
@@ -68,27 +68,28 @@ pub enum Mutant {
 pub struct World {
     pub ring: RingName,
     pub state: State,
-    /// The newest epoch, as nodes are shown it; made when the first asks.
-    shown: Option<Shown>,
-    /// The state before the entry that is judged; then it applies the entry too and must be equal.
+    /// The view of the newest epoch, built on first use.
+    shown: Option<EpochView>,
+    /// A second server. It supplies the state before each entry, then applies the entry and must be
+    /// equal.
     twin: State,
     pub reports: Reports,
-    /// What the last leader had heard when it was deposed.
+    /// The reports that the previous leader had when it was deposed.
     pub deposed: Option<Reports>,
     pub now_ms: u64,
     ticked_ms: u64,
     pub nodes: BTreeMap<NodeId, Node>,
-    pub mail: Vec<Letter>,
-    /// What clients hold; none before their first request.
+    pub mail: Vec<InFlightReport>,
+    /// Each client's snapshot, or `None` before its first request.
     pub clients: [Option<Arc<Lookup>>; CLIENTS],
-    /// The last write of each range that a client was told is done.
+    /// The last write of each slot that was acknowledged to a client.
     pub acknowledged: BTreeMap<Slot, Position>,
-    /// Proposed by some leader, not committed yet.
+    /// Commands that some leader proposed, but that are not committed yet.
     pub parked: Vec<RingCommand>,
-    pub said: Vec<Said>,
+    pub said: Vec<Answered>,
     next_id: u128,
     entries: u64,
-    /// The answer to the last entry.
+    /// The outcome of the last entry.
     pub last: Option<Outcome>,
     memory: Memory,
     pub coverage: Coverage,
@@ -130,7 +131,7 @@ impl World {
         }
     }
 
-    /// None before it was created.
+    /// The ring's state, or `None` before the ring is created.
     pub fn ring_state(&self) -> Option<&RingState> {
         self.state.rings.get(&self.ring)
     }
@@ -158,7 +159,7 @@ impl World {
         self.coverage.failure(failure, step);
     }
 
-    /// Applies one entry on the state, judges it, and lets the twin follow.
+    /// Applies one entry, checks the invariants, and then applies the entry to the twin.
     pub fn apply(&mut self, request_id: Option<RequestId>, command: Command) -> Outcome {
         let entry = Entry {
             wall_ms: self.now_ms,
@@ -189,7 +190,7 @@ impl World {
         self.coverage.entry(&seen);
         self.memory.note(&seen);
         self.violation = self.violation.take().or(violation);
-        // A repeated request is answered again, and founds nothing again.
+        // A repeated bootstrap request publishes nothing, and must not reset the nodes.
         if effect.published.is_some() {
             self.founded(&entry.command, &effect.outcome);
         }
@@ -205,14 +206,15 @@ impl World {
             let what = format!("{followed:?} on one server, {effect:?} on the other");
             self.fail("REPLICAS-EQUAL", what);
         }
-        if self.entries.is_multiple_of(TWINS_COMPARED) {
+        if self.entries.is_multiple_of(TWIN_CHECK_INTERVAL) {
             self.compare_twins();
         }
         self.last = Some(effect.outcome.clone());
         effect.outcome
     }
 
-    /// What nodes hold gets its new names with the entry: under the old ones nobody serves it.
+    /// Renumbers every node's slots as soon as a doubling commits. No node serves the old numbers by
+    /// then.
     fn converted(&mut self) {
         let bits = |state: &State| {
             let ring = state.rings.get(&self.ring);
@@ -229,7 +231,7 @@ impl World {
             .collect();
     }
 
-    /// What an operator says is true: the process was stopped, whatever runs there by now.
+    /// Stops a node when an operator confirms that it is stopped, so that the confirmation is true.
     fn stopped(&mut self, command: &Command) {
         let Command::Ring {
             command: RingCommand::Change { change, .. },
@@ -246,13 +248,13 @@ impl World {
         }
     }
 
-    /// Puts something into the state of every server that would take too many entries.
+    /// Edits every server's state directly, to reach a state that would take too many entries.
     pub fn prepare(&mut self, change: impl Fn(&mut State)) {
         change(&mut self.state);
         change(&mut self.twin);
     }
 
-    /// New servers take over with a ring that was just adopted. Nothing of the old ones reaches them.
+    /// Replaces the servers with new ones that have just recovered the ring. No old message reaches them.
     pub fn replace_servers(&mut self, mut state: State) {
         publish(&mut state, &self.ring);
         self.memory.rewind(&state.rings[&self.ring]);
@@ -272,7 +274,7 @@ impl World {
         }
     }
 
-    /// The twin starts again from its log snapshot.
+    /// Restarts the twin from its log snapshot.
     pub fn restart_twin(&mut self) {
         let bytes = serde_json::to_vec(&self.twin).unwrap();
         self.twin = serde_json::from_slice(&bytes).unwrap();
@@ -283,7 +285,7 @@ impl World {
         self.compare_twins();
     }
 
-    /// A founder's empty directory is its whole copy of an empty ring.
+    /// Gives each initial member empty live replicas of its slots.
     fn founded(&mut self, command: &Command, outcome: &Outcome) {
         let Command::Ring {
             ring: name,
@@ -318,15 +320,15 @@ impl World {
         }
     }
 
-    /// Somebody's request, with an id of its own; it may be repeated later.
+    /// Applies a command under a new request ID, and keeps it for later retries.
     pub fn request(&mut self, command: RingCommand) -> Outcome {
         let command = self.on_ring(command);
         let id = RequestId(self.fresh_id());
         let outcome = self.apply(Some(id), command.clone());
-        if self.said.len() == SAID {
+        if self.said.len() == MAX_ANSWERED {
             self.said.remove(0);
         }
-        self.said.push(Said {
+        self.said.push(Answered {
             id,
             command,
             outcome: outcome.clone(),
@@ -334,7 +336,7 @@ impl World {
         outcome
     }
 
-    /// What a leader proposes by itself.
+    /// Applies a command of the leader itself, which has no request ID.
     pub fn propose(&mut self, command: RingCommand) -> Outcome {
         let command = self.on_ring(command);
         self.apply(None, command)
@@ -345,18 +347,18 @@ impl World {
         self.ticked_ms = self.now_ms;
     }
 
-    /// The leader's next command; it looks at the state as it is.
+    /// The command that the leader would propose now.
     pub fn due(&mut self) -> Option<RingCommand> {
         due(&self.state, &self.ring, &mut self.reports, self.now_ms)
     }
 
-    /// The same for the leader that was deposed.
-    pub fn due_to_the_deposed(&mut self) -> Option<RingCommand> {
+    /// The command that the deposed leader would propose now.
+    pub fn deposed_proposal(&mut self) -> Option<RingCommand> {
         let reports = self.deposed.as_mut()?;
         due(&self.state, &self.ring, reports, self.now_ms)
     }
 
-    /// What the leader would propose now, committed at once.
+    /// Commits the command that the leader would propose now.
     pub fn leader_acts(&mut self) -> bool {
         if let Some(Command::Tick { elapsed_ms }) =
             tick_due(&self.state, self.now_ms.saturating_sub(self.ticked_ms))
@@ -373,7 +375,7 @@ impl World {
         true
     }
 
-    /// A new leader has heard nothing; every node that runs opens a link to it, or none yet.
+    /// Starts a new leader without reports. If `is_linked`, every running node connects to it at once.
     pub fn new_leader(&mut self, is_linked: bool) {
         self.deposed = Some(std::mem::take(&mut self.reports));
         self.nodes.values_mut().for_each(|node| node.linked = false);
@@ -385,7 +387,7 @@ impl World {
         }
     }
 
-    /// A node's agent starts with an empty directory.
+    /// Starts a node's agent with an empty directory.
     pub fn start_agent(&mut self, mut registration: Registration) {
         registration.birth = Birth(self.fresh_id());
         let id = registration.node.clone();
@@ -393,13 +395,13 @@ impl World {
         self.link(&id);
     }
 
-    /// Says what the agent is told; a refusal is counted.
+    /// Counts a rejection for coverage, and returns false.
     pub fn refuse(&mut self, rejection: &Rejection) -> bool {
         self.coverage.rejection(rejection);
         false
     }
 
-    /// Opens a node's link at the present leader, if it runs.
+    /// Opens a running node's control stream to the current leader.
     pub fn link(&mut self, id: &NodeId) -> bool {
         for _ in 0..4 {
             let (Some(ring), Some(node)) = (self.ring_state(), self.nodes.get(id)) else {
@@ -417,7 +419,7 @@ impl World {
                 }
                 Greeting::Welcome { discard: true, .. } => {
                     let birth = Birth(self.fresh_id());
-                    self.nodes.get_mut(id).unwrap().start_anew(birth);
+                    self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
                 Greeting::Welcome { incarnation, .. } => {
                     let node = self.nodes.get_mut(id).unwrap();
@@ -440,12 +442,12 @@ impl World {
         false
     }
 
-    /// The newest epoch, as clients and nodes are shown it.
+    /// The newest snapshot, as clients and nodes see it.
     pub fn newest(&mut self) -> Option<Arc<Lookup>> {
         let ring = self.state.rings.get(&self.ring)?;
         if self.shown.as_ref().map(|shown| shown.lookup.epoch()) != Some(ring.epoch) {
             let snapshot = Arc::new(self.state.snapshot(&self.ring)?);
-            self.shown = Some(Shown {
+            self.shown = Some(EpochView {
                 lookup: Arc::new(Lookup::compile(snapshot).expect("what is published has sense")),
                 reigns: ring.reigns.as_slice().into(),
                 last_changes: ring.last_changes.as_slice().into(),
@@ -455,12 +457,13 @@ impl World {
         Some(self.shown.as_ref()?.lookup.clone())
     }
 
-    /// A linked node adopts, does what it is asked, and says so: the report it would send.
-    pub fn node_acts(&mut self, id: &NodeId) -> Option<Letter> {
+    /// A connected node adopts the newest epoch and follows its directive. Returns the report it would
+    /// send.
+    pub fn node_acts(&mut self, id: &NodeId) -> Option<InFlightReport> {
         self.newest()?;
         let ring = self.state.rings.get(&self.ring)?;
         if ring.buried(id) {
-            // Whoever is taken for dead is not listened to.
+            // The leader disconnects a node that is being removed by force.
             self.reports.unlink(id);
             self.nodes.get_mut(id)?.linked = false;
             return None;
@@ -503,15 +506,16 @@ impl World {
         let progress = self.streams(id);
         let node = self.nodes.get_mut(id)?;
         node.report.repartition = progress;
-        Some(Letter {
+        Some(InFlightReport {
             node: id.clone(),
             incarnation: node.incarnation,
             report: node.report.clone(),
         })
     }
 
-    /// A letter arrives at the present leader, if that still speaks with the same life.
-    pub fn deliver(&mut self, letter: Letter) {
+    /// Delivers a report to the current leader, if the leader still knows the same incarnation of the
+    /// node.
+    pub fn deliver(&mut self, letter: InFlightReport) {
         let known = self.reports.node(&letter.node);
         if known.is_some_and(|known| known.incarnation == letter.incarnation) {
             self.reports.take(&letter.node, letter.report, self.now_ms);
@@ -530,7 +534,7 @@ impl World {
     }
 }
 
-/// What a node gets of each range's owner, where that runs.
+/// What `asker` can learn from each slot's owner. `None` if the owner is not running.
 fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<Option<Head>> {
     let running = ring.transition.as_ref();
     let own = ring.members.get(asker.id()).map(|member| member.handle);
@@ -574,7 +578,7 @@ fn heads(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, asker: &Node) -> Vec<
     ring.slots.slots().map(head).collect()
 }
 
-/// What a failover's successor reads, once each of those that it is told of can be asked.
+/// The tails that a failover's successor reads, once all the nodes in its directive are reachable.
 fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &WaveOrder) -> Option<Tails> {
     let wave = &order.wave;
     let from = order.tails.clone()?;
@@ -593,7 +597,7 @@ fn tails(ring: &RingState, nodes: &BTreeMap<NodeId, Node>, order: &WaveOrder) ->
     Some((from, positions))
 }
 
-/// Makes the checksum of a newly published epoch, as the encoder would, and notes it.
+/// Computes and stores a stand-in checksum for a newly published epoch.
 fn publish(state: &mut State, name: &RingName) {
     let ring = &state.rings[name];
     let mut checksum: Checksum = ring.previous_checksum;

@@ -1,4 +1,4 @@
-//! A change that something happens to: what comes of it, told in a few words.
+//! One cell of the failure table: a change, a failure during it, and a short description of the outcome.
 
 use annulus_membership::{
     Burial, Change, ChangeId, ChangePhase, HandOver, Rejection, RingCommand, Spans, waiting_for,
@@ -7,23 +7,23 @@ use annulus_ring::{NodeId, Step};
 
 use super::World;
 
-/// What was asked for.
+/// The operation under test.
 #[derive(Clone)]
 pub enum What {
     Change(ChangeId),
-    /// No transition carries it out: it has its end when nothing is left to hand over.
+    /// Maintenance needs no transition. It is done when the node has nothing left to hand over.
     Maintenance(NodeId),
 }
 
-/// A world in which a change has come to a step, before something fails.
+/// A world in which a change has reached some step, just before a failure.
 #[derive(Clone)]
 pub struct Cell {
     pub world: World,
     what: What,
     pub told: Vec<String>,
-    /// It was withdrawn before anything failed.
+    /// The change was already rolling back before the failure.
     flips_back: bool,
-    /// The operator has learned to say that a process is stopped.
+    /// A rejection has told the operator to confirm that the dead node's process is stopped.
     stopped: bool,
 }
 
@@ -38,7 +38,7 @@ impl Cell {
         }
     }
 
-    /// How the change ends, after all that was told of it.
+    /// Runs the change to its end, and returns the cell's full description.
     pub fn ends(mut self) -> String {
         let ended = self.rests();
         self.tell(ended);
@@ -77,10 +77,11 @@ impl Cell {
         }
     }
 
-    /// Time goes by, everybody who is not silent acts, and the leader does. Whether it did anything.
-    fn goes_on(&mut self) -> bool {
+    /// Advances the clock, and lets the responsive nodes and the leader act. Returns whether the leader
+    /// did.
+    fn advance(&mut self) -> bool {
         let world = &mut self.world;
-        // Nodes renew more often than every five seconds.
+        // Nodes send heartbeats more often than every five seconds.
         world.now_ms += if world.ring_state().waves.is_empty() {
             4_000
         } else {
@@ -106,15 +107,15 @@ impl Cell {
         true
     }
 
-    /// Until that is so, or nothing happens any more. Whether it came to be so.
+    /// Runs until `is_so` holds or progress stops, and returns whether it holds.
     pub fn until(&mut self, is_so: impl Fn(&Self) -> bool) -> bool {
         let mut quiet = 0;
-        // More than any hold-down here; a failover that is tried for ever ends too.
+        // The limit outlasts every hold-down period here, and ends a failover that retries forever.
         for _ in 0..1_000 {
             if quiet > 30 {
                 return false;
             }
-            if self.goes_on() {
+            if self.advance() {
                 quiet = 0;
             } else if is_so(self) {
                 return true;
@@ -130,7 +131,7 @@ impl Cell {
         waiting_for(&world.state, ring, &world.reports, world.now_ms)
     }
 
-    /// The sentence that names a node whose silence keeps the change waiting.
+    /// The status line that names `node` as a reason why the change is waiting.
     pub fn waits_for(&self, node: &NodeId) -> String {
         let waits = self.waits();
         let line = waits.iter().find(|line| names(line, node));
@@ -148,8 +149,8 @@ impl Cell {
         what.split(' ').map(word).collect::<Vec<_>>().join(" ")
     }
 
-    /// Everything comes to rest, if need be after an operator did what is said of those that stay
-    /// silent.
+    /// Runs until the ring is idle. If unresponsive nodes block it, an operator follows the status's
+    /// advice.
     fn rests(&mut self) -> String {
         for _ in 0..8 {
             if self.until(|cell| cell.world.is_at_rest()) {
@@ -191,7 +192,7 @@ impl Cell {
         }
     }
 
-    /// Takes a node for dead, and says what the refusals ask for.
+    /// Removes a node by force, adding the confirmations that the rejections ask for.
     pub fn buries(&mut self, node: &NodeId) -> Result<(), Rejection> {
         let stopped = || Some("seen".to_owned());
         let mut burial = Burial {

@@ -1,5 +1,5 @@
-//! A whole world without I/O: one state machine, its leader's reports, and honest data nodes that
-//! hold their data as sets. Scenarios script it, shuffles reorder it.
+//! A simulated cluster without I/O: the state machine, the leader's reports, and correct data nodes that
+//! track only which slots they hold. Both the scripted and the randomized tests use it.
 
 pub mod cell;
 pub mod node;
@@ -18,25 +18,25 @@ use annulus_ring::{
     Snapshot, Step, Weight, Zone,
 };
 use node::Node;
-use promises::Promises;
+use promises::Invariants;
 
-/// State, leader and nodes.
+/// The state machine, its leader and the data nodes.
 #[derive(Clone)]
 pub struct World {
     pub state: State,
-    /// Applies the same entries; must stay byte-identical (REPLICAS-EQUAL).
+    /// A second server that applies the same entries. It must stay byte-identical (REPLICAS-EQUAL).
     twin: State,
     pub ring: RingName,
     pub reports: Reports,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Those that neither act nor speak while the world runs.
+    /// Unresponsive nodes, which neither act nor report.
     pub silent: BTreeSet<NodeId>,
     pub now_ms: u64,
     last_tick_ms: u64,
     next_request: u128,
     /// Every published snapshot, from epoch 1.
     pub history: Vec<Snapshot>,
-    pub promises: Promises,
+    pub promises: Invariants,
 }
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
             last_tick_ms: 0,
             next_request: 1,
             history: Vec::new(),
-            promises: Promises::default(),
+            promises: Invariants::default(),
         };
         world.apply(
             None,
@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    /// A cache ring, as the command line makes one.
+    /// The configuration of a cache ring, as the CLI creates it.
     pub fn cache(slot_bits: u8, rf: u8, warm_up: WarmUp) -> RingConfig {
         RingConfig {
             kind: RingKind::Cache,
@@ -106,20 +106,20 @@ impl World {
         &self.state.rings[&self.ring]
     }
 
-    /// Gives both servers a state that no test could wait for.
-    pub fn bend(&mut self, change: impl Fn(&mut annulus_membership::RingState)) {
+    /// Edits the ring on both servers directly, to reach a state that would take too many entries.
+    pub fn edit_ring(&mut self, change: impl Fn(&mut annulus_membership::RingState)) {
         for state in [&mut self.state, &mut self.twin] {
             change(state.rings.get_mut(&self.ring).unwrap());
         }
     }
 
-    /// Of the running transition.
+    /// The step of the running transition.
     pub fn step(&self) -> Option<Step> {
         let transition = self.ring_state().transition.as_ref();
         transition.map(|transition| transition.step)
     }
 
-    /// Whether this member is the first of any list.
+    /// Whether this member owns any slot.
     pub fn owns(&self, node: &NodeId) -> bool {
         let ring = self.ring_state();
         let own = ring.members[node].handle;
@@ -127,13 +127,13 @@ impl World {
         slots.any(|slot| ring.slots.list(slot)[0] == own)
     }
 
-    /// It neither acts nor speaks from now on.
+    /// Makes a node unresponsive: it stops acting and reporting.
     pub fn falls_silent(&mut self, node: &NodeId) {
         self.silent.insert(node.clone());
         self.reports.unlink(node);
     }
 
-    /// Applies one entry on both servers, publishes, and checks every promise of the state.
+    /// Applies one entry on both servers, publishes its snapshot, and checks every invariant.
     pub fn apply(&mut self, request_id: Option<RequestId>, command: Command) -> Outcome {
         let before = self.state.clone();
         if std::env::var_os("ANNULUS_TRACE").is_some() {
@@ -144,7 +144,7 @@ impl World {
             request_id,
             command,
         };
-        // What is applied is what the log holds: through the serde form.
+        // Round-trip the entry through serde, as the Raft log does.
         let bytes = serde_json::to_vec(&entry).unwrap();
         let entry: Entry = serde_json::from_slice(&bytes).unwrap();
         let effect = self.state.apply(&entry);
@@ -178,7 +178,7 @@ impl World {
         effect.outcome
     }
 
-    /// Both servers in their serde form.
+    /// Asserts that both servers' states serialize to the same bytes.
     pub fn replicas_are_equal(&self) {
         let one = serde_json::to_vec(&self.state).unwrap();
         let other = serde_json::to_vec(&self.twin).unwrap();
@@ -207,7 +207,7 @@ impl World {
     }
 
     pub fn ring_command(&mut self, command: RingCommand) -> Result<(), Rejection> {
-        // `check` must say beforehand what `apply` says.
+        // `check` must predict the outcome of `apply`.
         let full = Command::Ring {
             ring: self.ring.clone(),
             command: command.clone(),
@@ -224,7 +224,7 @@ impl World {
         answered
     }
 
-    /// Another ring, of which nothing else is wanted.
+    /// Creates an additional ring, which the world does not otherwise use.
     pub fn create(&mut self, name: &str, config: RingConfig) -> Result<(), Rejection> {
         let command = RingCommand::Create {
             config,
@@ -237,12 +237,12 @@ impl World {
         }
     }
 
-    /// Starts a node's agent with an empty directory and greets it.
+    /// Starts a node's agent with an empty directory and performs its handshake.
     pub fn agent(&mut self, id: &str, zone: &str, weight: u32) {
         self.agent_at(id, zone, weight, id).unwrap();
     }
 
-    /// The same, listening where its name does not say.
+    /// Like [`Self::agent`], but with an explicit address.
     pub fn agent_at(
         &mut self,
         id: &str,
@@ -264,7 +264,7 @@ impl World {
         self.link(&node)
     }
 
-    /// Opens a node's link at the present leader.
+    /// Opens a node's control stream to the current leader.
     pub fn link(&mut self, id: &NodeId) -> Result<(), Rejection> {
         for _ in 0..4 {
             let node = &self.nodes[id];
@@ -279,7 +279,7 @@ impl World {
                 Greeting::Welcome { discard: true, .. } => {
                     let birth = Birth(self.next_request);
                     self.next_request += 1;
-                    self.nodes.get_mut(id).unwrap().start_anew(birth);
+                    self.nodes.get_mut(id).unwrap().reset_directory(birth);
                 }
                 Greeting::Welcome {
                     incarnation,
@@ -297,7 +297,7 @@ impl World {
         panic!("greeting {id} does not end");
     }
 
-    /// A new leader: it has heard nothing and hears everything again.
+    /// Starts a new leader without reports, and reconnects every responsive node.
     pub fn new_leader(&mut self) {
         self.reports = Reports::default();
         let mut ids: Vec<NodeId> = self.nodes.keys().cloned().collect();
@@ -341,14 +341,14 @@ impl World {
         })
     }
 
-    /// A node adopts the newest snapshot, does what it and its directive ask, and reports.
+    /// A node adopts the newest snapshot, follows its directive, and reports.
     pub fn node_acts(&mut self, id: &NodeId) {
         self.node_adopts(id);
         let report = self.node_report(id);
         self.reports.take(id, report, self.now_ms);
     }
 
-    /// All that are not silent.
+    /// Lets every responsive node act and report.
     pub fn nodes_act(&mut self) {
         let mut ids: Vec<NodeId> = self.nodes.keys().cloned().collect();
         ids.retain(|id| !self.silent.contains(id));
@@ -369,7 +369,7 @@ impl World {
         self.nodes[id].report(self.ring_state())
     }
 
-    /// What the leader would propose now, applied.
+    /// Applies the command that the leader would propose now.
     pub fn leader_acts(&mut self) -> Option<RingCommand> {
         if let Some(tick) = tick_due(&self.state, self.now_ms - self.last_tick_ms) {
             self.apply(None, tick);
@@ -389,7 +389,7 @@ impl World {
         }
     }
 
-    /// Everybody acts in turn until `done` holds.
+    /// Lets the nodes and the leader act in turn until `done` holds.
     pub fn run_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
         for _ in 0..2_000 {
             if done(self) {
@@ -400,7 +400,7 @@ impl World {
                 return;
             }
             self.nodes_act();
-            // While only time is waited for, it may pass faster.
+            // Advance the clock faster while the leader is only waiting for a timer.
             self.now_ms += if acted { 100 } else { 500 };
         }
         let waits = annulus_membership::waiting_for(
@@ -412,7 +412,7 @@ impl World {
         panic!("{what}: not reached; waiting for {waits:?}");
     }
 
-    /// Until nothing is due and nothing runs.
+    /// Runs until nothing is running and the leader has nothing to propose.
     pub fn run_to_rest(&mut self) {
         self.run_until("rest", Self::is_at_rest);
     }
@@ -431,14 +431,14 @@ impl World {
                 &self.state,
                 &self.ring,
                 &mut self.reports.clone(),
-                // Later than every pause, and before anybody is taken for down.
+                // Look past every retry delay, but not so far that a node would be marked down.
                 self.now_ms + 9_000,
             )
             .is_none()
     }
 }
 
-/// The steps of batches that a command holds.
+/// The handover batch steps in a command.
 fn batch_steps(command: &RingCommand) -> &[HandOver] {
     match command {
         RingCommand::HandOver(step) => std::slice::from_ref(step),

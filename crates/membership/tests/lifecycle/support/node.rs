@@ -1,4 +1,4 @@
-//! An honest data node, with sets instead of data.
+//! A correct data node that tracks only which slots it holds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,16 @@ pub struct Node {
     pub incarnation: Incarnation,
     pub adopted: Epoch,
     view: Option<Snapshot>,
-    /// Slots held whole, served.
+    /// The slots with a complete, live replica.
     pub live: BTreeSet<Slot>,
-    /// Slots in staging, by session; true = copied and merged.
+    /// Staging replicas, by session and slot. True means copied and caught up.
     pub staging: BTreeMap<(SessionId, Slot), bool>,
-    /// Copies kept after their range was lost.
+    /// Retained replicas, by session.
     pub kept: BTreeMap<SessionId, BTreeSet<Slot>>,
     /// The batches sealed here, with their positions.
     pub sealed: BTreeMap<WaveId, Vec<Position>>,
     confirmed: BTreeMap<WaveId, Vec<Position>>,
-    /// The failovers whose owner is refused here.
+    /// The failovers for which this node has sealed the old owner's term.
     pub fenced: BTreeSet<WaveId>,
     succeeded: BTreeMap<WaveId, Vec<NodeId>>,
     /// The highest batch ID that a directive has covered.
@@ -31,17 +31,17 @@ pub struct Node {
     joint: BTreeMap<Slot, Position>,
     last_session: SessionId,
     verify: Vec<Slot>,
-    /// On its disk; 0: it does not say.
+    /// Free disk space. 0 means that the node does not report it.
     pub free_bytes: u64,
-    /// Its ring is a cache: what was not copied is a miss.
+    /// Whether the ring is a cache, where uncopied keys are just misses.
     cache: bool,
-    /// It copies nothing.
+    /// If set, the node makes no progress in copying.
     pub slow: bool,
-    /// Its hits of 1,000 lookups in the running session.
+    /// Cache hits per 1,000 lookups in the running session.
     pub hits: Option<u16>,
 }
 
-/// What each range weighs.
+/// The size of every slot.
 const RANGE: Held = Held {
     bytes: 1_000,
     keys: 10,
@@ -80,7 +80,7 @@ impl Node {
         self.live.is_empty() && self.staging.is_empty() && self.kept.is_empty()
     }
 
-    pub fn start_anew(&mut self, birth: Birth) {
+    pub fn reset_directory(&mut self, birth: Birth) {
         let registration = Registration {
             birth,
             ..self.registration.clone()
@@ -93,7 +93,7 @@ impl Node {
         (member.incarnation == self.incarnation).then_some(member.handle)
     }
 
-    /// Adopts `snapshot` and does what it and the directive ask.
+    /// Adopts `snapshot`, and does the work that it and the directive require.
     pub fn act(&mut self, snapshot: &Snapshot, ring: &RingState, directive: &Directive) {
         if snapshot.epoch < self.adopted {
             return;
@@ -142,7 +142,7 @@ impl Node {
         self.kept.retain(|_, slots| !slots.is_empty());
     }
 
-    /// Every copy of a slot becomes copies of the two that it is split into.
+    /// Splits every replica into the two slots that a doubling makes of it.
     fn split(&mut self) {
         let children = |slots: &BTreeSet<Slot>| -> BTreeSet<Slot> {
             let both = slots.iter().map(|slot| [2 * slot.0, 2 * slot.0 + 1]);
@@ -166,8 +166,8 @@ impl Node {
         let sets = snapshot.sets(slot);
         let listed = sets.old.contains(&me);
         if first && listed {
-            // A founder starts with empty copies; whoever joins first adopts a step before it is
-            // listed.
+            // An initial member starts with empty replicas. A node that joins later adopts a transition
+            // step before it enters a replica set.
             self.live.insert(slot);
         }
         if let (Some(session), Some(step)) = (session, sets.step)
@@ -224,7 +224,7 @@ impl Node {
         }
     }
 
-    /// The whole report, as a new link opens with it.
+    /// The full report that starts a new control stream.
     pub fn report(&self, ring: &RingState) -> Report {
         let ranges = self.live.len() as u64;
         let mut report = Report {
@@ -265,7 +265,7 @@ impl Node {
         };
         for slot in view.layout.slots.slots() {
             let sets = view.sets(slot);
-            // Reports are of what the node sees, in the reign it knows of.
+            // A report reflects the node's own view and the ownership term that it knows.
             let at = last_write(ring, slot);
             let digest = Some((at, [slot.0 as u8; 32], 1));
             if let (Some(transition), Some(step)) = (&view.transition, sets.step) {
@@ -311,7 +311,8 @@ impl Node {
         report
     }
 
-    /// Digests of live copies: as a member that was asked, and as the owner for each member.
+    /// Reports digests of live replicas: as a replica that was asked to verify, and as the owner for each
+    /// peer.
     fn compare_live(
         &self,
         report: &mut Report,
@@ -340,7 +341,7 @@ impl Node {
     }
 }
 
-/// Where the slot's owner stands: one write in the reign that is enough for all of it.
+/// The owner's last position in a slot. This model has one write per ownership term.
 pub fn last_write(ring: &RingState, slot: Slot) -> Position {
     Position::new(ring.reigns[slot.index()], 1)
 }

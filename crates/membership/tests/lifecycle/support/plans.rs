@@ -1,4 +1,4 @@
-//! Plans in the world without I/O: made, committed, told.
+//! Creates, commits and prints plans in the simulated cluster.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use annulus_membership::{
 use super::World;
 
 impl World {
-    /// What the leader would store as a plan of these changes, stored.
+    /// Stores a plan of these changes, as the leader would.
     pub fn plan(&mut self, changes: &[Change]) -> Result<PlanId, Rejection> {
         let command = plan_command(&self.ring, self.ring_state(), changes)?;
         let before = self.ring_state().clone();
@@ -26,7 +26,7 @@ impl World {
         Ok(plan)
     }
 
-    /// Commits a plan: all of it, to its very target, or nothing.
+    /// Commits a plan, and checks that it takes effect with exactly its target or not at all.
     pub fn commit(&mut self, plan: PlanId) -> Result<Vec<ChangeId>, Rejection> {
         let before = self.ring_state().clone();
         let applied = match self.request(RingCommand::CommitPlan { plan }) {
@@ -54,7 +54,7 @@ impl World {
     }
 
     /// A plan as an operator sees it.
-    pub fn told_plan(&self, plan: PlanId, limit: Option<u64>) -> String {
+    pub fn describe_plan(&self, plan: PlanId, limit: Option<u64>) -> String {
         let ring = self.ring_state();
         let outlook = outlook(
             &Base::of(ring),
@@ -128,7 +128,7 @@ impl World {
             hand_overs.leaving, hand_overs.leaving_waves, hand_overs.evening
         )
         .unwrap();
-        // Steps of one way back are one line.
+        // Consecutive steps with the same way to undo share a line.
         let mut ways: Vec<(String, String)> = Vec::new();
         for undo in &outlook.undo {
             let step = undo.step.map_or("-".into(), |step| step.to_string());
@@ -149,7 +149,7 @@ impl World {
     }
 }
 
-/// Figures that must agree with each other, whatever the plan.
+/// Checks that a plan's figures are consistent with each other.
 fn consistent(outlook: &Outlook) {
     let gained: u32 = outlook.nodes.iter().map(|node| node.gained).sum();
     assert_eq!(gained, outlook.copies);

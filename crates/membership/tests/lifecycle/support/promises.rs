@@ -1,4 +1,4 @@
-//! The promises of the state, checked after every applied entry against what nodes truly hold.
+//! The invariants, checked after every applied entry against what the nodes really hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use annulus_ring::{Availability, Handle, MemberState, NodeId, Slot, Snapshot, St
 use super::node::Node;
 
 #[derive(Clone, Default)]
-pub struct Promises {
-    /// Lists when the running transition began, as sets.
+pub struct Invariants {
+    /// The replica sets at the start of the running transition.
     before_transition: BTreeMap<Slot, BTreeSet<Handle>>,
     pub aborts: u32,
     pub flips_back: u32,
@@ -20,7 +20,7 @@ pub struct Promises {
     pub conversions: u32,
 }
 
-impl Promises {
+impl Invariants {
     pub fn check(
         &mut self,
         before: &State,
@@ -158,7 +158,7 @@ fn chain(history: &[Snapshot]) {
     }
 }
 
-/// All that a snapshot shows.
+/// The parts of the state that a snapshot shows.
 fn view(ring: &RingState) -> impl PartialEq + std::fmt::Debug {
     let transition = ring
         .transition
@@ -190,7 +190,7 @@ fn distinct(ring: &RingState) {
     }
 }
 
-/// Pins hold from the end of their transition on, whatever else the entry did.
+/// Checks that pins are satisfied from the end of their transition on.
 fn pinned(old: &RingState, ring: &RingState) {
     if old.slots == ring.slots && old.pins == ring.pins {
         return;
@@ -237,7 +237,7 @@ fn edges(old: &RingState, ring: &RingState) {
 }
 
 fn owners(
-    promises: &mut Promises,
+    promises: &mut Invariants,
     old: &RingState,
     ring: &RingState,
     command: &Command,
@@ -247,7 +247,7 @@ fn owners(
         return;
     }
     let step = |ring: &RingState| ring.transition.as_ref().map(|transition| transition.step);
-    // The owners of a cache, and of single replicas, change with the lists.
+    // On a cache ring or with rf 1, the switch and its rollback change the owner.
     let switches = (ring.config.is_cache() || ring.config.replication.rf == 1)
         && step(old) != step(ring)
         && matches!(step(ring), Some(Step::Switched | Step::FlippingBack));
@@ -301,7 +301,8 @@ fn owners(
     }
 }
 
-/// Only ranges of which everybody is dead, silent and given up begin anew, with others.
+/// Checks that a slot restarts empty only on new nodes, after the operator gave it up and all its
+/// replicas are dead and can no longer serve.
 fn begun_empty(old: &RingState, ring: &RingState) {
     for slot in ring.slots.slots() {
         let (was, is) = (old.slots.list(slot), ring.slots.list(slot));
@@ -326,8 +327,8 @@ fn begun_empty(old: &RingState, ring: &RingState) {
     }
 }
 
-/// Nobody served under the old coordinates any more; every key keeps its list, pins and all, and
-/// every range begins a reign.
+/// Checks a conversion: no node still serves the old slot numbers, every key keeps its replica set and
+/// pins, and every slot starts a new ownership term.
 fn converted(old: &RingState, ring: &RingState, nodes: &BTreeMap<NodeId, Node>) {
     let begun = old.conversion.as_ref().unwrap().begun;
     for node in ring.members.keys() {
@@ -359,7 +360,7 @@ fn converted(old: &RingState, ring: &RingState, nodes: &BTreeMap<NodeId, Node>) 
     assert_eq!(ring.last_changes.len(), ring.slots.slot_count());
 }
 
-/// EVIDENCE: at the switch every gainer truly has its copy.
+/// Checks the EVIDENCE invariant: at the switch, every incoming replica really has its data.
 fn evidence(ring: &RingState, nodes: &BTreeMap<NodeId, Node>) {
     let transition = ring.transition.as_ref().unwrap();
     for slot in transition.target.keys() {

@@ -1,21 +1,21 @@
-//! What happens to data nodes, and to what they say.
+//! Moves that affect data nodes and their reports.
 
 use annulus_membership::{Birth, Greeting, Hello, due::REPLAN_AFTER_MS, greet};
 use annulus_ring::{Endpoint, Incarnation, NodeId, Weight, Zone};
 use fastrand::Rng;
 
-use super::{SILENCE, any_name, any_node, transition};
+use super::{ROUNDS_UNTIL_DOWN, any_name, any_node, transition};
 use crate::{
     coverage::Failure,
     verb::{Verb, Words, one_of, plain},
-    world::{ON_ITS_WAY, World},
+    world::{MAX_IN_FLIGHT, World},
 };
 
-/// Most nodes that do not run at one time.
+/// The most nodes that may be stopped at once.
 const MAX_DEAD: usize = 3;
 
 pub const VERBS: &[Verb] = &[
-    // A node adopts, does what it is asked, and its report arrives.
+    // A node adopts the newest epoch and follows its directive, and its report arrives at once.
     Verb {
         name: "acts",
         weight: 24,
@@ -32,21 +32,21 @@ pub const VERBS: &[Verb] = &[
         draw: plain,
         act: |world, _| world.everybody_acts(),
     },
-    // The same as `acts`, but the report is on its way.
+    // Like `acts`, but the report stays in flight.
     Verb {
         name: "says",
         weight: 24,
-        draw: |world, chance| any_name(world, chance).filter(|_| world.mail.len() < ON_ITS_WAY),
+        draw: |world, rng| any_name(world, rng).filter(|_| world.mail.len() < MAX_IN_FLIGHT),
         act: |world, words| {
             let letter = words.node(0).and_then(|id| world.node_acts(&id));
             world.mail.extend(letter);
         },
     },
-    // delivers LETTER: whichever comes, late and out of order
+    // `delivers REPORT`: delivers any report in flight, so reports arrive late and out of order.
     Verb {
         name: "delivers",
         weight: 16,
-        draw: any_letter,
+        draw: any_in_flight_report,
         act: |world, words| {
             if let Some(at) = letter(world, words) {
                 let letter = world.mail.remove(at);
@@ -58,7 +58,7 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "repeats",
         weight: 10,
-        draw: any_letter,
+        draw: any_in_flight_report,
         act: |world, words| {
             if let Some(at) = letter(world, words) {
                 let letter = world.mail[at].clone();
@@ -70,7 +70,7 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "loses",
         weight: 10,
-        draw: any_letter,
+        draw: any_in_flight_report,
         act: |world, words| {
             if let Some(at) = letter(world, words) {
                 world.mail.remove(at);
@@ -78,7 +78,7 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // An owner has writes that nobody else got yet.
+    // An owner stores writes that it has not replicated yet.
     Verb {
         name: "writes",
         weight: 10,
@@ -105,23 +105,23 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "dies",
         weight: 20,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let dead = world.nodes.values().filter(|node| !node.runs).count();
-            (dead < MAX_DEAD).then(|| victim(world, chance))?
+            (dead < MAX_DEAD).then(|| victim(world, rng))?
         },
         act: dies,
     },
-    // A joiner dies, and stays away for so long that the others go on without it.
+    // A joining node dies, and stays down until the transition restarts without it.
     Verb {
         name: "outlasts",
         weight: 9,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let joining: Vec<&NodeId> = transition(world)?.1.joining.iter().collect();
-            one_of(&joining, chance).map(ToString::to_string)
+            one_of(&joining, rng).map(ToString::to_string)
         },
         act: |world, words| {
             dies(world, words);
-            for _ in 0..SILENCE {
+            for _ in 0..ROUNDS_UNTIL_DOWN {
                 world.now_ms += 1_000;
                 world.everybody_acts();
             }
@@ -134,14 +134,14 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "returns",
         weight: 80,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let dead: Vec<&NodeId> = world
                 .nodes
                 .iter()
                 .filter(|(_, node)| !node.runs)
                 .map(|(id, _)| id)
                 .collect();
-            one_of(&dead, chance).map(ToString::to_string)
+            one_of(&dead, rng).map(ToString::to_string)
         },
         act: |world, words| {
             let Some(id) = words.node(0) else { return };
@@ -158,16 +158,16 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "link",
         weight: 12,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let apart: Vec<&NodeId> = world
                 .nodes
                 .iter()
                 .filter(|(_, node)| node.runs && !node.linked)
                 .map(|(id, _)| id)
                 .collect();
-            match one_of(&apart, chance) {
+            match one_of(&apart, rng) {
                 Some(id) => Some(id.to_string()),
-                None => any_name(world, chance),
+                None => any_name(world, rng),
             }
         },
         act: |world, words| {
@@ -190,7 +190,7 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // The disk is emptied: the agent draws a new birth.
+    // The node's disk is wiped, so its agent creates a new data-directory ID.
     Verb {
         name: "empties",
         weight: 6,
@@ -207,17 +207,17 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // Whose life is over starts with an empty directory.
+    // A node whose incarnation has ended restarts with an empty directory.
     Verb {
         name: "renews",
         weight: 60,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let ring = world.ring_state()?;
             let is_over = |(id, node): &(&NodeId, &crate::node::Node)| {
                 node.runs && !node.linked && ring.registered(id).is_none()
             };
             let over: Vec<_> = world.nodes.iter().filter(is_over).collect();
-            one_of(&over, chance).map(|(id, _)| id.to_string())
+            one_of(&over, rng).map(|(id, _)| id.to_string())
         },
         act: |world, words| {
             let Some(id) = words.node(0) else { return };
@@ -227,24 +227,24 @@ pub const VERBS: &[Verb] = &[
             }
             if let Some(node) = world.nodes.get_mut(&id) {
                 node.aside = None;
-                node.start_anew(birth);
+                node.reset_directory(birth);
                 world.reports.unlink(&id);
                 world.link(&id);
             }
         },
     },
-    // The old disk is put back.
+    // The node's old directory is restored.
     Verb {
         name: "restores",
         weight: 10,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let aside: Vec<&NodeId> = world
                 .nodes
                 .iter()
                 .filter(|(_, node)| node.aside.is_some())
                 .map(|(id, _)| id)
                 .collect();
-            one_of(&aside, chance).map(ToString::to_string)
+            one_of(&aside, rng).map(ToString::to_string)
         },
         act: |world, words| {
             let Some(id) = words.node(0) else { return };
@@ -255,7 +255,7 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // A second process with a copy of the directory says Hello from elsewhere.
+    // A second process with a copy of the directory attempts a handshake from another address.
     Verb {
         name: "doubles",
         weight: 8,
@@ -271,14 +271,14 @@ pub const VERBS: &[Verb] = &[
             greets(world, &hello);
         },
     },
-    // listens NODE HOST: the agent starts again elsewhere
+    // `listens NODE HOST`: the agent restarts at another address.
     Verb {
         name: "listens",
         weight: 4,
-        draw: |world, chance| {
-            let (node, other) = (any_node(world, chance)?, any_node(world, chance)?);
+        draw: |world, rng| {
+            let (node, other) = (any_node(world, rng)?, any_node(world, rng)?);
             let host = [format!("{node}-c"), other.to_string()];
-            Some(format!("{node} {}", host[chance.usize(..2)]))
+            Some(format!("{node} {}", host[rng.usize(..2)]))
         },
         act: |world, words| {
             let (Some(id), Some(host)) = (words.node(0), words.get(1)) else {
@@ -296,27 +296,27 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // mistaken NODE zone|weight|foreign|life: an agent that was started wrongly
+    // `mistaken NODE zone|weight|foreign|life`: an agent starts with a wrong setting or identity.
     Verb {
         name: "mistaken",
         weight: 4,
-        draw: |world, chance| {
-            let what = ["zone", "weight", "foreign", "life"][chance.usize(..4)];
-            Some(format!("{} {what}", any_name(world, chance)?))
+        draw: |world, rng| {
+            let what = ["zone", "weight", "foreign", "life"][rng.usize(..4)];
+            Some(format!("{} {what}", any_name(world, rng)?))
         },
         act: mistaken,
     },
 ];
 
-/// The directory that is registered now.
+/// The data-directory ID and incarnation that are registered for the node.
 fn living(world: &World, id: &NodeId) -> Option<(Birth, Incarnation)> {
     let registered = world.ring_state()?.registered(id)?;
     Some((registered.birth, registered.incarnation))
 }
 
-fn any_letter(world: &World, chance: &mut Rng) -> Option<String> {
+fn any_in_flight_report(world: &World, rng: &mut Rng) -> Option<String> {
     let count = world.mail.len();
-    (count > 0).then(|| chance.usize(..count).to_string())
+    (count > 0).then(|| rng.usize(..count).to_string())
 }
 
 fn letter(world: &World, words: Words<'_>) -> Option<usize> {
@@ -324,14 +324,14 @@ fn letter(world: &World, words: Words<'_>) -> Option<usize> {
     (!world.mail.is_empty()).then(|| at % world.mail.len())
 }
 
-/// A node by its part in the transition, so that every part dies often enough.
-fn victim(world: &World, chance: &mut Rng) -> Option<String> {
+/// Picks a node by its role in the transition, so that every role is killed often enough.
+fn victim(world: &World, rng: &mut Rng) -> Option<String> {
     let Some((ring, one)) = transition(world) else {
-        return any_name(world, chance);
+        return any_name(world, rng);
     };
-    let part = chance.u8(..4);
+    let part = rng.u8(..4);
     let slots: Vec<_> = one.target.keys().collect();
-    let sets = ring.sets(**one_of(&slots, chance)?);
+    let sets = ring.sets(**one_of(&slots, rng)?);
     let handle = match part {
         0 => sets.gainers().next(),
         1 => sets.old.first().copied(),
@@ -339,7 +339,7 @@ fn victim(world: &World, chance: &mut Rng) -> Option<String> {
         _ => {
             let apart = |id: &&NodeId| parts(world, id) == [Failure::BystanderDies];
             let apart: Vec<&NodeId> = world.nodes.keys().filter(apart).collect();
-            return one_of(&apart, chance).map(ToString::to_string);
+            return one_of(&apart, rng).map(ToString::to_string);
         }
     };
     Some(ring.by_handle(handle?)?.node_id.to_string())
@@ -359,7 +359,7 @@ fn dies(world: &mut World, words: Words<'_>) {
     }
 }
 
-/// What a node is in the running transition.
+/// The failure kinds that the node's death counts as, given its roles in the running transition.
 fn parts(world: &World, id: &NodeId) -> Vec<Failure> {
     let mut parts = Vec::new();
     if let Some((ring, one)) = transition(world)
@@ -385,7 +385,7 @@ fn parts(world: &World, id: &NodeId) -> Vec<Failure> {
     parts
 }
 
-/// Judges a Hello that opens no link.
+/// Checks a handshake without opening a control stream.
 fn greets(world: &mut World, hello: &Hello) {
     let Some(ring) = world.ring_state() else {
         return;

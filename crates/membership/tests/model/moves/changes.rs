@@ -1,5 +1,5 @@
-//! What operators ask for besides coming and going: the dead, pins, zones, quorums, maintenance, rows
-//! and plans.
+//! Operator moves other than joins and drains: forced removals, pins, zones, quorums, maintenance,
+//! stepwise changes and plans.
 
 use annulus_membership::{
     Burial, Change, PinKind, PlanId, RingCommand, Spans, burial::Doubt, plan_command,
@@ -7,17 +7,17 @@ use annulus_membership::{
 use annulus_ring::{Availability, HashName, NodeId, Replication, Slot};
 use fastrand::Rng;
 
-use super::{SILENCE, any_node, member, newcomer};
+use super::{ROUNDS_UNTIL_DOWN, any_node, member, newcomer};
 use crate::{
     verb::{Verb, Words, one_of},
     world::World,
 };
 
-/// Ranges are doubled up to 2^this: more cost time and show nothing new.
-const MOST_BITS: u8 = 4;
+/// Slots are doubled up to this many bits. More would cost time and test nothing new.
+const MAX_SLOT_BITS: u8 = 4;
 
 pub const VERBS: &[Verb] = &[
-    // Everybody but the dead goes on speaking, until those are down.
+    // The live nodes keep sending heartbeats until the dead ones are marked down.
     Verb {
         name: "waits",
         weight: 14,
@@ -26,20 +26,20 @@ pub const VERBS: &[Verb] = &[
             dead.then(String::new)
         },
         act: |world, _| {
-            for _ in 0..SILENCE {
+            for _ in 0..ROUNDS_UNTIL_DOWN {
                 world.now_ms += 1_000;
                 world.everybody_acts();
             }
             world.leader_acts();
         },
     },
-    // remove NODE [lost=SLOT+SLOT..] [empty=SLOT+SLOT..] [stopped=WHO]
+    // Syntax: `remove NODE [lost=SLOT+SLOT..] [empty=SLOT+SLOT..] [stopped=WHO]`
     Verb {
         name: "remove",
         weight: 30,
-        draw: |world, chance| {
-            let node = dead(world, chance)?;
-            Some(format!("{node}{}", said_of(world, chance, &node)))
+        draw: |world, rng| {
+            let node = dead(world, rng)?;
+            Some(format!("{node}{}", removal_options(world, rng, &node)))
         },
         act: |world, words| {
             if let Some(node) = words.node(0) {
@@ -48,13 +48,13 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // replace-dead NODE BY [lost=SLOT+SLOT..] [empty=SLOT+SLOT..] [stopped=WHO]
+    // Syntax: `replace-dead NODE BY [lost=SLOT+SLOT..] [empty=SLOT+SLOT..] [stopped=WHO]`
     Verb {
         name: "replace-dead",
         weight: 20,
-        draw: |world, chance| {
-            let (node, by) = (dead(world, chance)?, newcomer(world, chance)?);
-            Some(format!("{node} {by}{}", said_of(world, chance, &node)))
+        draw: |world, rng| {
+            let (node, by) = (dead(world, rng)?, newcomer(world, rng)?);
+            Some(format!("{node} {by}{}", removal_options(world, rng, &node)))
         },
         act: |world, words| {
             if let (Some(node), Some(by)) = (words.node(0), words.node(1)) {
@@ -63,17 +63,17 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // auto-remove [MS]: without a time, never
+    // `auto-remove [MS]`: sets the delay for removing dead nodes. Without `MS`, disables the removal.
     Verb {
         name: "auto-remove",
         weight: 3,
-        draw: |_, chance| Some(["600000", "600000", "1000", ""][chance.usize(..4)].to_owned()),
+        draw: |_, rng| Some(["600000", "600000", "1000", ""][rng.usize(..4)].to_owned()),
         act: |world, words| {
             let after_ms = words.number(0);
             world.request(RingCommand::AutoRemove { after_ms });
         },
     },
-    // So much time passes that the dead may be removed by themselves; the others speak again.
+    // Enough time passes for dead nodes to be removed automatically. The live nodes then report again.
     Verb {
         name: "ages",
         weight: 6,
@@ -89,16 +89,16 @@ pub const VERBS: &[Verb] = &[
             world.leader_acts();
         },
     },
-    // pin NODE member|owner SLOT+SLOT..
+    // Syntax: `pin NODE member|owner SLOT+SLOT..`
     Verb {
         name: "pin",
         weight: 26,
-        draw: |world, chance| {
-            let kind = ["member", "owner"][chance.usize(..2)];
+        draw: |world, rng| {
+            let kind = ["member", "owner"][rng.usize(..2)];
             Some(format!(
                 "{} {kind} {}",
-                whom(world, chance)?,
-                slots(world, chance)?
+                pick_node(world, rng)?,
+                slots(world, rng)?
             ))
         },
         act: |world, words| {
@@ -112,23 +112,23 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // unpin NODE [SLOT+SLOT..]
+    // Syntax: `unpin NODE [SLOT+SLOT..]`
     Verb {
         name: "unpin",
         weight: 8,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let pinned: Vec<NodeId> = world
                 .ring_state()?
                 .pins
                 .iter()
                 .map(|one| one.1.clone())
                 .collect();
-            let node = match one_of(&pinned, chance) {
-                Some(node) if chance.u8(..4) > 0 => node.clone(),
-                _ => whom(world, chance)?,
+            let node = match one_of(&pinned, rng) {
+                Some(node) if rng.u8(..4) > 0 => node.clone(),
+                _ => pick_node(world, rng)?,
             };
-            let some = match chance.u8(..3) {
-                0 => slots(world, chance)?,
+            let some = match rng.u8(..3) {
+                0 => slots(world, rng)?,
                 _ => String::new(),
             };
             Some(format!("{node} {some}"))
@@ -140,13 +140,13 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // zone NODE ZONE [accept]
+    // Syntax: `zone NODE ZONE [accept]`
     Verb {
         name: "zone",
         weight: 8,
-        draw: |world, chance| {
-            let node = whom(world, chance)?;
-            Some(format!("{node} z{}{}", chance.u8(1..5), accepts(chance)))
+        draw: |world, rng| {
+            let node = pick_node(world, rng)?;
+            Some(format!("{node} z{}{}", rng.u8(1..5), accepts(rng)))
         },
         act: |world, words| {
             if let (Some(node), Some(zone)) = (words.node(0), words.zone(1)) {
@@ -155,11 +155,11 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // zone-drain ZONE [accept]
+    // Syntax: `zone-drain ZONE [accept]`
     Verb {
         name: "zone-drain",
         weight: 8,
-        draw: |_, chance| Some(format!("z{}{}", chance.u8(1..5), accepts(chance))),
+        draw: |_, rng| Some(format!("z{}{}", rng.u8(1..5), accepts(rng))),
         act: |world, words| {
             if let Some(zone) = words.zone(0) {
                 let accept = words.get(1).is_some();
@@ -167,16 +167,16 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // replication RF W R [accept]
+    // Syntax: `replication RF W R [accept]`
     Verb {
         name: "replication",
         weight: 6,
-        draw: |_, chance| {
+        draw: |_, rng| {
             let said = [
                 "2 2 1", "2 1 2", "3 2 2", "3 3 1", "4 3 2", "5 3 3", "3 1 1", "9 0 1",
             ];
-            let one = said[chance.usize(..said.len())];
-            Some(format!("{one}{}", accepts(chance)))
+            let one = said[rng.usize(..said.len())];
+            Some(format!("{one}{}", accepts(rng)))
         },
         act: |world, words| {
             let part = |at| u8::try_from(words.number(at)?).ok();
@@ -186,17 +186,13 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // maintain NODE MS|over [accept]
+    // Syntax: `maintain NODE MS|over [accept]`
     Verb {
         name: "maintain",
         weight: 8,
-        draw: |world, chance| {
-            let time = ["1000", "5000", "20000", "over", "0"][chance.usize(..5)];
-            Some(format!(
-                "{} {time}{}",
-                whom(world, chance)?,
-                accepts(chance)
-            ))
+        draw: |world, rng| {
+            let time = ["1000", "5000", "20000", "over", "0"][rng.usize(..5)];
+            Some(format!("{} {time}{}", pick_node(world, rng)?, accepts(rng)))
         },
         act: |world, words| {
             if let Some(node) = words.node(0) {
@@ -209,16 +205,16 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // row STEPS drain NODE, or row STEPS weight NODE WEIGHT
+    // A stepwise change: `row STEPS drain NODE` or `row STEPS weight NODE WEIGHT`.
     Verb {
         name: "row",
         weight: 8,
-        draw: |world, chance| {
-            let (steps, node) = ([2, 3, 4, 1][chance.usize(..4)], whom(world, chance)?);
-            let what = match chance.u8(..8) {
-                0..2 => format!("join {}", newcomer(world, chance)?),
+        draw: |world, rng| {
+            let (steps, node) = ([2, 3, 4, 1][rng.usize(..4)], pick_node(world, rng)?);
+            let what = match rng.u8(..8) {
+                0..2 => format!("join {}", newcomer(world, rng)?),
                 2..5 => format!("drain {node}"),
-                _ => format!("weight {node} {}", [0, 50, 200][chance.usize(..3)]),
+                _ => format!("weight {node} {}", [0, 50, 200][rng.usize(..3)]),
             };
             Some(format!("{steps} {what}"))
         },
@@ -237,25 +233,25 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // plans CHANGE [, CHANGE]
+    // Syntax: `plans CHANGE [, CHANGE]`
     Verb {
         name: "plans",
         weight: 10,
-        draw: |world, chance| {
-            let one = |chance: &mut Rng| {
-                Some(match chance.u8(..4) {
-                    0 => format!("join {}", newcomer(world, chance)?),
-                    1 => format!("drain {}", whom(world, chance)?),
+        draw: |world, rng| {
+            let one = |rng: &mut Rng| {
+                Some(match rng.u8(..4) {
+                    0 => format!("join {}", newcomer(world, rng)?),
+                    1 => format!("drain {}", pick_node(world, rng)?),
                     _ => format!(
                         "weight {} {}",
-                        whom(world, chance)?,
-                        [50, 100, 200][chance.usize(..3)]
+                        pick_node(world, rng)?,
+                        [50, 100, 200][rng.usize(..3)]
                     ),
                 })
             };
-            let first = one(chance)?;
-            Some(match chance.u8(..3) {
-                0 => format!("{first}, {}", one(chance)?),
+            let first = one(rng)?;
+            Some(match rng.u8(..3) {
+                0 => format!("{first}, {}", one(rng)?),
                 _ => first,
             })
         },
@@ -284,14 +280,14 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // convert double|hash|layout|nothing
+    // Syntax: `convert double|hash|layout|nothing`
     Verb {
         name: "convert",
         weight: 32,
-        draw: |world, chance| {
-            let few = world.ring_state()?.slots.bits() < MOST_BITS;
+        draw: |world, rng| {
+            let few = world.ring_state()?.slots.bits() < MAX_SLOT_BITS;
             let words = ["hash", "layout", "nothing", "double", "double", "double"];
-            let word = words[chance.usize(..words.len())];
+            let word = words[rng.usize(..words.len())];
             (few || word != "double").then(|| word.to_owned())
         },
         act: |world, words| {
@@ -302,7 +298,7 @@ pub const VERBS: &[Verb] = &[
             });
         },
     },
-    // gives-up-converting
+    // Aborts the running conversion.
     Verb {
         name: "gives-up-converting",
         weight: 300,
@@ -340,48 +336,49 @@ pub fn asks(world: &mut World, change: Change) {
     });
 }
 
-/// Mostly some member.
-fn whom(world: &World, chance: &mut Rng) -> Option<NodeId> {
-    match chance.u8(..8) {
-        0 => any_node(world, chance),
-        _ => member(world, chance, None),
+/// A random node, usually a member.
+fn pick_node(world: &World, rng: &mut Rng) -> Option<NodeId> {
+    match rng.u8(..8) {
+        0 => any_node(world, rng),
+        _ => member(world, rng, None),
     }
 }
 
-/// Mostly a member that is down.
-fn dead(world: &World, chance: &mut Rng) -> Option<NodeId> {
+/// A random node, usually a member that is down.
+fn dead(world: &World, rng: &mut Rng) -> Option<NodeId> {
     let members = world.ring_state()?.members.values();
     let down: Vec<&NodeId> = members
         .filter(|one| one.availability == Availability::Down)
         .map(|one| &one.node_id)
         .collect();
-    match one_of(&down, chance) {
+    match one_of(&down, rng) {
         Some(node) => Some((*node).clone()),
-        None if chance.u8(..16) == 0 => whom(world, chance),
+        None if rng.u8(..16) == 0 => pick_node(world, rng),
         None => None,
     }
 }
 
-/// The operator quotes what is in doubt, or does not; and vouches for the process, or does not.
-fn said_of(world: &World, chance: &mut Rng, node: &NodeId) -> String {
+/// Random options for a forced removal: whether the operator accepts the loss of the slots at risk, and
+/// confirms that the process is stopped.
+fn removal_options(world: &World, rng: &mut Rng, node: &NodeId) -> String {
     let [lost, empty] = quotes(world, node);
     let mut said = String::new();
-    if !lost.is_empty() && chance.u8(..3) > 0 {
+    if !lost.is_empty() && rng.u8(..3) > 0 {
         said.push_str(&lost);
     }
-    if !empty.is_empty() && chance.u8(..3) > 0 {
+    if !empty.is_empty() && rng.u8(..3) > 0 {
         said.push_str(&empty);
-    } else if chance.u8(..16) == 0 {
-        // Of which somebody is up.
+    } else if rng.u8(..16) == 0 {
+        // Invalid input: give up a slot that still has a live replica.
         said.push_str(" empty=0");
     }
-    if chance.u8(..3) == 0 {
+    if rng.u8(..3) == 0 {
         said.push_str(" stopped=ops");
     }
     said
 }
 
-/// All that is in doubt with a member, as its removal has to quote it.
+/// The `lost` and `empty` slots that a forced removal of this member must list.
 pub fn quotes(world: &World, node: &NodeId) -> [String; 2] {
     let doubt = world.ring_state().and_then(|ring| {
         let member = ring.members.get(node)?;
@@ -410,30 +407,30 @@ fn spans(text: &str) -> Spans {
     Spans::of(slots.map(Slot))
 }
 
-/// A few slots; now and then one that the ring has not.
-fn slots(world: &World, chance: &mut Rng) -> Option<String> {
+/// A few random slots, occasionally including one that is out of range.
+fn slots(world: &World, rng: &mut Rng) -> Option<String> {
     let count = world.ring_state()?.slots.slot_count() as u32;
-    let most = count + u32::from(chance.u8(..8) == 0);
-    let some: Vec<String> = (0..chance.u32(1..4))
-        .map(|_| chance.u32(..most).to_string())
+    let most = count + u32::from(rng.u8(..8) == 0);
+    let some: Vec<String> = (0..rng.u32(1..4))
+        .map(|_| rng.u32(..most).to_string())
         .collect();
     Some(some.join("+"))
 }
 
-fn accepts(chance: &mut Rng) -> &'static str {
-    if chance.bool() { " accept" } else { "" }
+fn accepts(rng: &mut Rng) -> &'static str {
+    if rng.bool() { " accept" } else { "" }
 }
 
-fn any_plan(world: &World, chance: &mut Rng) -> Option<String> {
+fn any_plan(world: &World, rng: &mut Rng) -> Option<String> {
     let last = world.ring_state()?.last_plan.0;
-    let plan = match chance.u8(..3) {
-        0 => chance.u64(1..=last + 1),
+    let plan = match rng.u8(..3) {
+        0 => rng.u64(1..=last + 1),
         _ => last,
     };
     (last > 0).then(|| plan.to_string())
 }
 
-/// `join NODE`, `drain NODE` or `weight NODE WEIGHT`.
+/// Parses `join NODE`, `drain NODE` or `weight NODE WEIGHT`.
 fn planned(text: &str) -> Option<Change> {
     let words = Words(text);
     let node = words.node(1)?;

@@ -1,4 +1,4 @@
-//! What clients of the ring ask of its nodes.
+//! Moves in which clients send requests to nodes.
 
 use annulus_ring::admission::Intent;
 
@@ -8,7 +8,7 @@ use crate::{
     world::{CLIENTS, World},
 };
 
-/// Different keys: some for each range of an ordinary world.
+/// The number of distinct keys, enough to reach most slots of a typical test ring.
 const KEYS: usize = 64;
 
 const INTENTS: &[(&str, Intent)] = &[
@@ -24,17 +24,17 @@ const NEWS: &[(&str, News)] = &[
 ];
 
 pub const VERBS: &[Verb] = &[
-    // client CLIENT writes|reads|looks KEY hears|early|deaf
+    // Syntax: `client CLIENT writes|reads|looks KEY hears|early|deaf`
     Verb {
         name: "client",
         weight: 24,
-        draw: |world, chance| {
+        draw: |world, rng| {
             // These clients expect durable reads.
             if world.is_cache() {
                 return None;
             }
-            let (intent, news) = (one_of(INTENTS, chance)?.0, one_of(NEWS, chance)?.0);
-            let (client, key) = (chance.usize(..CLIENTS), chance.usize(..KEYS));
+            let (intent, news) = (one_of(INTENTS, rng)?.0, one_of(NEWS, rng)?.0);
+            let (client, key) = (rng.usize(..CLIENTS), rng.usize(..KEYS));
             Some(format!("{client} {intent} k{key} {news}"))
         },
         act: |world, words| {
@@ -56,7 +56,7 @@ fn named<T: Copy>(table: &[(&str, T)], word: Option<&str>) -> Option<T> {
     found.map(|(_, value)| *value)
 }
 
-/// Whatever epochs clients hold, once nothing moves each of their requests is served.
+/// Checks that an idle ring serves every client's requests, whatever epoch the client holds.
 pub fn all_are_served(world: &mut World) {
     for client in 0..CLIENTS {
         for (name, intent) in INTENTS {

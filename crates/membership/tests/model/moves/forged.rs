@@ -1,5 +1,5 @@
-//! Commands that no honest leader proposes: one thing in them is stale, missing or bent. Most must be
-//! refused; whatever is accepted is judged by the promises as everything is.
+//! Forged commands, which a correct leader would not propose: one detail is stale, missing or altered.
+//! Most must be rejected. Any that is accepted must still satisfy the invariants.
 
 use super::forgeries::{self, Forgery};
 use crate::{
@@ -8,23 +8,23 @@ use crate::{
     world::World,
 };
 
-/// How many are tried until one fits the world.
+/// How many forgeries are tried to find one that applies to the current state.
 const TRIES: usize = 16;
 
 pub const VERBS: &[Verb] = &[
-    // forges NAME PICK
+    // Syntax: `forges NAME PICK`
     Verb {
         name: "forges",
         weight: 95,
-        draw: |world, chance| {
-            // Some fit but a few worlds: they come first half of the time.
-            let all: Vec<&Forgery> = match chance.bool() {
+        draw: |world, rng| {
+            // Half of the time, pick among the forgeries that apply to few states.
+            let all: Vec<&Forgery> = match rng.bool() {
                 true => forgeries::rare().collect(),
                 false => forgeries::all().collect(),
             };
             (0..TRIES).find_map(|_| {
-                let (name, forge) = all[chance.usize(..all.len())];
-                let pick = chance.usize(..1_000);
+                let (name, forge) = all[rng.usize(..all.len())];
+                let pick = rng.usize(..1_000);
                 forge(world, pick).map(|_| format!("{name} {pick}"))
             })
         },

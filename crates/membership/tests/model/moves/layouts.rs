@@ -19,11 +19,11 @@ pub const VERBS: &[Verb] = &[
             world.varies_layout = true;
         },
     },
-    // layout LAYOUT, or layout LAYOUT planned
+    // Syntax: `layout LAYOUT [planned]`
     Verb {
         name: "layout",
         weight: 24,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let names = [
                 "slots",
                 "slots",
@@ -33,8 +33,8 @@ pub const VERBS: &[Verb] = &[
                 "rendezvous",
                 "jump",
             ];
-            let how = ["", "", "", " planned"][chance.usize(..4)];
-            let name = one_of(&names, chance)?;
+            let how = ["", "", "", " planned"][rng.usize(..4)];
+            let name = one_of(&names, rng)?;
             world.varies_layout.then(|| format!("{name}{how}"))
         },
         act: |world, words| {
@@ -51,21 +51,21 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "rolls-back",
         weight: 25,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let (ring, link) =
                 super::transition(world).filter(|(_, link)| link.step == Step::Switched)?;
             let running: Vec<_> = ring.chained().chain(link.changes.iter().copied()).collect();
-            Some(one_of(&running, chance)?.to_string())
+            Some(one_of(&running, rng)?.to_string())
         },
         act: abort,
     },
-    // abort-chained CHANGE
+    // Syntax: `abort-chained CHANGE`
     Verb {
         name: "abort-chained",
         weight: 20,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let chained: Vec<_> = world.ring_state()?.chained().collect();
-            Some(one_of(&chained, chance)?.to_string())
+            Some(one_of(&chained, rng)?.to_string())
         },
         act: abort,
     },

@@ -1,4 +1,4 @@
-//! What leaders do: the present one, the deposed ones, and what of theirs is still on its way.
+//! Moves of the current leader and of deposed leaders, including delayed proposals.
 
 use annulus_membership::{
     Burial, Change, ChangeId, ChangeRecord, Outcome, Rejection, RingCommand, RingState, Spans,
@@ -12,13 +12,13 @@ use crate::{
     node::Node,
     promises::layout,
     verb::{Verb, plain},
-    world::{ON_ITS_WAY, World},
+    world::{MAX_IN_FLIGHT, World},
 };
 
-/// How often everybody acts before a world that was left alone must be at rest.
-const REST: u32 = 3_000;
-/// And how often the operator looks meanwhile, in rounds.
-const ASKED_EVERY: u32 = 100;
+/// The most rounds that an undisturbed ring may need to become idle.
+const MAX_ROUNDS_TO_IDLE: u32 = 3_000;
+/// The number of rounds between the operator's checks of the status.
+const OPERATOR_INTERVAL: u32 = 100;
 
 pub const VERBS: &[Verb] = &[
     Verb {
@@ -29,7 +29,7 @@ pub const VERBS: &[Verb] = &[
             world.leader_acts();
         },
     },
-    // A good moment: everybody acts and is heard, then the leader acts.
+    // A round without faults: every node acts and reports, then the leader acts.
     Verb {
         name: "goes",
         weight: 360,
@@ -43,7 +43,7 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "proposes",
         weight: 20,
-        draw: |world, _| (world.parked.len() < ON_ITS_WAY).then(String::new),
+        draw: |world, _| (world.parked.len() < MAX_IN_FLIGHT).then(String::new),
         act: |world, _| {
             let command = world.due();
             world.parked.extend(command);
@@ -52,9 +52,9 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "commits",
         weight: 30,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let count = world.parked.len();
-            (count > 0).then(|| chance.usize(..count).to_string())
+            (count > 0).then(|| rng.usize(..count).to_string())
         },
         act: |world, words| {
             let Some(at) = words.number(0).filter(|_| !world.parked.is_empty()) else {
@@ -69,47 +69,45 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "deposes",
         weight: 6,
-        draw: |_, chance| {
-            Some(["linked", "linked", "linked", "alone"][chance.usize(..4)].to_owned())
-        },
+        draw: |_, rng| Some(["linked", "linked", "linked", "alone"][rng.usize(..4)].to_owned()),
         act: |world, words| {
             world.failure(Failure::LeaderChanges);
             world.new_leader(words.get(0) == Some("linked"));
         },
     },
-    // A deposed leader goes by what it has heard, and its entry is committed.
+    // A deposed leader proposes a command from its stale reports, and the entry is committed.
     Verb {
         name: "deposed",
         weight: 10,
         draw: |world, _| world.deposed.as_ref().map(|_| String::new()),
         act: |world, _| {
-            if let Some(command) = world.due_to_the_deposed() {
+            if let Some(command) = world.deposed_proposal() {
                 world.failure(Failure::DeposedSpeaks);
                 world.propose(command);
             }
         },
     },
-    // clock MS
+    // `clock MS`: advances the wall clock.
     Verb {
         name: "clock",
         weight: 8,
-        draw: |_, chance| Some([300, 1_000, 2_500, 6_000][chance.usize(..4)].to_string()),
+        draw: |_, rng| Some([300, 1_000, 2_500, 6_000][rng.usize(..4)].to_string()),
         act: |world, words| world.now_ms += words.number(0).unwrap_or_default(),
     },
-    // tick MS
+    // `tick MS`: advances ring time.
     Verb {
         name: "tick",
         weight: 170,
-        draw: |_, chance| Some(chance.u64(1..600).to_string()),
+        draw: |_, rng| Some(rng.u64(1..600).to_string()),
         act: |world, words| world.tick(words.number(0).unwrap_or_default()),
     },
-    // again REQUEST: the answer was lost, the same request comes again
+    // `again REQUEST`: repeats a request, as if its response was lost.
     Verb {
         name: "again",
         weight: 10,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let count = world.said.len();
-            (count > 0).then(|| chance.usize(..count).to_string())
+            (count > 0).then(|| rng.usize(..count).to_string())
         },
         act: |world, words| {
             let Some(at) = words.number(0).filter(|_| !world.said.is_empty()) else {
@@ -129,7 +127,7 @@ pub const VERBS: &[Verb] = &[
         draw: plain,
         act: |world, _| world.restart_twin(),
     },
-    // Everything is mended and left alone: it must come to rest.
+    // Ends all faults. The ring must then become idle.
     Verb {
         name: "rests",
         weight: 0,
@@ -142,17 +140,18 @@ fn rests(world: &mut World) {
     if !world.ring_state().is_some_and(|ring| ring.founded) {
         return;
     }
-    mend(world);
-    for round in 1..=REST {
+    end_faults(world);
+    for round in 1..=MAX_ROUNDS_TO_IDLE {
         if world.violation.is_some() {
             return;
         }
-        if round % ASKED_EVERY == 0 {
-            does_as_it_is_told(world);
+        if round % OPERATOR_INTERVAL == 0 {
+            follows_status_advice(world);
         }
         if at_rest(world) {
             world.compare_twins();
-            // An owner that begins its reign only now is followed by those who acted before it.
+            // Two rounds, because replicas that act before a new owner starts its term catch up only in
+            // the next.
             world.everybody_acts();
             world.everybody_acts();
             if !world.is_cache() {
@@ -164,9 +163,9 @@ fn rests(world: &mut World) {
             return;
         }
         let acted = world.leader_acts();
-        says_hello(world);
+        retries_handshakes(world);
         world.everybody_acts();
-        // While only time is waited for, it may pass faster.
+        // Advance the clock faster while the leader is only waiting for a timer.
         world.now_ms += if acted { 100 } else { 500 };
     }
     let ring = world.ring_state().expect("it is founded");
@@ -193,8 +192,8 @@ fn rests(world: &mut World) {
     world.fail("NEVER-STUCK", what);
 }
 
-/// The operator reads what a change waits for: a removal that cannot go on is withdrawn.
-fn does_as_it_is_told(world: &mut World) {
+/// The operator follows the advice in the status, and aborts a removal that cannot proceed.
+fn follows_status_advice(world: &mut World) {
     let Some(ring) = world.ring_state() else {
         return;
     };
@@ -217,20 +216,19 @@ fn does_as_it_is_told(world: &mut World) {
     for change in changes {
         world.request(RingCommand::Abort { change });
     }
-    takes_out_the_lost(world);
+    removes_lost_nodes(world);
 }
 
-/// Whether a member is on its way out, or has been drained, and its machine is gone: nobody brings such
-/// a one back only to see it leave.
+/// Whether a draining or drained member has stopped. An operator would not restart it just to let it
+/// leave.
 fn is_lost(world: &World, id: &NodeId) -> bool {
     let member = world.ring_state().and_then(|ring| ring.members.get(id));
     let leaves = member.is_some_and(|member| member.state == MemberState::Draining);
     leaves && world.nodes.get(id).is_some_and(|node| !node.runs)
 }
 
-/// Of those that stay away the operator says that they are dead; who is to stay after all, since its
-/// drain was undone, is started again.
-fn takes_out_the_lost(world: &mut World) {
+/// Removes the stopped nodes by force. A node whose drain was aborted is restarted instead.
+fn removes_lost_nodes(world: &mut World) {
     let away = |(id, node): (&NodeId, &Node)| (!node.runs).then(|| id.clone());
     let away: Vec<NodeId> = world.nodes.iter().filter_map(away).collect();
     for node in away {
@@ -265,8 +263,8 @@ fn takes_out_the_lost(world: &mut World) {
     }
 }
 
-/// Who was refused asks again, as agents do: what took it for dead may have been withdrawn.
-fn says_hello(world: &mut World) {
+/// Rejected agents retry their handshake, because their forced removal may have been aborted.
+fn retries_handshakes(world: &mut World) {
     let alone = |(id, node): (&NodeId, &Node)| (node.runs && !node.linked).then(|| id.clone());
     let alone: Vec<NodeId> = world.nodes.iter().filter_map(alone).collect();
     for id in alone {
@@ -274,7 +272,7 @@ fn says_hello(world: &mut World) {
     }
 }
 
-/// The node runs, with the directory of its living registration.
+/// Restarts the node with the directory of its current registration.
 fn comes_back(world: &mut World, id: &NodeId) {
     let registered = world.ring_state().and_then(|ring| ring.registered(id));
     let living = registered.map(|living| (living.birth, living.incarnation));
@@ -285,17 +283,17 @@ fn comes_back(world: &mut World, id: &NodeId) {
     if node.aside.as_ref().is_some_and(|aside| aside.is(living)) {
         node.restore();
     }
-    // Its operator edits the agent's file too.
+    // The operator also updates the zone and weight in the agent's configuration.
     if let Some((zone, weight)) = facts {
         node.registration.zone = zone;
         node.registration.weight = weight;
     }
-    // Whoever was started with another's address is started with one of its own.
+    // Use a unique address, in case the node was started with another node's.
     node.registration.endpoint = Endpoint::new(format!("{id}-{number}:1")).unwrap();
 }
 
-/// Everybody is back but those that leave and are gone, and nothing stands still.
-fn mend(world: &mut World) {
+/// Restarts every node except those that died while leaving, and lifts any pause or deletion hold.
+fn end_faults(world: &mut World) {
     use RingCommand::{Hold, Pause};
     let ids: Vec<_> = world.nodes.keys().cloned().collect();
     for id in &ids {
@@ -316,7 +314,7 @@ fn mend(world: &mut World) {
     }
 }
 
-/// Past the leader's retry pause, but before a heartbeat that is 500 ms old reaches the down time.
+/// How far to look ahead: past the retry delay, but not so far that a 500 ms old heartbeat times out.
 fn look_ahead_ms(ring: &RingState) -> u64 {
     (ring.config.liveness.down_ms - 600).min(4_000)
 }

@@ -1,4 +1,4 @@
-//! What operators ask for.
+//! Operator moves, such as joins, drains, aborts and pauses.
 
 use annulus_membership::{Change, ChangePhase, RingCommand};
 use annulus_ring::{Epoch, MemberState, Step};
@@ -12,19 +12,19 @@ use crate::{
 };
 
 pub const VERBS: &[Verb] = &[
-    // join NODE [accept] [zone=Z] [weight=W] [layout=EPOCH]
+    // Syntax: `join NODE [accept] [zone=Z] [weight=W] [layout=EPOCH]`
     Verb {
         name: "join",
         weight: 40,
-        draw: |world, chance| {
-            let node = match chance.u8(..12) {
+        draw: |world, rng| {
+            let node = match rng.u8(..12) {
                 0 => return Some("nobody".to_owned()),
-                1 => any_node(world, chance)?,
-                _ => newcomer(world, chance)?,
+                1 => any_node(world, rng)?,
+                _ => newcomer(world, rng)?,
             };
-            let accept = if chance.u8(..4) > 0 { " accept" } else { "" };
-            let facts = facts(chance);
-            Some(format!("{node}{accept}{facts}{}", layout(world, chance)))
+            let accept = if rng.u8(..4) > 0 { " accept" } else { "" };
+            let facts = facts(rng);
+            Some(format!("{node}{accept}{facts}{}", layout(world, rng)))
         },
         act: |world, words| {
             let Some(node) = words.node(0) else { return };
@@ -42,9 +42,9 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "drain",
         weight: 26,
-        draw: |world, chance| {
-            let node = whom(world, chance)?;
-            Some(format!("{node}{}", layout(world, chance)))
+        draw: |world, rng| {
+            let node = pick_node(world, rng)?;
+            Some(format!("{node}{}", layout(world, rng)))
         },
         act: |world, words| {
             if let Some(node) = words.node(0) {
@@ -52,13 +52,13 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // weight NODE WEIGHT
+    // Syntax: `weight NODE WEIGHT`
     Verb {
         name: "weight",
         weight: 24,
-        draw: |world, chance| {
-            let (node, weight) = (whom(world, chance)?, [0, 50, 100, 200][chance.usize(..4)]);
-            Some(format!("{node} {weight}{}", layout(world, chance)))
+        draw: |world, rng| {
+            let (node, weight) = (pick_node(world, rng)?, [0, 50, 100, 200][rng.usize(..4)]);
+            Some(format!("{node} {weight}{}", layout(world, rng)))
         },
         act: |world, words| {
             if let (Some(node), Some(weight)) = (words.node(0), words.weight(1)) {
@@ -66,22 +66,22 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // replace NODE BY
+    // Syntax: `replace NODE BY`
     Verb {
         name: "replace",
         weight: 30,
-        draw: |world, chance| {
-            let by = newcomer(world, chance)?;
+        draw: |world, rng| {
+            let by = newcomer(world, rng)?;
             let ring = world.ring_state()?;
             let zone = &ring.registered(&by)?.zone;
-            // Mostly one of its own zone: others are refused.
+            // Usually pick a member in the new node's zone, because other replacements are rejected.
             let fits = |id: &&annulus_ring::NodeId| ring.members[*id].zone == *zone;
             let fitting: Vec<_> = ring.members.keys().filter(fits).collect();
-            let node = match chance.u8(..4) {
-                0 => whom(world, chance)?,
-                _ => (*one_of(&fitting, chance)?).clone(),
+            let node = match rng.u8(..4) {
+                0 => pick_node(world, rng)?,
+                _ => (*one_of(&fitting, rng)?).clone(),
             };
-            Some(format!("{node} {by}{}", layout(world, chance)))
+            Some(format!("{node} {by}{}", layout(world, rng)))
         },
         act: |world, words| {
             if let (Some(node), Some(by)) = (words.node(0), words.node(1)) {
@@ -97,20 +97,20 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // abort CHANGE
+    // Syntax: `abort CHANGE`
     Verb {
         name: "abort",
         weight: 14,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let ring = world.ring_state()?;
             let step = ring.transition.as_ref().map(|one| one.step);
             let goes_back = matches!(step, Some(Step::Switched | Step::FlippingBack));
-            let id = match chance.u8(..10) {
+            let id = match rng.u8(..10) {
                 0 => ring.next_change.0,
                 1 => {
                     ring.changes
                         .keys()
-                        .nth(chance.usize(..ring.changes.len().max(1)))?
+                        .nth(rng.usize(..ring.changes.len().max(1)))?
                         .0
                 }
                 2..=4 if !goes_back => {
@@ -118,14 +118,14 @@ pub const VERBS: &[Verb] = &[
                         ring.changes[*id].phase == ChangePhase::Queued
                     };
                     let waiting: Vec<_> = ring.changes.keys().filter(waits).collect();
-                    one_of(&waiting, chance)?.0
+                    one_of(&waiting, rng)?.0
                 }
-                // A row falls with any of its changes.
+                // Aborting any part of a stepwise change aborts all of it.
                 5 if !goes_back => {
                     let mut rows = ring.changes.values().filter(|record| !record.phase.ended());
                     rows.find_map(|record| record.after)?.0
                 }
-                _ => one_of(&ring.transition.as_ref()?.changes, chance)?.0,
+                _ => one_of(&ring.transition.as_ref()?.changes, rng)?.0,
             };
             Some(id.to_string())
         },
@@ -145,21 +145,21 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "settle",
         weight: 6,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let is_soaking = transition(world).is_some_and(|(_, one)| one.step == Step::Switched);
-            (is_soaking || chance.u8(..4) == 0).then(String::new)
+            (is_soaking || rng.u8(..4) == 0).then(String::new)
         },
         act: |world, _| {
             world.request(RingCommand::Settle);
         },
     },
-    // pause [REASON]: without one it goes on
+    // `pause [REASON]`: without a reason, resumes the ring.
     Verb {
         name: "pause",
         weight: 9,
-        draw: |_, chance| {
+        draw: |_, rng| {
             let reasons = ["a look", "a look", "", "\u{7}"];
-            Some(reasons[chance.usize(..4)].to_owned())
+            Some(reasons[rng.usize(..4)].to_owned())
         },
         act: |world, words| {
             let reason = Some(words.all().to_owned());
@@ -172,22 +172,22 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "resume",
         weight: 40,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let is_paused = world.ring_state()?.paused.is_some();
-            (is_paused || chance.u8(..8) == 0).then(String::new)
+            (is_paused || rng.u8(..8) == 0).then(String::new)
         },
         act: |world, _| {
             world.request(RingCommand::Pause { reason: None });
         },
     },
-    // discard [NODE]: without one, all that anybody keeps
+    // `discard [NODE]`: discards the node's retained replicas, or those of all nodes.
     Verb {
         name: "discard",
         weight: 5,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let keep: Vec<_> = world.ring_state()?.retained.iter().collect();
-            match (chance.u8(..4), one_of(&keep, chance)) {
-                (0, _) => Some(any_node(world, chance)?.to_string()),
+            match (rng.u8(..4), one_of(&keep, rng)) {
+                (0, _) => Some(any_node(world, rng)?.to_string()),
                 (1, _) => Some(String::new()),
                 (_, copies) => Some(copies?.node.to_string()),
             }
@@ -209,9 +209,9 @@ pub const VERBS: &[Verb] = &[
     Verb {
         name: "unhold",
         weight: 20,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let is_held = world.ring_state()?.held.is_some();
-            (is_held || chance.u8(..8) == 0).then(String::new)
+            (is_held || rng.u8(..8) == 0).then(String::new)
         },
         act: |world, _| {
             world.request(RingCommand::Hold { reason: None });
@@ -219,29 +219,29 @@ pub const VERBS: &[Verb] = &[
     },
 ];
 
-/// Mostly an active member.
-fn whom(world: &World, chance: &mut Rng) -> Option<annulus_ring::NodeId> {
-    match chance.u8(..8) {
-        0 => any_node(world, chance),
-        1 => member(world, chance, None),
-        _ => member(world, chance, Some(MemberState::Active)),
+/// A random node, usually an active member.
+fn pick_node(world: &World, rng: &mut Rng) -> Option<annulus_ring::NodeId> {
+    match rng.u8(..8) {
+        0 => any_node(world, rng),
+        1 => member(world, rng, None),
+        _ => member(world, rng, Some(MemberState::Active)),
     }
 }
 
-fn facts(chance: &mut Rng) -> String {
-    match chance.u8(..16) {
-        0 => format!(" zone=z{}", chance.u8(1..4)),
-        1 => format!(" weight={}", [50, 100][chance.usize(..2)]),
+fn facts(rng: &mut Rng) -> String {
+    match rng.u8(..16) {
+        0 => format!(" zone=z{}", rng.u8(1..4)),
+        1 => format!(" weight={}", [50, 100][rng.usize(..2)]),
         _ => String::new(),
     }
 }
 
-/// Now and then the operator looked at the layout, at an older one too.
-fn layout(world: &World, chance: &mut Rng) -> String {
+/// Occasionally makes the change conditional on a layout epoch, which may be stale.
+fn layout(world: &World, rng: &mut Rng) -> String {
     let Some(ring) = world.ring_state() else {
         return String::new();
     };
-    match chance.u8(..16) {
+    match rng.u8(..16) {
         0 => format!(" layout={}", ring.layout_epoch),
         1 => format!(" layout={}", ring.layout_epoch.0.saturating_sub(1)),
         _ => String::new(),

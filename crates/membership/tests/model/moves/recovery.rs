@@ -1,4 +1,4 @@
-//! Backups and restores. The invariants keep holding the restored ring to every acknowledged write.
+//! Backups and restores. The invariants require the restored ring to keep every acknowledged write.
 
 use annulus_membership::{
     Command, Entry, Outcome, RingCommand, RingState, State,

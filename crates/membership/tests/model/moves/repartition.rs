@@ -9,7 +9,7 @@ use crate::{
 };
 
 pub const VERBS: &[Verb] = &[
-    // repartition hash|seed|both|nothing [incapable]
+    // Syntax: `repartition hash|seed|both|nothing [incapable]`
     Verb {
         name: "repartition",
         weight: 0,
@@ -27,7 +27,7 @@ pub const VERBS: &[Verb] = &[
             world.request(RingCommand::AbortRepartition);
         },
     },
-    // cutover AGE: a stop that does not wait for reports, for the session AGE before the newest
+    // `cutover AGE`: starts a cutover without waiting for reports, for the session AGE before the newest.
     Verb {
         name: "cutover",
         weight: 0,
@@ -39,14 +39,14 @@ pub const VERBS: &[Verb] = &[
             }
         },
     },
-    // Members acknowledge the stop, but for no repartition.
+    // Members acknowledge the cutover's stop, but their evidence names no repartition.
     Verb {
         name: "finishes-unflushed",
         weight: 0,
         draw: plain,
         act: finishes_unflushed,
     },
-    // unseal AGE: for the joint step that began AGE epochs before the running step
+    // `unseal AGE`: lifts the seal of the joint step that began AGE epochs before the running step.
     Verb {
         name: "unseal",
         weight: 0,
@@ -57,7 +57,7 @@ pub const VERBS: &[Verb] = &[
             world.propose(RingCommand::Unseal { entered });
         },
     },
-    // mutant no-flush|no-seal
+    // Syntax: `mutant no-flush|no-seal`
     Verb {
         name: "mutant",
         weight: 0,

@@ -1,4 +1,4 @@
-//! How a world begins: a ring, agents, founders.
+//! Moves that set up a world: creating the ring, starting agents and bootstrapping.
 
 use annulus_membership::{
     Birth, Command, Outcome, Registration, RingCommand, RingConfig, found_command, founders,
@@ -11,11 +11,11 @@ use crate::{
     world::World,
 };
 
-/// Most agents of an ordinary world.
+/// The most agents in an ordinary episode.
 const MAX_AGENTS: usize = 9;
 
 pub const VERBS: &[Verb] = &[
-    // Before the cluster has a name.
+    // Sends a command before the cluster is bootstrapped.
     Verb {
         name: "early",
         weight: 0,
@@ -42,38 +42,38 @@ pub const VERBS: &[Verb] = &[
             });
         },
     },
-    // agent NODE ZONE WEIGHT [at=HOST]
+    // Syntax: `agent NODE ZONE WEIGHT [at=HOST]`
     Verb {
         name: "agent",
         weight: 8,
-        draw: |world, chance| {
-            let (at, zone) = (world.nodes.len(), chance.u8(1..4));
-            let weight = [100, 100, 100, 50, 200, 0][chance.usize(..6)];
-            let host = match any_node(world, chance) {
-                Some(other) if chance.u8(..4) == 0 => format!(" at={other}"),
+        draw: |world, rng| {
+            let (at, zone) = (world.nodes.len(), rng.u8(1..4));
+            let weight = [100, 100, 100, 50, 200, 0][rng.usize(..6)];
+            let host = match any_node(world, rng) {
+                Some(other) if rng.u8(..4) == 0 => format!(" at={other}"),
                 _ => String::new(),
             };
             (at < MAX_AGENTS).then(|| format!("n{at} z{zone} {weight}{host}"))
         },
         act: agent,
     },
-    // found strict|accept [NODE..]
+    // Bootstraps the ring: `found strict|accept [NODE..]`.
     Verb {
         name: "found",
         weight: 3,
-        draw: |world, chance| {
+        draw: |world, rng| {
             let ring = world.ring_state()?;
-            if ring.founded && chance.u8(..8) > 0 {
+            if ring.founded && rng.u8(..8) > 0 {
                 return None;
             }
-            let how = ["strict", "accept"][chance.usize(..2)];
+            let how = ["strict", "accept"][rng.usize(..2)];
             let some: Vec<&str> = world
                 .nodes
                 .keys()
-                .filter(|_| chance.u8(..5) > 0)
+                .filter(|_| rng.u8(..5) > 0)
                 .map(NodeId::as_str)
                 .collect();
-            let named = if chance.bool() {
+            let named = if rng.bool() {
                 some.join(" ")
             } else {
                 String::new()

@@ -1,5 +1,5 @@
-//! ABORT-CLEAN: after an abort the lists equal, as sets, those before the transition, no member of
-//! it is left, and every other change waits again.
+//! ABORT-CLEAN: an abort restores the replica sets from before the transition (ignoring order), leaves
+//! none of its joining members, and requeues its other changes.
 
 use annulus_membership::{ChangePhase, Rejection, RingCommand};
 use annulus_ring::MemberState;
@@ -47,7 +47,7 @@ pub fn check(seen: &Seen<'_>, memory: &Memory) -> Result<(), String> {
         match withdrawn(id) {
             Some(ChangePhase::Aborted) => aborted += 1,
             Some(ChangePhase::Queued) => {}
-            // It starts again without a joiner that is gone.
+            // The transition restarts without a joining node that is unresponsive.
             Some(ChangePhase::Refused(Rejection::JoinerSilent { .. })) if replanned => {}
             phase => return Err(format!("change {id} is {phase:?} after the abort")),
         }

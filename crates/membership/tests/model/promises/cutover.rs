@@ -3,7 +3,7 @@
 
 use annulus_membership::{RingCommand, RingState};
 
-use super::{Memory, Seen, as_set, changed_lists, ensure};
+use super::{Memory, Seen, as_set, changed_replica_sets, ensure};
 use crate::intake::hosted;
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
@@ -11,7 +11,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         return Ok(());
     };
     if after.repartition.is_some() {
-        let same = changed_lists(before, after).all(|(_, was, is)| as_set(was) == as_set(is));
+        let same =
+            changed_replica_sets(before, after).all(|(_, was, is)| as_set(was) == as_set(is));
         let waits = after.changes.values().any(|one| !one.phase.ended());
         ensure(same && after.transition.is_none() && !waits, || {
             "replica sets change during a repartition".to_owned()

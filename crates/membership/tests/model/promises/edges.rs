@@ -1,5 +1,5 @@
-//! LEGAL-EDGES: node states and steps change only as design section 5 says; a life that is over
-//! never comes back. The tables here are written by hand; `golden/edges.txt` is what was seen.
+//! LEGAL-EDGES: member states and transition steps change only as the tables here allow, and an
+//! incarnation that has ended never returns. `golden/edges.txt` lists the changes that runs have seen.
 
 use annulus_membership::{RingCommand, RingState};
 use annulus_ring::{MemberState, Step};

@@ -1,5 +1,5 @@
-//! EPOCH-CHAIN: one entry makes at most one epoch, epochs are consecutive, each names its
-//! predecessor; and nothing that a client or a data node could notice changes without one.
+//! EPOCH-CHAIN: an entry publishes at most one epoch, epochs are consecutive, and each references its
+//! predecessor. Every change that a client or data node can observe publishes an epoch.
 
 use annulus_membership::RingState;
 

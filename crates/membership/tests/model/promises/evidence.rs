@@ -1,5 +1,5 @@
-//! EVIDENCE: no step is entered but on the word of everybody it waits for, in this life and session
-//! and under this epoch, and the word is true. NO-EARLY-READ: a gainer is read from the switch on.
+//! EVIDENCE: a step starts only with true evidence from every node that it waits for, from the current
+//! incarnation, session and epoch. NO-EARLY-READ: an incoming replica is read only after the switch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads never reach a gainer before the switch, nor on the way back.
+/// Checks that no incoming replica is in a read set before the switch or during a rollback.
 pub fn no_early_read(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some((_, after)) = seen.rings() else {
         return Ok(());
@@ -66,19 +66,19 @@ pub fn no_early_read(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-/// Who owns, gains and loses what, by the lists alone.
+/// The nodes' roles in a transition, derived only from the replica sets.
 struct Roles {
     owners: BTreeSet<Handle>,
     gainers: BTreeSet<Handle>,
     losers: BTreeSet<Handle>,
     holders: BTreeSet<Handle>,
-    /// Members that stay and must prove what they hold: other quorums count on them.
+    /// Replicas that stay and must prove completeness, because the new quorums rely on them.
     stayers: BTreeSet<Handle>,
-    /// Slot, source, gainer.
+    /// Each copy as (slot, source, incoming replica).
     gains: Vec<(Slot, Handle, Handle)>,
-    /// Slot, source, stayer.
+    /// Each proof of completeness as (slot, source, replica that stays).
     stays: Vec<(Slot, Handle, Handle)>,
-    /// Whether every range changes its quorums.
+    /// Whether the transition changes the quorums, which affects every slot.
     requorum: bool,
 }
 
@@ -121,7 +121,7 @@ impl Roles {
         roles
     }
 
-    /// Members of the step's barrier (design section 5).
+    /// The members whose acknowledgement is needed to leave `step`.
     fn waited_for(&self, step: Step) -> BTreeSet<Handle> {
         match step {
             Step::FlippingBack if self.requorum => {
@@ -141,7 +141,7 @@ impl Roles {
     }
 }
 
-/// What the command says is complete, current and equal.
+/// Checks that the command's evidence is complete and current, and that its hashes match.
 fn claimed(
     ring: &RingState,
     transition: &TransitionState,
@@ -215,8 +215,8 @@ fn claimed(
     Ok(())
 }
 
-/// Whether nobody need wait for a member: it is taken for dead, and either an operator says that its
-/// process is stopped, or n - r + 1 others of each list that was read refuse reads of before.
+/// Whether the step need not wait for a member that is being removed by force. Either an operator
+/// confirmed that it is stopped, or n - r + 1 others in each read set reject reads under older epochs.
 fn is_excused(ring: &RingState, transition: &TransitionState, handle: Handle) -> bool {
     let Some(member) = ring.by_handle(handle) else {
         return false;
@@ -251,7 +251,7 @@ fn is_excused(ring: &RingState, transition: &TransitionState, handle: Handle) ->
     })
 }
 
-/// A member that stays holds everything up to J, since quorums count on it.
+/// Checks that a replica that stays has every write up to the joint position, since quorums rely on it.
 fn truly_stays(
     seen: &Seen<'_>,
     ring: &RingState,
@@ -273,11 +273,11 @@ fn truly_stays(
     })
 }
 
-/// The old lists get every write until the soak is over, or an operator says so.
+/// Checks that the transition ends only after the soak, unless an operator settled it early.
 fn soaked(seen: &Seen<'_>, ring: &RingState, transition: &TransitionState) -> Result<(), String> {
     let over_at = transition.step_since_ms + ring.config.soak_ms;
     let over = transition.settle_now || seen.before.ring_time_ms >= over_at;
-    // Where no list changed there is nothing to go back to.
+    // If no replica set changed, there is nothing to roll back, so no soak is needed.
     let over = over || transition.target.is_empty();
     ensure(transition.step != Step::Switched || over, || {
         format!(
@@ -297,7 +297,7 @@ fn soaked(seen: &Seen<'_>, ring: &RingState, transition: &TransitionState) -> Re
     })
 }
 
-/// The step is true of one range and its gainer.
+/// Checks that an incoming replica really holds what the step claims for one slot.
 fn truly_held(
     seen: &Seen<'_>,
     ring: &RingState,

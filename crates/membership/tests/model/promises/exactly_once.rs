@@ -1,5 +1,5 @@
-//! EXACTLY-ONCE: a repeated request id changes nothing and answers the same. (That nothing changes
-//! is judged by `nothing_else`, for whoever is remembered.)
+//! EXACTLY-ONCE: a repeated request ID gets the same response and changes nothing. `nothing_else` checks
+//! the second part, for the IDs that the state still remembers.
 
 use super::{Memory, Seen, ensure};
 

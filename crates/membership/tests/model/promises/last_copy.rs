@@ -1,5 +1,6 @@
-//! LAST-COPY: leave to delete a retained copy is given only when grace is over or was given up, nothing
-//! stands still or moves the range, and every member of its list truly holds it; nothing else deletes.
+//! LAST-COPY: a retained replica is deleted only under a permit. A permit requires that the grace period
+//! is over or waived, that no pause or deletion hold is set, that the slot is not moving, and that every
+//! current replica really holds the slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some(command) = seen.done() else {
         return Ok(());
     };
-    // What the dead keep is out of anybody's reach.
+    // A forced removal drops the dead node's retained replicas, which are unreachable anyway.
     let taken_out = match command {
         RingCommand::Change { change, .. } => change.buries().map(|(dead, _)| dead),
         _ => None,
@@ -45,7 +46,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             truly_deleted(seen, copies)
         }
         _ => {
-            // Of a range that was split, each half is kept.
+            // A doubling turns each retained replica into two.
             let parts = 1 << (after.slots.bits() - before.slots.bits());
             let same =
                 kept(after) >= parts * kept(before) && may_go(after) == parts * may_go(before);
@@ -54,7 +55,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     }
 }
 
-/// Nobody takes a copy for deleted that is still on its disk: it would never be deleted.
+/// Checks that a replica recorded as deleted is gone from the disk. Otherwise it would leak.
 fn truly_deleted(seen: &Seen<'_>, copies: &CopySet) -> Result<(), String> {
     let node = seen.nodes.get(&copies.node);
     let kept = node
@@ -119,7 +120,7 @@ fn permitted(
     Ok(())
 }
 
-/// Every member of the list spoke, in its life, after the end of the transition.
+/// Checks that every replica's current incarnation gave evidence after the transition ended.
 fn proven(ring: &RingState, known: &RetainedCopies, proof: &SlotEvidence) -> Result<(), String> {
     let slot = proof.slot;
     let listed: BTreeSet<&NodeId> = ring
@@ -149,7 +150,7 @@ fn proven(ring: &RingState, known: &RetainedCopies, proof: &SlotEvidence) -> Res
     Ok(())
 }
 
-/// min(rf, nodes with weight) copies, spread as rf asks.
+/// Checks that the slot has min(rf, nodes with weight) replicas, in as many zones as rf requires.
 fn enough(ring: &RingState, slot: Slot) -> Result<(), String> {
     let candidates = ring.candidates();
     let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
@@ -162,8 +163,8 @@ fn enough(ring: &RingState, slot: Slot) -> Result<(), String> {
     ensure(good, || format!("slot {slot} has too few copies elsewhere"))
 }
 
-/// When a node has deleted retained copies: everybody whom its list names must truly hold the range,
-/// but for those that an operator has taken for dead since the permit.
+/// After a node deletes retained replicas, checks that every current replica really holds those slots.
+/// Nodes that are being removed by force since the permit are exempt.
 pub fn after_deletion(
     ring: &RingState,
     nodes: &BTreeMap<NodeId, Node>,
@@ -174,7 +175,7 @@ pub fn after_deletion(
         let holds = |handle: &&annulus_ring::Handle| {
             let member = ring.by_handle(**handle);
             let node = member.and_then(|one| nodes.get(&one.node_id)?.life(one.incarnation));
-            // Of a range that began anew there was nothing to hold before.
+            // A node that has not adopted the slot's empty restart yet has nothing to hold.
             let begun = ring.begun_empty.get(slot);
             let begins = |node: &Node| begun.is_some_and(|begun| node.adopted < *begun);
             node.is_some_and(|node| node.holds(*slot) || begins(node))

@@ -1,5 +1,5 @@
-//! LAYOUT: every transition of a durable ring with rf above 1 keeps a replica of each slot, each link
-//! shortens its chain, and a quiescent ring has the table of its strategy.
+//! LAYOUT: every transition of a durable ring with rf above 1 keeps a replica of each slot, each
+//! transition of a chain shortens the chain, and an idle ring has the table of its strategy.
 
 use annulus_membership::{RingCommand, RingState};
 use annulus_ring::strategy::{Node, Strategy};
@@ -51,7 +51,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     })
 }
 
-/// Checks a ring on which every node is up and nothing is due.
+/// Checks an idle ring on which every node is up.
 pub fn at_rest(ring: &RingState) -> Result<(), String> {
     let config = &ring.config;
     let nodes: Vec<Node> = match config.strategy {

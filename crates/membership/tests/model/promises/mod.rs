@@ -1,5 +1,5 @@
-//! The promises of the state, one file each, judged after every entry against what the nodes truly
-//! hold. Each checks on its own what `decide` should have checked: none asks `decide`.
+//! The invariants, one per file, checked after every entry against what the nodes really hold. The
+//! checkers are independent of `decide` and never call it.
 
 mod abort_clean;
 mod cutover;
@@ -37,14 +37,14 @@ pub struct Seen<'a> {
     pub after: &'a State,
     pub entry: &'a Entry,
     pub effect: &'a Effect,
-    /// What nodes truly hold.
+    /// The nodes' real state.
     pub nodes: &'a BTreeMap<NodeId, Node>,
-    /// The last write of each range that a client was told is done.
+    /// The last write of each slot that was acknowledged to a client.
     pub acknowledged: &'a BTreeMap<Slot, Position>,
 }
 
 impl<'a> Seen<'a> {
-    /// The ring before and after, once it exists.
+    /// The ring before and after the entry, if it exists in both states.
     pub fn rings(&self) -> Option<(&'a RingState, &'a RingState)> {
         let before = self.before.rings.get(self.ring)?;
         Some((before, self.after.rings.get(self.ring)?))
@@ -54,14 +54,14 @@ impl<'a> Seen<'a> {
         matches!(self.effect.outcome, Outcome::Applied(_))
     }
 
-    /// Whether the request was answered from memory.
+    /// Whether the entry repeats a request ID whose response is stored.
     pub fn is_repeated(&self) -> bool {
         self.entry
             .request_id
             .is_some_and(|id| self.before.answers.by_id.contains_key(&id))
     }
 
-    /// The command on this ring, if it was carried out now.
+    /// The command, if it is for this ring and this entry applied it.
     pub fn done(&self) -> Option<&'a RingCommand> {
         if !self.is_applied() || self.is_repeated() {
             return None;
@@ -72,27 +72,27 @@ impl<'a> Seen<'a> {
         }
     }
 
-    /// The directory of a member's life, as it truly is.
+    /// The real state of a member's current incarnation.
     pub fn node(&self, ring: &RingState, id: &NodeId) -> Option<&'a Node> {
         let member = ring.members.get(id)?;
         self.nodes.get(id)?.life(member.incarnation)
     }
 
-    /// The same by handle.
+    /// Like [`Self::node`], but by handle.
     pub fn holder(&self, ring: &RingState, handle: Handle) -> Option<&'a Node> {
         let member = ring.by_handle(handle)?;
         self.nodes.get(&member.node_id)?.life(member.incarnation)
     }
 }
 
-/// What has to be remembered to judge later entries.
+/// The history that the checkers need for later entries.
 #[derive(Default)]
 pub struct Memory {
-    /// The lists when the running transition began.
+    /// The replica sets at the start of the running transition.
     pub lists: Vec<List>,
-    /// Lives that were removed or aborted: they never come back.
+    /// Incarnations that were removed or aborted, and must never return.
     pub over: BTreeMap<NodeId, BTreeSet<Incarnation>>,
-    /// Answers by request.
+    /// The first response to each request ID.
     pub answers: BTreeMap<RequestId, Outcome>,
 }
 
@@ -135,7 +135,7 @@ impl Memory {
     }
 }
 
-/// A promise that was broken, and how.
+/// A violated invariant, with a description.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub promise: &'static str,
@@ -150,8 +150,8 @@ impl fmt::Display for Violation {
 
 type Check = fn(&Seen<'_>, &Memory) -> Result<(), String>;
 
-/// Every promise with its check.
-const PROMISES: &[(&str, Check)] = &[
+/// The name and checker of every invariant.
+const INVARIANTS: &[(&str, Check)] = &[
     ("NOTHING-ELSE", nothing_else::check),
     ("EXACTLY-ONCE", exactly_once::check),
     ("EPOCH-CHAIN", epoch_chain::check),
@@ -179,10 +179,10 @@ const DURABLE_ONLY: &[&str] = &[
     "LAST-COPY",
 ];
 
-/// The first promise that is broken.
+/// The first invariant that the entry violates.
 pub fn judge(seen: &Seen<'_>, memory: &Memory) -> Option<Violation> {
     let is_cache = seen.rings().is_some_and(|(ring, _)| ring.config.is_cache());
-    PROMISES.iter().find_map(|(promise, check)| {
+    INVARIANTS.iter().find_map(|(promise, check)| {
         if is_cache && DURABLE_ONLY.contains(promise) {
             return None;
         }
@@ -191,12 +191,12 @@ pub fn judge(seen: &Seen<'_>, memory: &Memory) -> Option<Violation> {
     })
 }
 
-/// A check that fails says what it found.
+/// Fails with the message from `what` unless `holds` is true.
 pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(what()) }
 }
 
-/// The transition that this entry ended, and whether its new lists hold.
+/// The transition that this entry ended, and whether its new replica sets took effect.
 pub fn ended<'a>(
     before: &'a RingState,
     after: &RingState,
@@ -215,13 +215,13 @@ pub fn is_single(seen: &Seen<'_>, ring: &RingState) -> bool {
     !seen.after.feature_level.is_first() && (quorums.old.rf, quorums.new.rf) == (1, 1)
 }
 
-/// The list of a slot as a set.
+/// A slot's replicas, ignoring their order.
 pub fn as_set(list: &[Handle]) -> BTreeSet<Handle> {
     list.iter().copied().collect()
 }
 
-/// Slots whose lists differ between two states of one ring.
-pub fn changed_lists<'a>(
+/// The slots whose replica sets differ between two states of one ring.
+pub fn changed_replica_sets<'a>(
     before: &'a RingState,
     after: &'a RingState,
 ) -> impl Iterator<Item = (Slot, &'a [Handle], &'a [Handle])> {

@@ -1,5 +1,5 @@
-//! NO-LOST-WRITE: whoever begins a reign holds every write that a client was told is done. That reads find
-//! them is for `client.rs` to check, with each read.
+//! NO-LOST-WRITE: an owner that starts a term holds every acknowledged write. `client.rs` checks that
+//! reads return those writes.
 
 use super::{Memory, Seen, ensure};
 
@@ -8,12 +8,12 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         return Ok(());
     };
     if before.slots.bits() != after.slots.bits() {
-        // Each half is owned by whom the whole was owned by.
+        // A doubling gives both halves of a slot to its previous owner, so no write can be lost.
         return Ok(());
     }
     for (slot, done) in seen.acknowledged {
         let begins = before.reigns[slot.index()] != after.reigns[slot.index()];
-        // What an operator gave up as possibly lost may be.
+        // Skip slots for which an operator accepted data loss.
         if !begins || before.burials().any(|(_, said)| said.gives_up(*slot)) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! A rejection touches nothing, and neither does a repeated request; other rings never change.
+//! NOTHING-ELSE: a rejected or repeated request changes nothing, and no command changes another ring.
 
 use super::{Memory, Seen, ensure};
 

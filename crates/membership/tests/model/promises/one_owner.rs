@@ -1,6 +1,6 @@
-//! ONE-OWNER: who is first in a list changes only by a committed hand-over, under a new reign, after
-//! the owner sealed; and the successor holds everything that the owner wrote. With rf 1, the switch and
-//! its rollback are the handover.
+//! ONE-OWNER: a slot's owner changes only by a committed handover, in a new ownership term, after the old
+//! owner sealed. The successor holds all of the old owner's writes. With rf 1, the switch and its
+//! rollback are the handover.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +59,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-/// The old owner accepts no write any more, and the new one holds all that it wrote.
+/// Checks that the old owner accepts no more writes, and that the new owner holds all of its writes.
 fn switched(
     seen: &Seen<'_>,
     before: &RingState,
@@ -84,8 +84,8 @@ fn switched(
     })
 }
 
-/// A range begins anew only where an operator gave it up and said of every member that it is dead, or
-/// its window ran out; and at nodes that hold no copy of before which they would take for it.
+/// Checks that a slot restarts empty only if an operator gave it up, and each replica is confirmed as
+/// stopped or its safety window has expired. The new replicas must hold no old data of the slot.
 fn begun_empty(
     seen: &Seen<'_>,
     before: &RingState,
@@ -118,7 +118,8 @@ fn begun_empty(
     Ok(())
 }
 
-/// Nobody serves under the old names any more; each half has the list of the whole, in a new reign.
+/// Checks a doubling: no node serves the old slot numbers, and both halves of a slot keep its replica set
+/// and start a new ownership term.
 fn converted(seen: &Seen<'_>, before: &RingState, after: &RingState) -> Result<(), String> {
     let Some(running) = &before.conversion else {
         return Err("converted, and nobody was asked to stop".to_owned());
@@ -159,7 +160,7 @@ fn waves(ring: &RingState) -> Result<(), String> {
     })
 }
 
-/// A wave is of one owner, to one other member of each list, and nothing that moves.
+/// Checks that a batch has one owner and one successor from each replica set, and no moving slot.
 fn wave(ring: &RingState, wave: &Wave) -> Result<(), String> {
     let handle = |node| ring.members.get(node).map(|member| member.handle);
     let (Some(owner), Some(successor)) = (handle(&wave.owner), handle(&wave.successor)) else {
@@ -182,7 +183,7 @@ fn wave(ring: &RingState, wave: &Wave) -> Result<(), String> {
         })?;
         let still = match sets.step {
             None => true,
-            // A failover waits for nothing that moves; who takes over is of both lists.
+            // A failover may include a moving slot, if the successor is in both the old and the new set.
             Some(_) if wave.intent.is_some() => sets.new.contains(&successor),
             Some(step) => step == Step::Prepared && sets.new.first() == Some(&successor),
         };
@@ -225,8 +226,8 @@ fn handed_over(
     })
 }
 
-/// A new owner without the old one's word: after the intent, enough members of its list truly refuse
-/// it, and the successor, one of them, holds every write that w of them may have acknowledged.
+/// Checks a failover. After the intent, enough replicas have really sealed the old owner's term. The
+/// successor is one of them, and holds every write that w replicas may have acknowledged.
 fn succeeded(
     seen: &Seen<'_>,
     before: &RingState,
@@ -251,7 +252,7 @@ fn succeeded(
     ensure(refuses(to), || {
         format!("slot {slot}: {} does not refuse the owner", wave.successor)
     })?;
-    // What an operator gave up as possibly lost may be.
+    // Skip slots for which an operator accepted data loss.
     if before.burials().any(|(_, said)| said.gives_up(slot)) {
         return Ok(());
     }

@@ -22,7 +22,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         None => false,
     };
     if let (Some(was), Some(is)) = (&before.transition, &after.transition) {
-        // A failover puts another member first, and nothing else.
+        // A failover may reorder a slot's target replicas, but not change them.
         let same = |(slot, list): (&annulus_ring::Slot, &annulus_ring::List)| {
             let then = was.target.get(slot);
             then.is_some_and(|then| {
@@ -82,7 +82,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-/// While movement is paused nothing begins and no step is entered, but the way back.
+/// Checks that a paused ring starts no movement and enters no step, except for a rollback.
 fn paused(seen: &Seen<'_>) -> Result<(), String> {
     let Some((before, after)) = seen.rings() else {
         return Ok(());
@@ -96,7 +96,7 @@ fn paused(seen: &Seen<'_>) -> Result<(), String> {
     ensure(was == is || (goes_back && !ended_well), || {
         format!("paused, and yet {was:?} -> {is:?}")
     })?;
-    // A failover is no movement.
+    // A pause does not block failovers.
     let cache_fails_over = |owner| {
         before.config.is_cache()
             && matches!(seen.done(), Some(RingCommand::HandOvers(_)))

@@ -1,12 +1,12 @@
-//! PLACE-DISTINCT: no list names a node twice, or one that is no member; and no change makes a list
-//! shorter or its spread narrower than rf asks for.
+//! PLACE-DISTINCT: a replica set contains only members, each at most once. No change gives it fewer
+//! replicas or zones than rf requires.
 
 use std::collections::BTreeSet;
 
 use annulus_membership::{Change, RingState};
 use annulus_ring::{Handle, MemberState, Zone};
 
-use super::{Memory, Seen, as_set, changed_lists, ended, ensure, is_single};
+use super::{Memory, Seen, as_set, changed_replica_sets, ended, ensure, is_single};
 
 pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     let Some((before, after)) = seen.rings() else {
@@ -51,7 +51,8 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     Ok(())
 }
 
-/// At the end of a transition: as long and as spread as before, or as rf asks.
+/// Checks that a finished transition leaves each slot as many replicas and zones as before, or as rf
+/// requires.
 fn settled(before: &RingState, after: &RingState) -> Result<(), String> {
     let rf = usize::from(after.config.replication.rf);
     let carried_out = before.transition.iter().flat_map(|one| &one.changes);
@@ -60,13 +61,13 @@ fn settled(before: &RingState, after: &RingState) -> Result<(), String> {
     let fewer_zones = carried_out
         .iter()
         .any(|change| matches!(change, Change::DrainZone { accept: true, .. }));
-    // A zone that was drained when rf asked for fewer is not missed by a larger rf after it.
+    // A zone drained under a lower rf does not count against a later increase of rf.
     let asked = carried_out.iter().filter_map(|change| match change {
         Change::Replication { to, .. } => Some(usize::from(to.rf)),
         _ => None,
     });
     let spread = asked.fold(rf, usize::min);
-    for (slot, was, is) in changed_lists(before, after) {
+    for (slot, was, is) in changed_replica_sets(before, after) {
         ensure(is.len() >= was.len().min(rf), || {
             format!("slot {slot} has {} replicas, had {}", is.len(), was.len())
         })?;

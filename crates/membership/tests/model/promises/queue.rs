@@ -1,5 +1,5 @@
-//! QUEUE: what is taken up can be carried out. No accepted change leaves fewer nodes with weight
-//! than rf, or fewer zones, once all accepted ones are done; and no life is taken for another.
+//! QUEUE: every accepted change can be carried out. Together, the accepted changes never reduce the nodes
+//! or zones with weight below rf. A registration never replaces a member's incarnation.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
         Some(RingCommand::Change { change, .. }) if before.founded => {
             let ((nodes, zones), (left, kept)) = (expected(before), expected(after));
             let rf = usize::from(fold::after_queue(after).replication.rf);
-            // That fewer zones are left may be accepted.
+            // An operator may accept that a zone drain leaves fewer zones.
             let fewer_zones = matches!(change, Change::DrainZone { accept: true, .. });
             let spread = fewer_zones || kept >= zones.min(rf);
             ensure(left >= nodes.min(rf) && spread, || {
@@ -38,7 +38,7 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
     }
 }
 
-/// Nodes and zones with weight, once every accepted change is done.
+/// The number of nodes and zones with weight once every accepted change is done.
 fn expected(ring: &RingState) -> (usize, usize) {
     let expected = fold::after_queue(ring);
     let weighty = || expected.members.values().filter(|one| one.1.get() > 0);

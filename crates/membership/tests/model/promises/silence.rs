@@ -1,5 +1,5 @@
-//! SILENT-IS-SILENT: who is recorded as serving nothing any more serves nothing, by its own clock; and
-//! of a range that was given up, all others of its list do.
+//! SILENT-IS-SILENT: a node that the state records as no longer serving has really stopped serving, by
+//! its own clock. For a slot that was given up, the same holds for all its other replicas.
 
 use annulus_membership::{HandOver, RingCommand, RingState};
 use annulus_ring::{Member, Slot};
@@ -35,13 +35,13 @@ pub fn check(seen: &Seen<'_>, _: &Memory) -> Result<(), String> {
             let refuses = |member: &Member| fenced.iter().any(|one| one.node == member.node_id);
             let all = wave.slots.iter();
             all.copied()
-                .try_for_each(|slot| nobody_else_acknowledges(before, slot, refuses))
+                .try_for_each(|slot| no_write_quorum_remains(before, slot, refuses))
         }),
     }
 }
 
-/// Those that neither refuse nor are silent for good are too few for an acknowledgement.
-fn nobody_else_acknowledges(
+/// Checks that the replicas that have neither sealed nor stopped serving are too few for a write quorum.
+fn no_write_quorum_remains(
     ring: &RingState,
     slot: Slot,
     refuses: impl Fn(&Member) -> bool,

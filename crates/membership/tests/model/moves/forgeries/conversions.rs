@@ -1,4 +1,4 @@
-//! Ends of conversions that are none, or not yet.
+//! Forged commands that finish a conversion too early, or when none is running.
 
 use annulus_membership::{Command, NodeEvidence, RingCommand, RingState};
 use annulus_ring::{Epoch, Incarnation, SessionId};
@@ -47,7 +47,7 @@ pub const FORGERIES: &[Forgery] = &[
 
 fn finish(
     world: &World,
-    bend: impl FnOnce(&mut Vec<NodeEvidence>) -> Option<()>,
+    alter: impl FnOnce(&mut Vec<NodeEvidence>) -> Option<()>,
 ) -> Option<Command> {
     let ring: &RingState = founded(world)?;
     let begun = ring.conversion.as_ref()?.begun;
@@ -59,6 +59,6 @@ fn finish(
         hit_permille: None,
     });
     let mut evidence: Vec<NodeEvidence> = said.collect();
-    bend(&mut evidence)?;
+    alter(&mut evidence)?;
     Some(world.on_ring(RingCommand::FinishConversion { begun, evidence }))
 }

@@ -1,4 +1,4 @@
-//! Leave to delete that should not be given, and deletions without leave.
+//! Forged deletion permits that must be rejected, and deletions without a permit.
 
 use std::collections::BTreeSet;
 
@@ -95,7 +95,7 @@ fn grace_over(world: &World, ring: &RingState, known: &RetainedCopies) -> bool {
     known.discarded || world.state.ring_time_ms >= known.since_ms + ring.config.grace_ms
 }
 
-/// A copy whose grace is over and that fits.
+/// Picks a retained replica that satisfies `fits` and whose grace period is over.
 fn over(
     world: &World,
     pick: usize,
@@ -110,7 +110,7 @@ fn over(
     )
 }
 
-/// Fewer copies, or in fewer zones, than rf and the members allow.
+/// Whether the slot has fewer replicas, or spans fewer zones, than rf and the members allow.
 fn is_thin(ring: &RingState, slot: Slot) -> bool {
     let candidates = ring.candidates();
     let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
@@ -134,13 +134,13 @@ fn copies(known: &RetainedCopies, slot: Slot) -> CopySet {
     }
 }
 
-/// A permit with a whole proof, bent: nobody said so.
+/// A deletion permit with complete but fabricated evidence, which the caller then alters.
 fn permit(
     world: &World,
     ring: &RingState,
     known: &RetainedCopies,
     slot: Slot,
-    bend: impl FnOnce(&mut SlotEvidence) -> Option<()>,
+    alter: impl FnOnce(&mut SlotEvidence) -> Option<()>,
 ) -> Option<Command> {
     let members = ring
         .slots
@@ -158,7 +158,7 @@ fn permit(
         .collect();
     members.sort_by(|one, other| one.node.cmp(&other.node));
     let mut proof = SlotEvidence { slot, members };
-    bend(&mut proof)?;
+    alter(&mut proof)?;
     let command = RingCommand::Permit {
         copies: copies(known, slot),
         evidence: vec![proof],

@@ -1,6 +1,8 @@
-//! The tables of forgeries: a name, and what is proposed in the world as it is. `pick` chooses among
-//! what fits. To have a new rule tried, add a line that breaks it and nothing else.
+//! Tables of forged commands. Each has a name and a function that builds the command for the current
+//! state. `pick` selects among the candidates. To test a new rule, add a forgery that breaks only that
+//! rule.
 
+mod bad_input;
 pub mod batches;
 mod chains;
 mod conversions;
@@ -10,7 +12,6 @@ mod replans;
 mod steps;
 mod targets;
 mod waves;
-mod words;
 
 use annulus_membership::{Command, RingState};
 
@@ -27,7 +28,7 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
         plans::FORGERIES,
         conversions::FORGERIES,
         replans::FORGERIES,
-        words::FORGERIES,
+        bad_input::FORGERIES,
         chains::FORGERIES,
         batches::FORGERIES,
     ]
@@ -35,7 +36,7 @@ pub fn all() -> impl Iterator<Item = &'static Forgery> {
     .flatten()
 }
 
-/// Those that fit but a few worlds.
+/// The forgeries that apply to few states.
 pub fn rare() -> impl Iterator<Item = &'static Forgery> {
     [
         targets::FORGERIES,
@@ -43,7 +44,7 @@ pub fn rare() -> impl Iterator<Item = &'static Forgery> {
         targets::FORGERIES,
         waves::FORGERIES,
         copies::FORGERIES,
-        // Copies are kept for a short time, in the midst of which they may not go.
+        // Twice, because the grace period, in which deletion must be rejected, is short.
         copies::FORGERIES,
         replans::FORGERIES,
         conversions::FORGERIES,
@@ -54,7 +55,7 @@ pub fn rare() -> impl Iterator<Item = &'static Forgery> {
     .flatten()
 }
 
-/// One of `all`, by `pick`.
+/// The element of `all` at index `pick`, modulo the length.
 fn pick_of<T>(all: impl IntoIterator<Item = T>, pick: usize) -> Option<T> {
     let mut all: Vec<T> = all.into_iter().collect();
     (!all.is_empty()).then(|| all.swap_remove(pick % all.len()))

@@ -1,4 +1,4 @@
-//! Plans that say nothing, too much, or what does not go together.
+//! Forged plans that are empty, too large, or contain incompatible changes.
 
 use annulus_membership::{Change, Command, RingCommand, RingState, plan::MAX_PLAN_CHANGES};
 use annulus_ring::{ASSIGNER_VERSION, NodeId, Weight};
@@ -17,7 +17,7 @@ pub const FORGERIES: &[Forgery] = &[
         let changes = vec![weight(node, 100)?; MAX_PLAN_CHANGES + 1];
         stored(world, ring, changes)
     }),
-    // A node cannot come and go in one transition.
+    // A node cannot both join and leave in one transition.
     ("plan-that-splits", |world, pick| {
         let ring = founded(world)?;
         let outside = ring.roster.iter().filter(|(node, entry)| {

@@ -1,4 +1,4 @@
-//! Transitions that start again without somebody, with and without a reason to.
+//! Forged commands that restart a transition without one of its nodes, with or without a valid reason.
 
 use annulus_membership::{RingCommand, RingState, TransitionState};
 use annulus_ring::{Availability, Member, Step};
@@ -7,13 +7,13 @@ use super::{Forgery, pick_of};
 use crate::{moves::transition, world::World};
 
 pub const FORGERIES: &[Forgery] = &[
-    // Legal before the switch, and earlier than a leader would.
+    // Legal before the switch, although a real leader would wait longer.
     ("replan-without-a-joiner", |world, pick| {
         without(world, pick, |_, one, member| {
             member.availability == Availability::Down && one.joining.contains(&member.node_id)
         })
     }),
-    // Legal in every step, and without the reason that a leader would have.
+    // Legal in every step, although a real leader would need a reason.
     ("requeue", |world, _| {
         let transition = transition(world)?.1.id;
         Some(world.on_ring(RingCommand::Requeue { transition }))

@@ -1,4 +1,4 @@
-//! Steps on evidence that is whole but for one thing.
+//! Forged step advances whose evidence has exactly one defect.
 
 use annulus_membership::{
     Command, CopyEvidence, Evidence, NodeEvidence, RingCommand, RingState, TransitionState,
@@ -11,42 +11,42 @@ use crate::{moves::transition, world::World};
 
 pub const FORGERIES: &[Forgery] = &[
     ("step-of-another-life", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let said = pick_of(&mut evidence.nodes, pick)?;
             said.incarnation = Incarnation(said.incarnation.0 + 1);
             Some(())
         })
     }),
     ("step-of-another-session", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let said = pick_of(&mut evidence.nodes, pick)?;
             said.session = SessionId(said.session.0 - 1);
             Some(())
         })
     }),
     ("step-of-an-older-epoch", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let said = pick_of(&mut evidence.nodes, pick)?;
             said.acked_epoch = Epoch(said.acked_epoch.0 - 1);
             Some(())
         })
     }),
     ("step-without-a-node", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let at = pick_of(0..evidence.nodes.len(), pick)?;
             evidence.nodes.remove(at);
             Some(())
         })
     }),
     ("step-without-a-gainer", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let at = pick_of(0..evidence.copies.len(), pick)?;
             evidence.copies.remove(at);
             Some(())
         })
     }),
     ("step-with-fewer-ranges", |world, pick| {
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let said = pick_of(&mut evidence.copies, pick)?;
             said.ranges -= 1;
             Some(())
@@ -54,17 +54,17 @@ pub const FORGERIES: &[Forgery] = &[
     }),
     ("step-with-unequal-roots", |world, pick| {
         let (_, one) = transition(world)?;
-        bent(world, |evidence| {
+        altered(world, |evidence| {
             let said = pick_of(&mut evidence.copies, pick)?;
             match one.step {
-                // What both say must be equal; where one speaks alone, it must say what it is.
+                // The two hashes must match, except after copying, where the owner's hash must be absent.
                 Step::Copying => said.source_root = Some(said.gainer_root),
                 _ => said.gainer_root.0[0] ^= 1,
             }
             Some(())
         })
     }),
-    // Before the soak is over, an owner has handed over, a wave has ended, or movement goes on.
+    // Advances before the soak, an owner's handover, a handover batch or a pause has ended.
     ("step-too-early", |world, _| {
         let (ring, one) = transition(world)?;
         let leaves = |(slot, new): (&annulus_ring::Slot, &annulus_ring::List)| {
@@ -98,7 +98,7 @@ pub const FORGERIES: &[Forgery] = &[
     }),
 ];
 
-/// Everything that `decide` can check, as it should be. A lie: nobody said so.
+/// Fabricated evidence that passes every check of `decide`, although no node reported it.
 fn whole(ring: &RingState, transition: &TransitionState) -> Evidence {
     let barrier = barrier(ring, transition);
     let nodes = barrier.nodes.iter().map(|(node, wanted)| NodeEvidence {
@@ -136,9 +136,9 @@ fn advance(
     })
 }
 
-fn bent(world: &World, bend: impl FnOnce(&mut Evidence) -> Option<()>) -> Option<Command> {
+fn altered(world: &World, alter: impl FnOnce(&mut Evidence) -> Option<()>) -> Option<Command> {
     let (ring, one) = transition(world)?;
     let mut evidence = whole(ring, one);
-    bend(&mut evidence)?;
+    alter(&mut evidence)?;
     Some(advance(world, one, one.step, evidence))
 }

@@ -1,4 +1,4 @@
-//! Targets that break one rule of a list; and a lazy one, which breaks none.
+//! Forged targets that each break one rule for replica sets, and one lazy target that breaks none.
 
 use annulus_membership::{Command, RingCommand, RingState, fold};
 use annulus_ring::{ASSIGNER_VERSION, Handle, List, SlotChange};
@@ -10,7 +10,7 @@ type Target = Vec<SlotChange>;
 
 pub const FORGERIES: &[Forgery] = &[
     ("target-out-of-order", |world, _| {
-        bent(world, |ring, target| {
+        altered(world, |ring, target| {
             let mut beyond = target.first()?.clone();
             beyond.slot = annulus_ring::Slot(ring.slots.slot_count() as u32);
             target.push(beyond);
@@ -18,37 +18,37 @@ pub const FORGERIES: &[Forgery] = &[
         })
     }),
     ("target-with-a-node-twice", |world, pick| {
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             let list = &mut pick_of(target, pick)?.to;
             let first = *list.first()?;
             (list.len() > 1).then(|| list[1] = first)
         })
     }),
     ("target-with-a-stranger", |world, pick| {
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             *pick_of(target, pick)?.to.last_mut()? = Handle(777);
             Some(())
         })
     }),
     ("target-that-is-short", |world, pick| {
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             pick_of(target, pick)?.to.pop().map(|_| ())
         })
     }),
     ("target-led-by-another", |world, pick| {
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             let list = &mut pick_of(target, pick)?.to;
             (list.len() > 1).then(|| list.rotate_left(1))
         })
     }),
     ("target-unchanged", |world, pick| {
-        bent(world, |ring, target| {
+        altered(world, |ring, target| {
             let change = pick_of(target, pick)?;
             change.to = List::from_slice(ring.slots.list(change.slot));
             Some(())
         })
     }),
-    // Somebody who leaves stays in a list.
+    // A leaving node stays in a replica set.
     ("target-that-keeps-a-leaver", |world, pick| {
         let ring = founded(world)?;
         let candidates = fold::fold(ring).candidates;
@@ -56,14 +56,14 @@ pub const FORGERIES: &[Forgery] = &[
             let mut all = candidates.iter();
             all.any(|one| one.handle == *handle && one.weight.get() > 0)
         };
-        bent(world, |ring, target| {
+        altered(world, |ring, target| {
             let leaves = |at: &usize| !ring.slots.list(target[*at].slot).iter().all(stays);
             let leaving: Vec<usize> = (0..target.len()).filter(leaves).collect();
             target.remove(pick_of(leaving, pick)?);
             Some(())
         })
     }),
-    // A pin is passed over: somebody else of its zone is in its place, or the list stays as it is.
+    // A pin is ignored: another node of the zone takes the pinned node's place, or the set is unchanged.
     ("target-that-passes-over-a-pin", |world, pick| {
         let ring = founded(world)?;
         let fold = fold::fold(ring);
@@ -78,7 +78,7 @@ pub const FORGERIES: &[Forgery] = &[
             pins.iter()
                 .any(|pin| pin.slot == slot && !list.contains(&pin.handle))
         };
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             if let Some(at) = target.iter().position(|change| unmet(change.slot)) {
                 target.remove(at);
                 return Some(());
@@ -98,7 +98,7 @@ pub const FORGERIES: &[Forgery] = &[
             Some(())
         })
     }),
-    // All copies in fewer zones than there are.
+    // A slot's replicas span fewer zones than they could.
     ("target-that-is-narrow", |world, pick| {
         let ring = assigned(world)?;
         let candidates = fold::fold(ring).candidates;
@@ -106,7 +106,7 @@ pub const FORGERIES: &[Forgery] = &[
             let mut all = candidates.iter();
             all.find(|one| one.handle == *handle).map(|one| &one.zone)
         };
-        // Somebody else of the owner's zone, in the place of the last.
+        // Replace the last replica with another node from the owner's zone.
         let twin = |list: &List| {
             let (owner, rest) = (list.first()?, list.len().checked_sub(1)?);
             let mut all = candidates.iter();
@@ -116,7 +116,7 @@ pub const FORGERIES: &[Forgery] = &[
             })?;
             (rest > 0 && zone_of(owner) != zone_of(&list[rest])).then_some(twin.handle)
         };
-        bent(world, |_, target| {
+        altered(world, |_, target| {
             let fits = |at: &usize| twin(&target[*at].to).is_some();
             let at = pick_of((0..target.len()).filter(fits), pick)?;
             let handle = twin(&target[at].to)?;
@@ -124,10 +124,10 @@ pub const FORGERIES: &[Forgery] = &[
             Some(())
         })
     }),
-    // Legal where the old list is whole: an assigner may leave as much as it likes as it is.
+    // Legal if the old replica set is complete, because an assigner need not move any slot.
     ("target-that-is-lazy", |world, pick| {
         assigned(world)?;
-        bent(world, |ring, target| {
+        altered(world, |ring, target| {
             let rf = usize::from(ring.config.replication.rf);
             let whole = |at: &usize| ring.slots.list(target[*at].slot).len() == rf;
             let whole: Vec<usize> = (0..target.len()).filter(whole).collect();
@@ -147,7 +147,7 @@ pub const FORGERIES: &[Forgery] = &[
         };
         Some(world.on_ring(command))
     }),
-    // Whatever waits, while something runs, the ring stands still or nobody owns anything.
+    // Starts the queued changes while the ring is busy, paused or not bootstrapped.
     ("start-while-busy", |world, _| {
         let ring = world.ring_state()?;
         let busy = ring.transition.is_some() || !ring.waves.is_empty() || ring.paused.is_some();
@@ -178,10 +178,10 @@ fn start(world: &World, ring: &RingState) -> Option<Command> {
     Some(world.on_ring(command))
 }
 
-/// What the leader would start now, with a bent target.
-fn bent(
+/// The transition that the leader would start now, with an altered target.
+fn altered(
     world: &World,
-    bend: impl FnOnce(&RingState, &mut Target) -> Option<()>,
+    alter: impl FnOnce(&RingState, &mut Target) -> Option<()>,
 ) -> Option<Command> {
     let ring = founded(world).filter(|ring| ring.transition.is_none() && ring.waves.is_empty())?;
     let fold = fold::fold(ring);
@@ -189,7 +189,7 @@ fn bent(
         return None;
     }
     let mut target = fold.target(ring).ok()?;
-    bend(ring, &mut target)?;
+    alter(ring, &mut target)?;
     let command = RingCommand::Start {
         changes: fold.accepted,
         base_layout_epoch: ring.layout_epoch,

@@ -1,4 +1,4 @@
-//! Waves that break one rule, and ends of waves that prove too little.
+//! Forged handover batches that break one rule, and batch commits with too little evidence.
 
 use annulus_membership::{Command, HandOver, NodeEvidence, RingCommand, RingState, Wave, WaveId};
 use annulus_ring::{
@@ -43,10 +43,10 @@ pub const FORGERIES: &[Forgery] = &[
         });
         Some(world.on_ring(command))
     }),
-    // At step 1 only to whom the target wants first.
+    // In the prepared step, a handover may go only to the slot's owner in the target.
     ("wave-past-the-target", |world, pick| {
         let (ring, one) = transition(world)?;
-        let bent = |(slot, new): (&Slot, &annulus_ring::List)| {
+        let altered = |(slot, new): (&Slot, &annulus_ring::List)| {
             let list = ring.slots.list(*slot);
             let other = list
                 .iter()
@@ -54,7 +54,7 @@ pub const FORGERIES: &[Forgery] = &[
                 .find(|handle| new.first() != Some(*handle));
             Some((*slot, *list.first()?, *other?))
         };
-        let (slot, owner, other) = pick_of(one.target.iter().filter_map(bent), pick)?;
+        let (slot, owner, other) = pick_of(one.target.iter().filter_map(altered), pick)?;
         (one.step == Step::Prepared).then(|| begin(world, ring, owner, other, vec![slot]))?
     }),
     ("wave-of-what-moves", |world, pick| {
@@ -68,7 +68,7 @@ pub const FORGERIES: &[Forgery] = &[
             begin(world, ring, *list.first()?, *successor?, vec![slot])
         })?
     }),
-    // A legal one, in another order than the leader's.
+    // A legal handover that the leader would not have chosen next.
     ("wave-out-of-turn", |world, pick| {
         let (ring, slot) = any_slot(world, pick)?;
         let list = ring.slots.list(slot);
@@ -84,13 +84,13 @@ pub const FORGERIES: &[Forgery] = &[
         let down = |member: &Member| member.availability == Availability::Down;
         failover(world, pick, Availability::Down, down)
     }),
-    // On the successor's refusal alone.
+    // Commits a failover with only the successor's seal.
     ("failover-on-too-few", |world, _| {
         let ring = founded(world)?;
         let wave = ring.waves.first()?;
         let intent = wave.intent?;
         let successor = ring.members.get(&wave.successor)?;
-        // One of so few that no acknowledgement can do without them is enough.
+        // One seal is enough if every write needs all replicas, so require a set larger than w.
         let w = usize::from(ring.replication().w);
         let asks_more = wave
             .slots
@@ -181,7 +181,7 @@ fn failover(
     })))
 }
 
-/// Nothing moves the range.
+/// Whether no transition is moving the slot.
 fn still(ring: &RingState, slot: Slot) -> bool {
     ring.sets(slot).step.is_none()
 }
@@ -202,27 +202,30 @@ fn begin(
     Some(world.on_ring(command))
 }
 
-/// What both ends of a wave would have said.
-struct Said {
+/// The evidence that a batch's owner and successor would have reported.
+struct BatchEvidence {
     sealed: Vec<Position>,
     confirmed: Vec<Position>,
     owner: Incarnation,
     successor: Incarnation,
 }
 
-/// The end of the running wave, bent: nobody said so.
-fn end(world: &World, bend: impl FnOnce(&Wave, &mut Said) -> Option<()>) -> Option<Command> {
+/// A commit of the running batch, with fabricated evidence that the caller then alters.
+fn end(
+    world: &World,
+    alter: impl FnOnce(&Wave, &mut BatchEvidence) -> Option<()>,
+) -> Option<Command> {
     let ring = founded(world)?;
     let wave = ring.waves.first()?;
     let last = |slot: &Slot| Position::new(ring.reigns[slot.index()], 1);
     let sealed: Vec<Position> = wave.slots.iter().map(last).collect();
-    let mut said = Said {
+    let mut said = BatchEvidence {
         confirmed: sealed.clone(),
         sealed,
         owner: ring.members.get(&wave.owner)?.incarnation,
         successor: ring.members.get(&wave.successor)?.incarnation,
     };
-    bend(wave, &mut said)?;
+    alter(wave, &mut said)?;
     let command = RingCommand::HandOver(HandOver::Commit {
         wave: wave.id,
         sealed: said.sealed,

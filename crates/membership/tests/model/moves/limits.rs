@@ -1,5 +1,5 @@
-//! Worlds at their limits: 10,000 members, 1,000 waiting changes, 256 rings, 10,000 pins; and lists
-//! that are too short.
+//! Moves that reach the size limits (10,000 members, 1,000 queued changes, 256 rings, 10,000 pins), or
+//! that make replica sets too short.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ pub const VERBS: &[Verb] = &[
             (0..MAX_RINGS).for_each(|at| another_ring(world, at as u64));
         },
     },
-    // Lists of ranges of which somebody keeps a copy lose their last member, as a log may hold them.
+    // Drops the last replica from each slot that has a retained replica. A log may contain such sets.
     Verb {
         name: "thins",
         weight: 0,
@@ -50,7 +50,7 @@ pub const VERBS: &[Verb] = &[
         draw: |_, _| None,
         act: |world, _| seals(world),
     },
-    // pins-all NODE: in one change
+    // `pins-all NODE`: pins slots to the node, all in one change.
     Verb {
         name: "pins-all",
         weight: 0,
@@ -70,16 +70,16 @@ pub const VERBS: &[Verb] = &[
             });
         },
     },
-    // another-ring NUMBER
+    // Syntax: `another-ring NUMBER`
     Verb {
         name: "another-ring",
         weight: 0,
-        draw: |_, chance| Some(chance.u16(..).to_string()),
+        draw: |_, rng| Some(rng.u16(..).to_string()),
         act: |world, words| another_ring(world, words.number(0).unwrap_or_default()),
     },
 ];
 
-/// Members without weight, put there at once: ten thousand joins would take too long.
+/// Inserts members with zero weight directly into the state, because 10,000 joins would take too long.
 fn members(world: &mut World) {
     let Some(ring) = world.ring_state().filter(|ring| ring.founded) else {
         return;
@@ -148,7 +148,7 @@ fn thins(world: &mut World) {
     });
 }
 
-/// Changes that wait while movement is paused, until no more are taken.
+/// Pauses the ring and queues changes until the queue is full.
 fn queue(world: &mut World) {
     let reason = Some("a look".to_owned());
     world.request(RingCommand::Pause { reason });

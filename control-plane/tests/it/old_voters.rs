@@ -1,5 +1,5 @@
-//! C24: a server that was cut off with a change of voters which nobody else ever saw, and comes back
-//! to a log snapshot of a group with other voters.
+//! An isolated leader appends a voter change that no other server sees. It later rejoins by installing a
+//! log snapshot with different voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,25 +10,25 @@ use annulus_control_plane::raft::testing;
 use annulus_membership::{Command, RingCommand, RingConfig};
 
 use crate::servers::cables::Cables;
-use crate::servers::{Cluster, PATIENCE, applied, decided, eventually, ring_time, write_ticks};
+use crate::servers::{Cluster, TIMEOUT, applied, decided, eventually, ring_time, write_ticks};
 use crate::support::until;
 
-/// In the group from the beginning, and never a voter.
+/// A server that is a learner from the start and never becomes a voter.
 const LEARNER: u64 = 5;
 
-/// Rounds; the case asks for fifty, which `ANNULUS_C24_ROUNDS` gives.
+/// The number of rounds: 3, or the value of `ANNULUS_OLD_VOTER_ROUNDS`.
 fn rounds() -> u64 {
-    let rounds = std::env::var("ANNULUS_C24_ROUNDS").ok();
+    let rounds = std::env::var("ANNULUS_OLD_VOTER_ROUNDS").ok();
     rounds.and_then(|text| text.parse().ok()).unwrap_or(3)
 }
 
-/// Who is in the group: true for voters, false for learners.
+/// The Raft membership: true for voters, false for learners.
 fn group_of(node: &Node) -> BTreeMap<u64, bool> {
     let servers = node.standing().servers.into_iter();
     servers.map(|(id, one)| (id, one.voter)).collect()
 }
 
-/// Every ring, and every epoch that is kept of it.
+/// The server's state and snapshot store, serialized for comparison.
 fn rings(node: &Node) -> String {
     let shared = node.shared();
     shared.read(|state, shelf| serde_json::to_string(&(state, shelf)).unwrap())
@@ -36,7 +36,7 @@ fn rings(node: &Node) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
+async fn installing_a_log_snapshot_discards_an_uncommitted_voter_change() {
     let mut cluster = Cluster::new(5).await;
     let cables = Arc::new(Cables::default());
     cluster.cables = Some(Arc::clone(&cables));
@@ -50,11 +50,11 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
         ids.iter().map(|id| (*id, all[id].clone())).collect()
     };
     let mut now = BTreeSet::from([1, 2, 3]);
-    let name = cluster.node(1).init(group(&now), PATIENCE).await.unwrap();
+    let name = cluster.node(1).init(group(&now), TIMEOUT).await.unwrap();
     for id in [4, LEARNER] {
         testing::enlist(&cluster.node(id), name).await.unwrap();
     }
-    // On a busy machine another may lead by now.
+    // On a busy machine, the leader may have changed by now.
     until("a learner", || async {
         let leader = cluster.node(cluster.leader().await);
         let added = testing::add_learner(&leader, LEARNER, all[&LEARNER].clone()).await;
@@ -64,7 +64,7 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
     let mut written = 0;
 
     for round in 0..rounds() {
-        // 1: the leader is alone with a change that cannot be committed.
+        // Isolate the leader with a voter change that it cannot commit.
         let old = eventually("a leader", || {
             now.iter()
                 .copied()
@@ -81,7 +81,7 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
             let lonely = lonely.clone();
             async move { testing::change_voters(&lonely, wanted).await }
         });
-        // Where the cut falls is another place each time: with the entry written, or not yet.
+        // Vary the timing, so that the entry is appended in some rounds and not in others.
         let lands = Duration::from_millis(fastrand::u64(..200));
         let appended = eventually("the entry at the lonely leader", || {
             let last = lonely.standing().last_log_index;
@@ -90,7 +90,7 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
         .await;
         tokio::time::sleep(lands).await;
 
-        // 2: the others elect one, take other voters, and go on until their log is purged.
+        // The majority elects a leader, changes the voters, and writes until its log is purged.
         let (leader, stays) = loop {
             let leader = eventually("a leader of the majority", || {
                 others
@@ -100,14 +100,14 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
             })
             .await;
             let stays = BTreeSet::from([old, leader, spare]);
-            // On a busy machine two that must agree may lose their leader once more.
+            // On a busy machine, the two remaining servers may lose their leader again.
             let changed = testing::change_voters(&cluster.node(leader), group(&stays)).await;
             if changed.is_ok() {
                 break (leader, stays);
             }
         };
         let node = cluster.node(leader);
-        // Its first epoch is in what they purge, and so in the log snapshot alone.
+        // This ring's creation is purged from the log, so only the log snapshot contains it.
         let create = Command::Ring {
             ring: format!("round-{round}").parse().unwrap(),
             command: RingCommand::Create {
@@ -122,7 +122,8 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
             written += 50;
         }
 
-        // 3, 4: back again, it knows the voters and the learner that everybody knows, and every epoch.
+        // After it reconnects, the old leader must have the same voters, learner and epochs as the
+        // others.
         let voters = stays.iter().map(|id| (*id, true));
         let everybody: BTreeMap<u64, bool> = voters.chain([(LEARNER, false)]).collect();
         cables.cut_off(0);
@@ -138,7 +139,7 @@ async fn c24_uncommitted_voters_are_forgotten_with_the_log_snapshot() {
         let out = (1..=4).find(|id| !stays.contains(id)).unwrap();
         println!("round {round}: s{old} was alone, appended {appended}; {now:?} became {stays:?}");
 
-        // An election among those that stay, without each in turn: never who is no voter.
+        // Stop each remaining voter in turn. The election must never choose a non-voter.
         for stopped in &stays {
             cluster.stop(*stopped).await;
             let leads = eventually("another leader", || {

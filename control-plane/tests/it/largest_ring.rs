@@ -1,5 +1,4 @@
-//! C39 on the servers' side: the largest ring that there can be is founded, read, asked about, given to a
-//! server that is new, and grows.
+//! The largest allowed ring is bootstrapped, watched, queried, grown and replicated to a new server.
 
 use std::{
     num::NonZeroU64,
@@ -21,39 +20,39 @@ use futures::future::try_join_all;
 
 use crate::support::{Agent, Cluster, answered, channel, create, hello, join};
 
-/// What is large takes its time on a busy machine, but not minutes.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// The server that is new.
+/// Generous, because operations on this ring are slow on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// The ID of the server that is added.
 const LEARNER: u64 = 4;
 
 fn name() -> RingName {
     RingName::new("r").unwrap()
 }
 
-/// Says how long it took.
+/// Awaits `future` with a timeout and prints how long it took.
 async fn timed<T>(what: &str, future: impl Future<Output = T>) -> T {
     let began = Instant::now();
-    let done = tokio::time::timeout(PATIENCE, future).await;
+    let done = tokio::time::timeout(TIMEOUT, future).await;
     println!("{what}: {:?}", began.elapsed());
-    done.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+    done.unwrap_or_else(|_| panic!("{what}: not within {TIMEOUT:?}"))
 }
 
-/// Under an id: whoever leads may change meanwhile, and what was done is not done again.
+/// Proposes with a request ID, so that a retry after a leader change is not applied twice.
 async fn propose(node: &Node, command: RingCommand) -> Result<(), String> {
     let ring = name();
     let request = Request {
         request_id: Some(RequestId(fastrand::u128(..))),
         command: Command::Ring { ring, command },
     };
-    let decided = answered(|| async { node.propose(request.clone(), PATIENCE).await.ok() });
+    let decided = answered(|| async { node.propose(request.clone(), TIMEOUT).await.ok() });
     match decided.await {
         Outcome::Applied(_) => Ok(()),
         refused => Err(format!("{refused:?}")),
     }
 }
 
-/// Nodes that were there once and say no more, so that the leader soon finds them down all at once; the last
-/// place is left to one that joins.
+/// Bootstraps the ring with one member fewer than the limit, which leaves room for a join. The members
+/// send no heartbeats, so the leader soon marks them all down at once.
 async fn founded(node: &Node) {
     let members: Vec<NodeId> = (1..MAX_MEMBERS)
         .map(|at| NodeId::new(format!("node-{at:05}")).unwrap())
@@ -71,7 +70,7 @@ async fn founded(node: &Node) {
         let some = some.iter().map(|one| propose(node, register(*one)));
         try_join_all(some).await.unwrap();
     }
-    node.linearize(PATIENCE).await.unwrap();
+    node.linearize(TIMEOUT).await.unwrap();
     let command = node.shared().read(|state, _| {
         let mut reports = Reports::default();
         for member in &members {
@@ -84,7 +83,7 @@ async fn founded(node: &Node) {
     propose(node, command).await.unwrap();
 }
 
-/// What a stream begins with, for a reader that has nothing.
+/// The first snapshot that a new watcher receives, and its size.
 async fn read(cluster: &Cluster, at: usize) -> (usize, Snapshot) {
     let request = v1::WatchRequest {
         ring: "r".to_owned(),
@@ -111,7 +110,7 @@ async fn read(cluster: &Cluster, at: usize) -> (usize, Snapshot) {
     }
 }
 
-/// The same, as soon as this server has applied what is awaited: a follower may be behind.
+/// Repeats `read` until the snapshot satisfies `awaited`, because a follower may lag.
 async fn read_once(
     cluster: &Cluster,
     at: usize,
@@ -125,9 +124,11 @@ async fn read_once(
     }
 }
 
-/// Does as leader what only a leader can: on a busy machine one may stop leading meanwhile, and it is tried
-/// again at the next.
-async fn led<F: Future<Output = Result<(), String>>>(cluster: &Cluster, act: impl Fn(Node) -> F) {
+/// Runs `act` on the leader. Retries on the next leader, because a busy machine can cause an election.
+async fn on_leader<F: Future<Output = Result<(), String>>>(
+    cluster: &Cluster,
+    act: impl Fn(Node) -> F,
+) {
     answered(|| async {
         let leader = cluster.leader().await;
         let done = act(cluster.server(leader).node().clone()).await;
@@ -137,14 +138,14 @@ async fn led<F: Future<Output = Result<(), String>>>(cluster: &Cluster, act: imp
     .await;
 }
 
-/// A join is under way.
+/// Whether a join is running.
 fn is_growing(snapshot: &Snapshot) -> bool {
     snapshot.transition.is_some()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn c39_the_largest_ring_is_founded_and_grows_and_reaches_a_new_server() {
+async fn the_largest_ring_bootstraps_grows_and_replicates_to_a_new_server() {
     let cluster = Cluster::three().await;
     let leader = cluster.leader().await;
     let request = v1::CreateRingRequest {
@@ -155,7 +156,7 @@ async fn c39_the_largest_ring_is_founded_and_grows_and_reaches_a_new_server() {
         .admin(leader)
         .max_decoding_message_size(MAX_MESSAGE_BYTES);
     admin.create_ring(request).await.unwrap();
-    // One more node than is founded. It waits for that, and is planned at the leader's first look.
+    // Join one more node. The join is queued until the bootstrap, and the leader then plans it at once.
     let agent = Agent::start(&cluster, hello("one-more")).await;
     agent.welcomed().await;
     let joined = timed("a join", admin.join_node(join("one-more"))).await;
@@ -182,8 +183,8 @@ async fn c39_the_largest_ring_is_founded_and_grows_and_reaches_a_new_server() {
     let status = timed("the ring's status", status).await;
     assert_eq!(status.into_inner().nodes.len(), MAX_MEMBERS);
 
-    // One more server, from the log snapshot.
-    let purged = led(&cluster, |leader| async move {
+    // Add a server, which must catch up from the log snapshot.
+    let purged = on_leader(&cluster, |leader| async move {
         while leader.standing().purged_index.is_none() {
             testing::write_ticks(&leader, 1_000).await?;
         }
@@ -203,7 +204,7 @@ async fn c39_the_largest_ring_is_founded_and_grows_and_reaches_a_new_server() {
     testing::enlist(other.server(1).node(), cluster_id)
         .await
         .unwrap();
-    let added = led(&cluster, |leader| {
+    let added = on_leader(&cluster, |leader| {
         let address = other.endpoint(1);
         async move { testing::add_learner(&leader, LEARNER, address).await }
     });

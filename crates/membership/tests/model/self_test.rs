@@ -1,4 +1,4 @@
-//! The model tried itself: it replays exactly, sees a planted violation, and makes it short.
+//! Tests of the model itself: it replays exactly, detects a planted violation, and shrinks it.
 
 use annulus_membership::{ChangePhase, Command, RingCommand};
 use annulus_ring::Step;
@@ -11,7 +11,7 @@ use super::{
 };
 
 #[test]
-fn a_seed_gives_the_same_run_each_time_and_by_its_text() {
+fn a_run_replays_identically_from_its_seed_and_from_its_script() {
     for number in 0..4 {
         let (one, two) = (play(7, number, None), play(7, number, None));
         let text = |moves: &[verb::Move]| -> Vec<String> {
@@ -35,8 +35,8 @@ fn a_seed_gives_the_same_run_each_time_and_by_its_text() {
     assert!(!same, "another seed gives the same run");
 }
 
-/// "No drain is ever withdrawn from the switch": false, and it takes a dozen moves to show it.
-fn no_drain_flips_back(seen: &Seen<'_>) -> Result<(), String> {
+/// A deliberately false invariant: no drain is ever rolled back. Violating it takes about a dozen moves.
+fn no_drain_rolls_back(seen: &Seen<'_>) -> Result<(), String> {
     let Some((_, after)) = seen.rings() else {
         return Ok(());
     };
@@ -55,12 +55,12 @@ fn no_drain_flips_back(seen: &Seen<'_>) -> Result<(), String> {
 }
 
 #[test]
-fn a_planted_violation_is_found_and_shrunk_to_what_it_needs() {
-    let planted = Some(no_drain_flips_back as fn(&Seen<'_>) -> Result<(), String>);
+fn a_planted_violation_is_found_and_shrunk_to_a_minimal_scenario() {
+    let planted = Some(no_drain_rolls_back as fn(&Seen<'_>) -> Result<(), String>);
     let (length, short) = (0..600)
         .find_map(|number| {
             let run = play(3, number, planted);
-            // A long run takes the shrinker minutes, and tells no more of it.
+            // Skip long runs, which take minutes to shrink and test nothing more.
             let violation = run.violation.filter(|_| run.moves.len() < 200)?;
             assert_eq!(violation.promise, "PLANTED", "{violation}");
             Some((run.moves.len(), shrink(run.moves, violation, planted)))
@@ -68,13 +68,13 @@ fn a_planted_violation_is_found_and_shrunk_to_what_it_needs() {
         .expect("no run of 600 flips a drain back");
     let scenario = short.scenario();
     assert!(scenario.contains("flips back"), "{scenario}");
-    // ring, agents, founding, the drain, its steps and waves, the abort.
+    // The scenario needs only the setup, the drain with its steps and handovers, and the abort.
     let count = short.moves.len();
     assert!(
         count < 60 && count < length,
         "{count} of {length} moves:\n{scenario}"
     );
-    // As text it breaks the same promise, and without any one of its moves it breaks none.
+    // The printed scenario violates the same invariant, and every one of its moves is needed for that.
     let moves = verb::parse(&scenario).unwrap();
     let (world, violation) = replay(&moves, planted);
     assert_eq!(violation, Some(short.violation));
@@ -90,9 +90,9 @@ fn a_planted_violation_is_found_and_shrunk_to_what_it_needs() {
     }
 }
 
-/// Every line of a run says what the log holds too: an entry's serde form is the entry.
+/// The model skips serialization, so check that every entry would be read back unchanged from the log.
 #[test]
-fn entries_of_a_run_survive_their_serde_form() {
+fn every_entry_of_a_run_survives_a_serde_round_trip() {
     fn same_after_serde(seen: &Seen<'_>) -> Result<(), String> {
         let bytes = serde_json::to_vec(seen.entry).map_err(|error| error.to_string())?;
         let back: annulus_membership::Entry =

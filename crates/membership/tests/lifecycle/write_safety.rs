@@ -1,8 +1,8 @@
-//! How acknowledged writes got lost in a model of earlier rules, where a decision of the leader or of
-//! `decide` was at fault; the rest is in `agent/tests/moving/stories.rs`. And what evidence must
-//! say, each rule by itself.
+//! Scenarios in which a wrong decision by the leader or by `decide` would lose acknowledged writes, and
+//! one test for each rule about evidence. The agent's tests cover the node side.
 //!
-//! a, b and c hold everything, g takes the place of c.
+//! Nodes a, b and c hold every slot, and g replaces c. O and N are the old and new replica sets, and J is
+//! the owner's last position when it acknowledges the joint step.
 
 use annulus_membership::{
     Burial, Change, Evidence, EvidenceFault, HandOver, NodeEvidence, Rejection, RingCommand,
@@ -28,7 +28,7 @@ fn founded(w: u8, r: u8) -> World {
     world
 }
 
-/// The replacement has come to this step, and nobody has acted on it yet.
+/// A world in which the replacement has just entered `step`, before any node has acted on it.
 fn replacing(step: Step) -> World {
     let mut world = founded(2, 2);
     replace(&mut world);
@@ -50,15 +50,15 @@ fn acts(world: &mut World, nodes: &[&str]) {
     nodes.iter().for_each(|node| world.node_acts(&id(node)));
 }
 
-/// The node acts, and its report says something else of each range.
-fn says(world: &mut World, node: &str, change: impl Fn(&mut SlotReport)) {
+/// The node acts and reports, with `change` applied to each slot's report.
+fn reports_altered(world: &mut World, node: &str, change: impl Fn(&mut SlotReport)) {
     world.node_adopts(&id(node));
     let mut report = world.node_report(&id(node));
     report.slots.iter_mut().for_each(change);
     world.reports.take(&id(node), report, world.now_ms);
 }
 
-/// Seconds go by, and these nodes are silent.
+/// Runs the world for `seconds`, during which the nodes in `silent` send no heartbeats.
 fn pass(world: &mut World, seconds: u64, silent: &[&str]) {
     for _ in 0..seconds {
         world.now_ms += 1_000;
@@ -69,7 +69,7 @@ fn pass(world: &mut World, seconds: u64, silent: &[&str]) {
     }
 }
 
-/// The leader's next command as it would be proposed now.
+/// The command that the leader would propose now.
 fn proposal(world: &World) -> Option<RingCommand> {
     let mut reports = world.reports.clone();
     due(&world.state, &world.ring, &mut reports, world.now_ms)
@@ -107,8 +107,8 @@ fn intend(
     }))
 }
 
-/// A member's refusal, as of the present epoch.
-fn refusal(world: &World, node: &str) -> NodeEvidence {
+/// Evidence that a member has sealed the owner's term, as of the current epoch.
+fn seal(world: &World, node: &str) -> NodeEvidence {
     let ring = world.ring_state();
     NodeEvidence {
         node: id(node),
@@ -130,11 +130,11 @@ fn succeed(world: &mut World, fenced: Vec<NodeEvidence>, read: &[&str]) -> Resul
     }))
 }
 
-/// All of it, as of now.
+/// Runs a complete failover: marks the owner down, commits the intent, and installs the successor.
 fn fail_over(world: &mut World, owner: &str, successor: &str, other: &str, slots: &[Slot]) {
     availability(world, owner, Availability::Down);
     intend(world, owner, successor, slots).unwrap();
-    let fenced = vec![refusal(world, successor), refusal(world, other)];
+    let fenced = vec![seal(world, successor), seal(world, other)];
     succeed(world, fenced, &[other]).unwrap();
     availability(world, owner, Availability::Up);
 }
@@ -151,17 +151,17 @@ const SHORT: WaveFault = WaveFault::Quorum {
     needed: 2,
 };
 
-/// J of the reign before is nobody's J, and evidence of before is refused by every server, also
-/// when the same node owns again.
+/// The joint position J and other evidence from an earlier ownership term are invalid, even if the same
+/// node owns the slot again.
 #[test]
-fn f03_a_failover_voids_j_and_the_evidence_of_before() {
+fn a_failover_invalidates_transition_evidence_from_the_previous_term() {
     let mut world = replacing(Step::Joint);
     acts(&mut world, &["a", "b", "c", "g"]);
     let switch = proposal(&world).expect("everything for the switch was said");
     assert!(matches!(switch, RingCommand::Advance { .. }));
     let slots = owned_by(&world, "a");
     fail_over(&mut world, "a", "b", "c", &slots);
-    // The new owner has not told its J, nor has g joined the reign.
+    // The new owner has not reported its joint position, and g has not caught up with the new term.
     assert_eq!(proposal(&world), None);
     assert!(world.ring_command(switch.clone()).is_err());
     fail_over(&mut world, "b", "a", "c", &slots);
@@ -176,28 +176,28 @@ fn f03_a_failover_voids_j_and_the_evidence_of_before() {
     assert_eq!(at(&world), Some(Step::Switched));
 }
 
-/// c and b refused a; that says nothing of writes of b.
+/// Nodes b and c sealed the term of a. That does not stop writes in the term of b.
 #[test]
-fn f03_refusals_of_one_reign_do_not_count_in_the_next() {
+fn seals_of_one_ownership_term_do_not_count_in_the_next() {
     let mut world = replacing(Step::Joint);
     let slots = owned_by(&world, "a");
     availability(&mut world, "a", Availability::Down);
     intend(&mut world, "a", "b", &slots).unwrap();
-    let (own, other) = (refusal(&world, "b"), refusal(&world, "c"));
+    let (own, other) = (seal(&world, "b"), seal(&world, "c"));
     succeed(&mut world, vec![own, other.clone()], &["c"]).unwrap();
     availability(&mut world, "a", Availability::Up);
     availability(&mut world, "b", Availability::Down);
     intend(&mut world, "b", "a", &slots).unwrap();
-    let own = refusal(&world, "a");
+    let own = seal(&world, "a");
     let refused = succeed(&mut world, vec![own.clone(), other], &["c"]);
     assert_eq!(fault(refused), SHORT);
-    let anew = refusal(&world, "c");
+    let anew = seal(&world, "c");
     succeed(&mut world, vec![own, anew], &["c"]).unwrap();
 }
 
-/// Whoever owns while a range moves is of both lists: N can be switched to, O can be gone back to.
+/// A moving slot's owner must be in both replica sets, so that the switch and a rollback stay possible.
 #[test]
-fn f03_no_failover_leaves_an_owner_of_one_list_alone() {
+fn a_moving_slot_fails_over_only_to_a_node_in_both_replica_sets() {
     for step in [Step::Writing, Step::Joint, Step::Switched] {
         let mut world = replacing(step);
         let slots = owned_by(&world, "a");
@@ -208,7 +208,7 @@ fn f03_no_failover_leaves_an_owner_of_one_list_alone() {
         assert_eq!(loser, WaveFault::NotInTarget, "{step}");
         intend(&mut world, "a", "b", &slots).unwrap();
     }
-    // The same after a way back: it leaves no owner that O does not know.
+    // The same holds during a rollback: the successor must be in the old replica set.
     let mut world = replacing(Step::Switched);
     let change = *world.ring_state().changes.keys().next().unwrap();
     world.ring_command(RingCommand::Abort { change }).unwrap();
@@ -218,16 +218,16 @@ fn f03_no_failover_leaves_an_owner_of_one_list_alone() {
     assert_eq!(gainer, WaveFault::NotMember);
 }
 
-/// In steps 1 to 7 every acknowledgement has two of O, from the end on two of N.
+/// Until the transition ends, every write is on two old replicas. After that, it is on two new ones.
 #[test]
-fn f05_whose_refusal_counts_follows_the_list_that_acknowledges() {
+fn a_failover_counts_seals_only_from_the_replica_set_that_acknowledges_writes() {
     let mut world = replacing(Step::Switched);
     let slots = owned_by(&world, "a");
     availability(&mut world, "a", Availability::Down);
     intend(&mut world, "a", "b", &slots).unwrap();
-    let of_n = vec![refusal(&world, "b"), refusal(&world, "g")];
+    let of_n = vec![seal(&world, "b"), seal(&world, "g")];
     assert_eq!(fault(succeed(&mut world, of_n, &["g"])), SHORT);
-    let of_o = vec![refusal(&world, "b"), refusal(&world, "c")];
+    let of_o = vec![seal(&world, "b"), seal(&world, "c")];
     succeed(&mut world, of_o, &["c"]).unwrap();
 
     let mut world = replacing(Step::Switched);
@@ -235,16 +235,16 @@ fn f05_whose_refusal_counts_follows_the_list_that_acknowledges() {
     let slots = owned_by(&world, "a");
     availability(&mut world, "a", Availability::Down);
     intend(&mut world, "a", "b", &slots).unwrap();
-    // Still a member, with a copy that is retained.
-    let of_o = vec![refusal(&world, "b"), refusal(&world, "c")];
+    // Node c is still a member, but it has only a retained replica, so its seal does not count.
+    let of_o = vec![seal(&world, "b"), seal(&world, "c")];
     assert_eq!(fault(succeed(&mut world, of_o, &["c"])), SHORT);
-    let of_n = vec![refusal(&world, "b"), refusal(&world, "g")];
+    let of_n = vec![seal(&world, "b"), seal(&world, "g")];
     succeed(&mut world, of_n, &["g"]).unwrap();
 }
 
-/// c is silent, and may answer reads of the old list for ever.
+/// Node c is unresponsive, and might keep serving reads as an old replica indefinitely.
 #[test]
-fn f06_the_end_waits_for_a_loser_that_is_silent() {
+fn a_transition_waits_for_an_unresponsive_outgoing_replica_before_it_ends() {
     let mut world = replacing(Step::Switched);
     pass(&mut world, 60, &["c"]);
     assert_eq!(at(&world), Some(Step::Switched));
@@ -255,11 +255,11 @@ fn f06_the_end_waits_for_a_loser_that_is_silent() {
         waits.iter().any(|one| one.contains("waiting for c")),
         "{waits:?}"
     );
-    // A leader that thinks otherwise is refused.
+    // `decide` also rejects a leader that proposes the end without c.
     let transition = ring.transition.as_ref().unwrap();
     let living = ["a", "b", "g"].map(|node| NodeEvidence {
         session: transition.session(),
-        ..refusal(&world, node)
+        ..seal(&world, node)
     });
     let advance = RingCommand::Advance {
         transition: transition.id,
@@ -276,9 +276,10 @@ fn f06_the_end_waits_for_a_loser_that_is_silent() {
     assert_eq!(at(&world), None);
 }
 
-/// c has just returned when a fails. The failover needs c, so its hold-down ends early.
+/// Node c has just returned when node a fails. The failover needs c, so the leader marks c as up without
+/// the usual hold-down delay.
 #[test]
-fn who_is_just_back_helps_to_replace_a_silent_owner() {
+fn a_node_that_just_returned_takes_part_in_a_failover() {
     let mut world = founded(2, 2);
     pass(&mut world, 12, &["c"]);
     assert!(!owned_by(&world, "a").is_empty());
@@ -288,9 +289,9 @@ fn who_is_just_back_helps_to_replace_a_silent_owner() {
     assert_eq!(owned_by(&world, "a"), []);
 }
 
-/// What is asked of g, it has from a, who is silent: g alone would be the wrong one to look at.
+/// Node g copies from a, which is unresponsive. Naming only g would mislead the operator.
 #[test]
-fn a_source_that_is_silent_is_named_where_a_gainer_waits_for_it() {
+fn the_status_names_an_unresponsive_source_that_blocks_an_incoming_replica() {
     let mut world = replacing(Step::CatchingUp);
     pass(&mut world, 7, &["a"]);
     assert_eq!(at(&world), Some(Step::CatchingUp));
@@ -300,13 +301,13 @@ fn a_source_that_is_silent_is_named_where_a_gainer_waits_for_it() {
     assert!(waits.iter().any(named), "{waits:?}");
 }
 
-/// C53: nothing is wrong with g, which has its copies and never comes to compare them.
+/// Node g is healthy and has copied its slots, but constant writes keep it from comparing digests.
 #[test]
-fn c53_writes_that_outrun_a_gainer_are_named_with_its_lag_until_they_ease() {
+fn the_status_shows_the_lag_of_an_incoming_replica_until_it_catches_up() {
     let mut world = replacing(Step::CatchingUp);
     for _ in 0..3 {
         acts(&mut world, &["a", "b", "c"]);
-        says(&mut world, "g", |slot| {
+        reports_altered(&mut world, "g", |slot| {
             slot.digest = None;
             slot.lag = Some(40 + u64::from(slot.slot.0));
         });
@@ -325,10 +326,10 @@ fn c53_writes_that_outrun_a_gainer_are_named_with_its_lag_until_they_ease() {
     world.run_until("the end", |world| at(world).is_none());
 }
 
-/// With r = 1 a client asks one member, and that may be the dead one: nobody else's refusal stands
-/// for its own.
+/// With r = 1, a client reads from one replica, which may be the one presumed dead. No other replica's
+/// seal can prevent that read.
 #[test]
-fn f07_reads_of_the_dead_are_fenced_by_as_many_as_a_read_asks() {
+fn a_forced_removal_requires_that_the_dead_node_cannot_serve_reads_alone() {
     let asked = |w, r, stopped: Option<&str>| {
         let mut world = founded(w, r);
         pass(&mut world, 12, &["c"]);
@@ -354,7 +355,7 @@ fn f07_reads_of_the_dead_are_fenced_by_as_many_as_a_read_asks() {
 }
 
 #[test]
-fn copies_begin_when_every_owner_has_drained_what_does_not_go_to_gainers() {
+fn copying_starts_only_after_every_owner_sends_writes_to_the_incoming_replicas() {
     let mut world = replacing(Step::Writing);
     acts(&mut world, &["c", "g", "a"]);
     assert_eq!(world.leader_acts(), None, "b owns too");
@@ -364,10 +365,10 @@ fn copies_begin_when_every_owner_has_drained_what_does_not_go_to_gainers() {
 }
 
 #[test]
-fn a_copy_with_another_digest_is_not_verified() {
+fn a_replica_with_a_different_digest_is_not_verified() {
     let mut world = replacing(Step::CatchingUp);
     acts(&mut world, &["a", "b", "c"]);
-    says(&mut world, "g", |slot| {
+    reports_altered(&mut world, "g", |slot| {
         slot.digest = slot
             .digest
             .map(|(cut, _, records)| (cut, [99; 32], records));
@@ -378,12 +379,12 @@ fn a_copy_with_another_digest_is_not_verified() {
     assert_eq!(at(&world), Some(Step::Verified));
 }
 
-/// What was written between the two cuts may be missing from both digests, or make up for a loss.
+/// Digests at different cuts cover different writes, so they could match despite a lost record.
 #[test]
-fn digests_at_two_cuts_prove_nothing() {
+fn digests_at_different_cuts_do_not_verify_a_replica() {
     let mut world = replacing(Step::CatchingUp);
     acts(&mut world, &["a", "b", "c"]);
-    says(&mut world, "g", |slot| {
+    reports_altered(&mut world, "g", |slot| {
         let later = |at: Position| Position::new(at.reign, at.seq + 7);
         slot.digest = slot
             .digest
@@ -396,12 +397,12 @@ fn digests_at_two_cuts_prove_nothing() {
     assert_eq!(at(&world), Some(Step::Verified));
 }
 
-/// At an old cut a copy that lost something later looks whole.
+/// At an old cut, a replica that lost a later record still looks complete.
 #[test]
-fn a_digest_older_than_the_copy_proves_nothing() {
+fn a_digest_older_than_the_copy_does_not_verify_it() {
     let mut world = replacing(Step::CatchingUp);
     acts(&mut world, &["a", "b", "c"]);
-    says(&mut world, "g", |slot| {
+    reports_altered(&mut world, "g", |slot| {
         let later = |at: Position| Position::new(at.reign, at.seq + 7);
         slot.copied = slot.copied.map(later);
         slot.watermark = slot.copied;
@@ -413,7 +414,7 @@ fn a_digest_older_than_the_copy_proves_nothing() {
 }
 
 #[test]
-fn the_switch_waits_until_gainers_merged_everything_up_to_j() {
+fn the_switch_waits_until_incoming_replicas_have_every_write_before_the_joint_step() {
     let mut world = replacing(Step::Joint);
     acts(&mut world, &["b", "c", "g"]);
     let (reign, seq) = {
@@ -422,9 +423,9 @@ fn the_switch_waits_until_gainers_merged_everything_up_to_j() {
         (ring.reigns[slot.index()], 9)
     };
     let j = Position::new(reign, seq);
-    says(&mut world, "a", |slot| slot.joint = slot.joint.map(|_| j));
+    reports_altered(&mut world, "a", |slot| slot.joint = slot.joint.map(|_| j));
     assert_eq!(world.leader_acts(), None);
-    says(&mut world, "g", |slot| {
+    reports_altered(&mut world, "g", |slot| {
         slot.watermark = slot.watermark.map(|at| Position::new(at.reign, seq));
     });
     world.leader_acts();

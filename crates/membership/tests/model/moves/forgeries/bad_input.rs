@@ -1,4 +1,4 @@
-//! Bad input: rings that cannot be, founders that are others, addresses that are taken.
+//! Bad input: invalid ring settings, wrong initial members, and addresses that are already in use.
 
 use annulus_membership::{
     Birth, Command, Founder, MAX_TICK_MS, Registration, RingCommand, RingConfig, WarmUp,
@@ -185,7 +185,7 @@ pub const FORGERIES: &[Forgery] = &[
 
 fn create(config: RingConfig) -> Option<Command> {
     let ring = RingName::new("bent").ok()?;
-    // Some break only what an operator may accept.
+    // Some of these settings are valid if the operator accepts the risk.
     let command = RingCommand::Create {
         config,
         accept: false,
