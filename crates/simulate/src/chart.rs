@@ -1,7 +1,6 @@
-//! Charts as SVG: bars that lie, curves with labelled ends, no more ink than that.
+//! SVG charts: horizontal bars and line charts.
 //!
-//! Text is sized by hand, as there is no font to ask on a server: labels keep clear of each other
-//! by the room that is left for them.
+//! Text widths are estimated from character counts, because a server may have no fonts to measure.
 
 use std::path::Path;
 
@@ -17,7 +16,7 @@ const WIDTH: u32 = 920;
 const INK: RGBColor = RGBColor(40, 40, 40);
 const FAINT: RGBColor = RGBColor(215, 215, 215);
 const LIMIT: RGBColor = RGBColor(170, 60, 60);
-/// Told apart by most people with colour blindness (Okabe, Ito, 2008).
+/// A palette that most color-blind readers can distinguish (Okabe and Ito, 2008).
 const COLOURS: [RGBColor; 4] = [
     RGBColor(0, 114, 178),
     RGBColor(230, 159, 0),
@@ -28,13 +27,13 @@ const COLOURS: [RGBColor; 4] = [
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type Drawn = Result<(), String>;
 
-/// One colour of a chart.
+/// One data series, drawn in one color.
 struct Series {
     label: String,
     values: Vec<Option<f64>>,
 }
 
-/// A line through the whole chart, with what it means.
+/// A labeled reference line across the chart.
 struct Mark {
     at: f64,
     label: String,
@@ -78,7 +77,7 @@ fn said(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// About five round steps up to `most`.
+/// Returns about five round axis ticks from 0 to `most`.
 fn ticks(most: f64) -> Vec<f64> {
     let rough = most / 5.0;
     let power = 10_f64.powf(rough.log10().floor());
@@ -104,14 +103,14 @@ fn tick_text(value: f64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// What a chart of lying bars shows.
+/// A horizontal bar chart.
 struct Bars<'a> {
     title: &'a str,
     unit: &'a str,
     rows: Vec<String>,
     series: Vec<Series>,
     marks: Vec<Mark>,
-    /// Longest bar that is drawn whole; longer ones are cut, and their number says how long.
+    /// The axis maximum. Longer bars are clipped, and their label shows the true value.
     most: f64,
 }
 
@@ -154,7 +153,7 @@ fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
         HPos::Center,
         INK,
     )?;
-    // Under the bars, so that no number is struck through.
+    // Draw reference lines before the bars, so that they do not strike through the labels.
     for mark in &chart.marks {
         line(
             &area,
@@ -223,7 +222,7 @@ fn legend(area: &Area<'_>, series: &[Series], y: i32) -> Drawn {
     Ok(())
 }
 
-/// What a chart of curves shows: values at steps that stand equally far apart.
+/// A line chart with evenly spaced x positions.
 struct Curves<'a> {
     title: &'a str,
     across: &'a str,
@@ -263,7 +262,7 @@ fn curves(path: &Path, chart: &Curves<'_>) -> Drawn {
             INK,
         )?;
     }
-    // Labels that would run into each other are left out.
+    // Skip axis labels that would overlap.
     let room = chart
         .steps
         .iter()
@@ -325,7 +324,7 @@ fn curves(path: &Path, chart: &Curves<'_>) -> Drawn {
     area.present().map_err(said)
 }
 
-/// Makes the directory and draws one chart after the other into it.
+/// Writes charts into a directory and collects their paths.
 struct Sheaf<'a> {
     directory: &'a Path,
     names: Vec<String>,
@@ -439,7 +438,7 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
     if !report.cache.is_empty() {
         sheaf.draw("store-load.svg", |path| {
             let moments = &crate::report::MOMENTS;
-            // The four that the store feels most, one curve each.
+            // Plot the four events that raise the backing store's load the most.
             let mut felt: Vec<_> = report.cache.iter().collect();
             felt.sort_by(|a, b| b.factor.total_cmp(&a.factor));
             felt.truncate(COLOURS.len());

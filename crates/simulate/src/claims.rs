@@ -1,8 +1,7 @@
-//! `annulus compare --claims`: figures that are told elsewhere, measured again.
+//! `annulus compare --claims`: measures commonly quoted figures about consistent hashing.
 //!
-//! Those that cannot be right are named with the floor that they break. Rings are measured by the
-//! circle itself over many seeds, as one ring is one draw: what a single ring showed may be true
-//! of it and yet be no rule.
+//! An impossible claim is reported with the lower bound that it violates. Token rings are measured by
+//! their exact shares of the hash space over many seeds, because one ring is only one random sample.
 
 use std::path::Path;
 
@@ -27,15 +26,15 @@ use crate::{
 
 const XXH3: Hash = Hash::Named(HashName::Xxh3_64);
 
-/// How a claim fares.
+/// The result of checking a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// Measured again, within chance.
+    /// The measurement agrees with the claim, within sampling error.
     Holds,
-    /// It can be so, but is the luck of one ring.
+    /// The claim is true for some random rings, but is not typical.
     OneDraw,
-    /// It cannot be.
+    /// The measurement contradicts the claim.
     Wrong,
 }
 
@@ -49,44 +48,44 @@ impl Verdict {
     }
 }
 
-/// One claim.
+/// A claimed figure and its measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Claim {
-    /// What it is about.
+    /// The subject of the claim.
     pub name: String,
-    /// What is said.
+    /// The claimed figure.
     pub said: String,
-    /// What was measured, in words.
+    /// The measurement, formatted for display.
     pub found: String,
-    /// What was measured; the unit is that of `said`.
+    /// The measurement, in the unit of `said`.
     pub value: f64,
-    /// How it fares.
+    /// Whether the measurement supports the claim.
     pub verdict: Verdict,
 }
 
-/// All claims.
+/// The report of all checked claims.
 #[derive(Clone, Debug, Serialize)]
 pub struct Claims {
-    /// Keys that movement is measured with.
+    /// The number of keys used to measure movement.
     pub keys: u64,
-    /// Rings that chance is measured with.
+    /// The maximum number of random rings sampled per claim.
     pub rings: u32,
-    /// One by one.
+    /// The result for each claim.
     pub claims: Vec<Claim>,
 }
 
 impl Claims {
-    /// The claim of this name.
+    /// Returns the claim with this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Claim> {
         self.claims.iter().find(|claim| claim.name == name)
     }
 }
 
-/// Measures all of them, with so many keys and rings.
+/// Checks every claim, using `keys` synthetic keys and up to `rings` random rings.
 ///
 /// # Errors
-/// [`InputError`]; none with sensible numbers.
+/// [`InputError`] if `keys` is out of range.
 pub fn check(keys: u64, rings: u32, progress: &dyn Progress) -> Result<Claims, InputError> {
     let mut checker = Checker {
         keys,
@@ -133,7 +132,7 @@ impl Checker<'_> {
         });
     }
 
-    /// `said` is a share of 1; it holds within `within` of it and what chance among the keys adds.
+    /// Records a claimed fraction. It holds if `value` differs by at most `within` plus sampling error.
     fn share(&mut self, name: &str, said: f64, value: f64, within: f64) {
         let chance = 4.0 * (said * (1.0 - said) / self.keys as f64).sqrt();
         let verdict = if (value - said).abs() <= within + chance {
@@ -187,7 +186,7 @@ impl Checker<'_> {
         simulate(plan, extras, self.progress)
     }
 
-    /// Part of the keys with another owner after one event.
+    /// Returns the fraction of keys that change owner in one event.
     fn moved(&self, layout: Layout, nodes: usize, event: &str) -> Result<f64, InputError> {
         let plan = self.plan(regular(nodes, 1, &[1])?, layout, 1, &[event.to_owned()])?;
         Ok(self.run(&plan)?.events[0].keys)
@@ -203,7 +202,7 @@ impl Checker<'_> {
                 0.005,
             );
         }
-        // Names are hashed, so rings and rendezvous give a newcomer its share only nearly.
+        // Token rings and rendezvous hash node names, so a new node gets only roughly its fair share.
         let layouts = [
             ("ring of 160", RING, 0.25),
             ("rendezvous", Layout::Rendezvous, 0.05),
@@ -368,7 +367,7 @@ impl Checker<'_> {
             text,
             verdict,
         );
-        // Ours: what the table says, without the chance of keys.
+        // For the `slots` layout, count slots in the table, which avoids the sampling error of keys.
         let settings = Settings {
             layout: SLOTS,
             hash: XXH3,
@@ -407,7 +406,7 @@ impl Checker<'_> {
 
     fn one_in_nine(&mut self) -> Result<(), InputError> {
         let nodes = regular(120, 1, &[1])?;
-        // 30,720 points a ring: fewer rings than elsewhere.
+        // Each ring has 30,720 tokens, so sample fewer rings than for other claims.
         let rings = self.rings.min(300);
         let drawn = draw(&nodes, XXH3, 256, rings)?;
         let part = drawn.part(|balance| balance.max_over_mean > 1.2);
@@ -430,7 +429,7 @@ impl Checker<'_> {
         );
         let plan = self.plan(nodes, SLOTS, 1, &[])?;
         let found = self.run(&plan)?.balance[0].owned_keys.max_over_mean;
-        // The assigner's own share is within one slot; the rest is chance among the keys.
+        // The assigner is exact to within one slot. Any further imbalance comes from sampling keys.
         let verdict = if found <= 1.2 {
             Verdict::Holds
         } else {
@@ -452,7 +451,7 @@ impl Checker<'_> {
         let mut report = self.run(&plan)?;
         let event = report.events.swap_remove(0);
         let newcomer = report.nodes.pop().and_then(|node| node.after);
-        // `after` is over the fair share, one of 121.
+        // `after` is a multiple of the fair share, which is 1/121.
         let gib = 24.0 * 1024.0;
         let owned = newcomer.unwrap_or(0.0) / 121.0 * gib;
         let (changed, copied) = (event.keys * gib, event.copies * gib);
@@ -584,7 +583,7 @@ impl Checker<'_> {
     }
 }
 
-/// Said of one ring; true as a rule only if at least a third of all rings are like that.
+/// Judges a claim by the fraction of sampled rings that match it. At least a third must match.
 fn draw_verdict(part: f64) -> Verdict {
     match part {
         part if part >= 1.0 / 3.0 => Verdict::Holds,

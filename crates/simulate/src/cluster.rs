@@ -1,4 +1,4 @@
-//! Nodes, and what happens to them.
+//! Simulated nodes and the membership events that change them.
 
 use std::fmt;
 
@@ -6,29 +6,29 @@ use annulus_ring::{Handle, NodeId, Weight, Zone, node::MAX_MEMBERS};
 
 use crate::{InputError, error::setting};
 
-/// Most events of one run, each flap counted as two.
+/// The maximum number of steps in one run. Each flap takes two.
 pub const MAX_STEPS: usize = 100;
 
-/// A node of the simulation; it keeps its handle for life.
+/// A simulated node. Its handle never changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Index in every count.
+    /// The node's index in all per-node counters.
     pub handle: Handle,
-    /// Its name.
+    /// The node's name.
     pub name: NodeId,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The node's relative capacity. A node of weight 0 owns nothing.
     pub weight: Weight,
 }
 
-/// Nodes in the order in which they joined: numbered layouts depend on it.
+/// Nodes in join order, which determines the bucket numbers of the jump and modulo layouts.
 pub type Nodes = Vec<Node>;
 
-/// `count` nodes n1, n2, .. in zones z1 to z`zones`, dealt out in turn; weights repeat.
+/// Creates nodes n1, n2, ..., assigning zones z1, z2, ... and `weights` round-robin.
 ///
 /// # Errors
-/// [`InputError::Setting`] outside 1 to 10,000 nodes, or where zones or weights make no sense.
+/// [`InputError::Setting`] unless there are 1 to 10,000 nodes with valid zones and weights.
 pub fn regular(count: usize, zones: usize, weights: &[u32]) -> Result<Nodes, InputError> {
     if count == 0 || count > MAX_MEMBERS {
         return Err(setting("--nodes", count, "1 to 10,000"));
@@ -64,39 +64,39 @@ fn zone(at: usize) -> Zone {
     Zone::new(format!("z{}", at + 1)).expect("a letter and digits are a name")
 }
 
-/// A weight in bounds.
+/// Converts a number to a weight, checking its range.
 pub(crate) fn checked(weight: u32) -> Result<Weight, InputError> {
     Weight::new(weight).ok_or_else(|| setting("weight", weight, "0 to 1,000,000"))
 }
 
-/// One thing that happens to one node.
+/// A membership change that affects one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Happening {
-    /// A new node.
+    /// A new node joins.
     Join {
-        /// Its name; new nodes by number are called after their place.
+        /// The node's name. By default, the next unused name of the form `n12`.
         name: Option<NodeId>,
-        /// Its zone; else the one with least weight.
+        /// The node's zone. By default, the zone with the least total weight.
         zone: Option<Zone>,
-        /// Its weight; else that of most nodes.
+        /// The node's weight. By default, the most common weight.
         weight: Option<Weight>,
     },
-    /// It gives everything away and leaves.
+    /// The node hands over its data and leaves.
     Drain(NodeId),
-    /// It is gone with its data.
+    /// The node is lost with its data.
     Fail(NodeId),
-    /// Its share changes.
+    /// The node's weight changes.
     Reweigh(NodeId, Weight),
-    /// It leaves and comes back so many times, and each time the layout acts on it.
+    /// The node leaves and rejoins this many times, and the layout rebalances each time.
     Flap(NodeId, u32),
 }
 
-/// What happens in one change.
+/// A set of membership changes that are applied together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// As written.
+    /// The event as the user wrote it.
     pub text: String,
-    /// Everything at once.
+    /// The changes to individual nodes.
     pub happenings: Vec<Happening>,
 }
 
@@ -218,10 +218,10 @@ impl std::str::FromStr for Event {
     }
 }
 
-/// The nodes after an event, step by step: one step, or two for each flap.
+/// Returns the node set after each step of an event: one step, or two per flap.
 ///
 /// # Errors
-/// [`InputError::Event`] when it names a node that is not there, or takes the last one away.
+/// [`InputError::Event`] if the event names an unknown node or leaves no node with weight.
 pub fn after(
     nodes: &Nodes,
     next_handle: &mut u16,
@@ -295,7 +295,7 @@ fn unused(nodes: &Nodes, next: u16) -> NodeId {
         .expect("numbers do not end")
 }
 
-/// The zone with least weight, the first by name among equals.
+/// Returns the zone with the least total weight, breaking ties by name.
 fn lightest(nodes: &Nodes) -> Zone {
     let mut zones = std::collections::BTreeMap::new();
     for node in nodes {
@@ -305,7 +305,7 @@ fn lightest(nodes: &Nodes) -> Zone {
     lightest.map_or_else(|| zone(0), |(zone, _)| (*zone).clone())
 }
 
-/// The weight that most nodes have.
+/// Returns the most common node weight.
 fn usual(nodes: &Nodes) -> Weight {
     let mut weights = std::collections::BTreeMap::new();
     for node in nodes {

@@ -1,4 +1,4 @@
-//! `annulus compare`: what people use, side by side on the same keys.
+//! `annulus compare`: measures common placement algorithms on the same keys.
 
 use std::path::Path;
 
@@ -18,78 +18,78 @@ use crate::{
     text::{bytes, grouped, percent, ratio},
 };
 
-/// Tokens per unit of weight of the rings that are compared.
+/// The token counts, per unit of weight, of the compared token rings.
 pub const RING_TOKENS: [u32; 4] = [1, 100, 160, 256];
 
-/// What is compared.
+/// The inputs of a comparison.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Contest {
-    /// Who is there.
+    /// The initial nodes.
     pub nodes: Nodes,
-    /// Hash of those that do not bring their own.
+    /// The hash for layouts that do not prescribe one.
     pub hash: Hash,
-    /// Its seed.
+    /// The hash seed.
     pub seed: u64,
-    /// k of ours.
+    /// The base-2 logarithm of the slot count, for layouts with slots.
     pub slot_bits: u8,
-    /// Where keys come from.
+    /// The source of keys.
     pub source: Source,
-    /// Whether lookups are timed: the one thing that differs from run to run.
+    /// Whether to time lookups. Timings are the only nondeterministic output.
     pub timing: bool,
 }
 
-/// How they compare.
+/// The result of a comparison.
 #[derive(Clone, Debug, Serialize)]
 pub struct Comparison {
-    /// Nodes at first.
+    /// The initial node count.
     pub nodes: usize,
-    /// Where keys come from.
+    /// A description of the key source.
     pub source: String,
-    /// What that held.
+    /// The key, byte and request totals of the source.
     pub totals: Totals,
-    /// The least part of the keys that a join must move.
+    /// The minimum fraction of keys that the join must move.
     pub least_join: f64,
-    /// The least part of the keys that the leaving must move.
+    /// The minimum fraction of keys that the node's departure must move.
     pub least_leave: f64,
-    /// Who leaves.
+    /// The name of the node that leaves.
     pub leaves: String,
-    /// One by one, ours last.
+    /// The result for each layout, with `slots` last.
     pub layouts: Vec<Compared>,
-    /// Layouts that these nodes rule out, and why.
+    /// The layouts that cannot handle these nodes, each with the reason.
     pub left_out: Vec<String>,
 }
 
-/// One layout.
+/// The measurements of one layout.
 #[derive(Clone, Debug, Serialize)]
 pub struct Compared {
-    /// Its name.
+    /// The layout's name.
     pub name: String,
-    /// Owners by keys.
+    /// The balance of owned keys across nodes.
     pub keys: Balance,
-    /// Owners by bytes.
+    /// The balance of owned bytes across nodes.
     pub bytes: Balance,
-    /// Owners by requests.
+    /// The balance of requests across nodes.
     pub requests: Balance,
-    /// Part of the keys moved by a join.
+    /// The fraction of keys that change owner when a node joins.
     pub join: f64,
-    /// Over the least.
+    /// `join` divided by the theoretical minimum.
     pub join_over_least: Option<f64>,
-    /// Part of the keys moved by a leaving from the middle.
+    /// The fraction of keys that change owner when a node leaves.
     pub leave: f64,
-    /// Over the least.
+    /// `leave` divided by the theoretical minimum.
     pub leave_over_least: Option<f64>,
-    /// Whether weights count.
+    /// Whether the layout supports weights.
     pub weights: bool,
-    /// Whether it places replicas over zones by itself.
+    /// Whether the layout spreads replicas across zones.
     pub zones: bool,
-    /// Bytes that a client needs, estimated.
+    /// The estimated size of a client's routing state, in bytes.
     pub snapshot_bytes_estimate: u64,
-    /// ns per lookup with its hash.
+    /// Nanoseconds per lookup, including hashing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_ns: Option<f64>,
 }
 
-/// All layouts of a comparison, ours last.
+/// Returns the layouts to compare, with `slots` last.
 #[must_use]
 pub fn layouts(slot_bits: u8) -> Vec<Layout> {
     let rings = RING_TOKENS.map(|per_weight| Layout::Tokens { per_weight });
@@ -103,19 +103,19 @@ pub fn layouts(slot_bits: u8) -> Vec<Layout> {
     layouts
 }
 
-/// One layout with one more node, as it is, and with one fewer.
+/// One layout's maps and loads after a join, before any change, and after a departure.
 struct Trial {
     layout: Layout,
     stages: [Stage; 3],
     loads: [Load; 3],
-    /// By a join, by a leaving.
+    /// The movement caused by the join and by the departure.
     movements: [Movement; 2],
 }
 
-/// Carries a comparison out: one copy of each key, one join, one leaving.
+/// Compares the layouts with one replica per key, for one join and one departure.
 ///
 /// # Errors
-/// [`InputError`].
+/// [`InputError`] if there are fewer than two nodes or the key source is invalid.
 pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison, InputError> {
     let middle = contest.nodes.len() / 2;
     run(contest, layouts(contest.slot_bits), middle, progress)
@@ -125,7 +125,7 @@ pub fn compare(contest: &Contest, progress: &dyn Progress) -> Result<Comparison,
 /// node leaves, because a jump ring allows no other.
 ///
 /// # Errors
-/// [`InputError`].
+/// [`InputError`] if the nodes, the token count or the key source are invalid.
 pub fn compare_live(
     contest: &Contest,
     tokens: Option<u32>,

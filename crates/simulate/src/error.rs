@@ -1,69 +1,69 @@
-//! Why input was refused, where, and what to do about it.
+//! Input errors, with their location and a suggested fix.
 
 use std::io;
 
-/// Input that makes no sense. [`InputError::next`] says what to do.
+/// Invalid input. [`InputError::next`] suggests a fix.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InputError {
     /// A file cannot be read or written.
     #[error("{path}: {source}")]
     File {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A file breaks off or is damaged, after so many whole lines.
+    /// A file is truncated or corrupt.
     #[error("{path}, after line {line}: {source}")]
     Damaged {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// Whole lines read before it.
+        /// The number of complete lines read before the error.
         line: u64,
-        /// What the reader says.
+        /// The read or decompression error.
         source: io::Error,
     },
     /// A line has the wrong number of columns.
     #[error("{path}, line {line}: {found} columns, expected {expected}")]
     Columns {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Columns found.
+        /// The number of columns found.
         found: usize,
-        /// What was expected.
+        /// A description of the expected columns.
         expected: String,
     },
-    /// The first line names columns, but not those that are needed.
+    /// The header lacks a required column.
     #[error("{path}, line {line}: the header has no column {column:?}")]
     Header {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
         /// The missing column.
         column: &'static str,
     },
-    /// A field is no number.
+    /// A field is not a valid whole number.
     #[error("{path}, line {line}: {column} is {found:?}, expected a whole number below 2^53")]
     Number {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Which column.
+        /// The name of the column.
         column: &'static str,
-        /// What was found.
+        /// The field's text.
         found: String,
     },
     /// A line is ambiguous or in an unsupported format.
     #[error("{path}, line {line}: {problem}")]
     Content {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
         /// What is wrong.
         problem: String,
@@ -73,83 +73,83 @@ pub enum InputError {
     /// A quoted field does not end on its line.
     #[error("{path}, line {line}: unterminated quote")]
     Quote {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
     },
     /// A key is empty.
     #[error("{path}, line {line}: the key is empty")]
     EmptyKey {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
     },
-    /// A line is longer than lines may be.
+    /// A line exceeds the length limit.
     #[error("{path}, line {line}: more than {limit} bytes")]
     LineLength {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Bytes allowed.
+        /// The maximum line length, in bytes.
         limit: usize,
     },
-    /// A sum leaves the numbers that JSON readers can hold.
+    /// A column's sum reaches 2^53, beyond which JSON readers lose precision.
     #[error("{path}, line {line}: the sum of {column} reaches 2^53")]
     Sum {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// From 1.
+        /// The line number, starting at 1.
         line: u64,
-        /// Which column.
+        /// The name of the column.
         column: &'static str,
     },
-    /// Nothing to measure with.
+    /// The file contains no keys.
     #[error("{path}: the file contains no keys")]
     NoKeys {
-        /// The file as named.
+        /// The path of the file.
         path: String,
     },
-    /// A flag or a key of the scenario has a value that makes no sense.
+    /// A flag or scenario setting has an invalid value.
     #[error("{what} is {found}, expected {expected}")]
     Setting {
-        /// The setting as users write it.
+        /// The setting's name, as users write it.
         what: &'static str,
-        /// What was given.
+        /// The rejected value.
         found: String,
-        /// What would do.
+        /// A description of the valid values.
         expected: String,
     },
-    /// A scenario file is not one.
+    /// A scenario file cannot be parsed.
     #[error("{path}: {message}")]
     Scenario {
-        /// The file as named.
+        /// The path of the file.
         path: String,
-        /// What is wrong, with its line.
+        /// The parser's message, including the line.
         message: String,
     },
-    /// An event that cannot be read or cannot happen.
+    /// An event cannot be parsed or applied.
     #[error("event {text:?}: {problem}")]
     Event {
-        /// The event as written.
+        /// The event as the user wrote it.
         text: String,
         /// What is wrong.
         problem: String,
     },
-    /// A layout cannot do what was asked.
+    /// The layout does not support the given nodes or settings.
     #[error("layout {layout}: {problem}")]
     Layout {
-        /// Its name.
+        /// The layout's name.
         layout: String,
-        /// What it cannot do.
+        /// What the layout does not support.
         problem: String,
     },
 }
 
 impl InputError {
-    /// What to do next, in one sentence.
+    /// Returns a one-sentence suggestion for fixing the error.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
@@ -189,7 +189,7 @@ impl InputError {
     }
 }
 
-/// A setting that makes no sense.
+/// Builds an [`InputError::Setting`].
 pub(crate) fn setting(
     what: &'static str,
     found: impl ToString,

@@ -1,10 +1,10 @@
-//! What would be fair: shares by weight and zone, and the least that a change must move.
+//! Fair shares by weight and zone, and the minimum data that a change must move.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::Node;
 
-/// Share of all keys that each node should own, by its weight alone; the parts add up to 1.
+/// Returns the fraction of keys that each node should own, by weight. The fractions sum to 1.
 #[must_use]
 pub fn owners(nodes: &[Node]) -> Vec<f64> {
     let total: f64 = nodes.iter().map(weight).sum();
@@ -15,10 +15,11 @@ fn weight(node: &Node) -> f64 {
     f64::from(node.weight.get())
 }
 
-/// Replicas per key that each node should hold, 0 to 1; the parts add up to min(rf, nodes).
+/// Returns the fraction of keys of which each node should hold a replica. The fractions sum to min(rf,
+/// nodes).
 ///
-/// With `spread`, zones are filled as evenly as their sizes allow and weight decides within:
-/// with as many replicas as zones, a node's share is its weight over its zone's weight.
+/// With `spread`, zones are filled as evenly as their sizes allow, and weights apply within a zone. If rf
+/// equals the zone count, a node's share is its weight divided by its zone's weight.
 #[must_use]
 pub fn replicas(nodes: &[Node], rf: usize, spread: bool) -> Vec<f64> {
     let eligible = nodes.iter().filter(|node| node.weight.get() > 0).count();
@@ -31,7 +32,7 @@ pub fn replicas(nodes: &[Node], rf: usize, spread: bool) -> Vec<f64> {
         }
     }
     let zones: Vec<Vec<usize>> = zones.into_values().collect();
-    // The level up to which every zone gives all the nodes it has (as ring's assigner spreads).
+    // Find the smallest per-zone replica limit that fits all replicas, as the assigner does.
     let filled = |level: usize| {
         zones
             .iter()
@@ -64,7 +65,7 @@ pub fn replicas(nodes: &[Node], rf: usize, spread: bool) -> Vec<f64> {
     shares
 }
 
-/// The height at which `held` reaches `total`, by halving.
+/// Bisects for the argument at which the increasing function `held` reaches `total`.
 fn rise(total: f64, held: impl Fn(f64) -> f64) -> f64 {
     let (mut low, mut high) = (0.0, 2.0);
     for _ in 0..200 {
@@ -78,8 +79,8 @@ fn rise(total: f64, held: impl Fn(f64) -> f64) -> f64 {
     high
 }
 
-/// The least that must move for every node to have its fair share afterwards: what those gain
-/// who ought to have more. By handle, as nodes come and go.
+/// Returns the minimum movement that gives every node its fair share: the sum of all increases in share.
+/// Nodes are matched by handle, because the node sets may differ.
 #[must_use]
 pub fn least(before: (&[Node], &[f64]), after: (&[Node], &[f64])) -> f64 {
     let had: BTreeMap<_, f64> = before
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn with_as_many_replicas_as_zones_a_share_is_within_the_zone() {
-        // Zones of 2, 1 and 1: z1 has n1 and n4.
+        // The zones have 2, 1 and 1 nodes. Zone z1 contains n1 and n4.
         let nodes = regular(4, 3, &[1]).expect("fine");
         near(&replicas(&nodes, 3, true), &[0.5, 1.0, 1.0, 0.5]);
         near(&replicas(&nodes, 3, false), &[0.75; 4]);

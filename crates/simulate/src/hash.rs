@@ -1,4 +1,4 @@
-//! Hash functions: those that layouts offer, and those that only serve as bad examples.
+//! The hash functions that rings support, plus a weak one for comparison.
 
 use std::fmt;
 
@@ -6,18 +6,18 @@ use annulus_ring::{HashName, hash::fnv1a_64};
 
 use crate::{InputError, error::setting};
 
-/// A hash of keys and of points.
+/// A hash function for keys and tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash {
-    /// One that a layout may name.
+    /// A hash that rings support.
     Named(HashName),
-    /// FNV-1a with 64 bits and nothing after it (Fowler, Noll, Vo; draft-eastlake-fnv). Not
-    /// offered by layouts: what differs at the end of a key hardly reaches the top bits.
+    /// 64-bit FNV-1a without a finalizer (Fowler, Noll, Vo; draft-eastlake-fnv). Rings do not support it,
+    /// because a key's last bytes barely affect the top bits.
     Fnv1a,
 }
 
 impl Hash {
-    /// Hash of `key`; the bare ones mix the seed in as eight bytes before the key.
+    /// Hashes `key`. For FNV-1a, a nonzero seed is prepended to the key as eight bytes.
     #[must_use]
     #[inline]
     pub fn hash(self, seed: u64, key: &[u8]) -> u64 {
@@ -28,14 +28,14 @@ impl Hash {
         }
     }
 
-    /// All hashes, those that layouts offer first.
+    /// Returns all hashes, with the supported ones first.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let named = HashName::ALL.into_iter().map(Self::Named);
         named.chain([Self::Fnv1a]).collect()
     }
 
-    /// Its name.
+    /// Returns the hash's display name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -44,10 +44,10 @@ impl Hash {
         }
     }
 
-    /// Reads a name as users write it.
+    /// Parses a hash name.
     ///
     /// # Errors
-    /// [`InputError::Setting`] with the names that are known.
+    /// [`InputError::Setting`], listing the known names.
     pub fn parse(text: &str) -> Result<Self, InputError> {
         if text == "fnv1a" {
             return Ok(Self::Fnv1a);

@@ -1,4 +1,4 @@
-//! `annulus compare --hashes`: what the choice of a hash does to points and to keys.
+//! `annulus compare --hashes`: how evenly each hash function spreads tokens and keys.
 
 use std::path::Path;
 
@@ -17,46 +17,46 @@ use crate::{
     text::{grouped, percent},
 };
 
-/// Points per unit of weight of the rings that are drawn.
+/// Tokens per unit of weight in the sampled rings.
 const POINTS: u32 = 160;
-/// Slots that keys are dealt to: 2^14.
+/// Keys are counted in 2^14 slots.
 const SLOT_BITS: u32 = 14;
 
-/// How hashes compare.
+/// The result of comparing hash functions.
 #[derive(Clone, Debug, Serialize)]
 pub struct HashComparison {
-    /// Nodes of each ring.
+    /// The number of nodes in each ring.
     pub nodes: usize,
-    /// Rings per hash, each with another seed.
+    /// The number of rings per hash, each with a different seed.
     pub rings: u32,
-    /// Where keys come from.
+    /// A description of the key source.
     pub source: String,
-    /// What that held.
+    /// The key, byte and request totals of the source.
     pub totals: Totals,
-    /// One by one.
+    /// The result for each hash.
     pub hashes: Vec<Hashed>,
 }
 
-/// One hash.
+/// The measurements of one hash function.
 #[derive(Clone, Debug, Serialize)]
 pub struct Hashed {
-    /// Its name.
+    /// The hash's name.
     pub name: String,
-    /// Whether a layout may name it.
+    /// Whether rings support this hash.
     pub offered: bool,
-    /// Mean over all rings of the fullest owner's share of the circle over its fair share.
+    /// The most loaded owner's share of the hash space relative to its fair share, averaged over rings.
     pub ring_max_over_mean: f64,
-    /// The worst ring's.
+    /// The highest such ratio in any ring.
     pub ring_worst: f64,
-    /// Mean over all rings of the coefficient of variation.
+    /// The coefficient of variation of owner load, averaged over rings.
     pub ring_cv: f64,
-    /// Variance over mean of the keys in 2^14 slots: 1 as by chance, more if they lump.
+    /// The variance-to-mean ratio of keys per slot: 1 if keys spread randomly, higher if they cluster.
     pub lumpiness: f64,
-    /// Slots of 2^14 without a key.
+    /// The number of slots, out of 2^14, that received no key.
     pub empty_slots: u64,
-    /// Largest change of any output bit's chance from one half when one input bit turns.
+    /// The largest deviation from 0.5 in an output bit's flip probability when one input bit flips.
     pub avalanche_bias: f64,
-    /// ns per key.
+    /// Nanoseconds to hash one key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ns: Option<f64>,
 }
@@ -64,7 +64,7 @@ pub struct Hashed {
 /// Compares hashes over `nodes` and the keys of `source`.
 ///
 /// # Errors
-/// [`InputError`].
+/// [`InputError`] if the key source is invalid or the rings need too many tokens.
 pub fn compare(
     nodes: &Nodes,
     source: &Source,
@@ -111,27 +111,27 @@ pub fn compare(
     })
 }
 
-/// The balance of many rings that differ only in their seed, measured by the circle itself.
+/// The balance of token rings that differ only in their seed, computed exactly from token ranges.
 #[derive(Clone, Debug)]
 pub struct Drawn {
-    /// One a ring.
+    /// The balance of each ring.
     pub balances: Vec<Balance>,
-    /// The nodes' shares of the circle, one list a ring.
+    /// For each ring, the nodes' shares of the hash space.
     pub shares: Vec<Vec<f64>>,
 }
 
 impl Drawn {
-    /// Mean of one figure.
+    /// Returns the mean of a metric over all rings.
     pub fn mean(&self, of: impl Fn(&Balance) -> f64) -> f64 {
         self.balances.iter().map(of).sum::<f64>() / self.balances.len() as f64
     }
 
-    /// Highest of one figure.
+    /// Returns the maximum of a metric over all rings.
     pub fn highest(&self, of: impl Fn(&Balance) -> f64) -> f64 {
         self.balances.iter().map(of).fold(0.0, f64::max)
     }
 
-    /// Part of the rings for which something holds.
+    /// Returns the fraction of rings that satisfy a predicate.
     pub fn part(&self, holds: impl Fn(&Balance) -> bool) -> f64 {
         let count = self
             .balances
@@ -142,10 +142,10 @@ impl Drawn {
     }
 }
 
-/// Draws `rings` rings of `points` points per unit of weight.
+/// Samples `rings` token rings with `points` tokens per unit of weight.
 ///
 /// # Errors
-/// [`InputError::Layout`] for more tokens than a map may have.
+/// [`InputError::Layout`] if a ring would exceed the token limit.
 pub fn draw(nodes: &Nodes, hash: Hash, points: u32, rings: u32) -> Result<Drawn, InputError> {
     let owners = fair::owners(nodes);
     let mut drawn = Drawn {
@@ -180,8 +180,8 @@ fn lumpiness(counts: &[u64]) -> f64 {
     variance / counts.len() as f64 / mean.max(f64::MIN_POSITIVE)
 }
 
-/// Turns the lowest bit of the last byte of up to 4,096 keys and looks how often each of the top
-/// 16 bits of the hash, those that choose a slot, turns with it.
+/// Flips the last bit of up to 4,096 keys and counts how often each of the hash's top 16 bits, which
+/// select the slot, flips too. Returns the largest deviation from 0.5.
 fn avalanche_bias(hash: Hash, sample: &[Vec<u8>]) -> f64 {
     let mut turned = [0_u32; 16];
     let keys = sample.iter().filter(|key| !key.is_empty()).take(4_096);

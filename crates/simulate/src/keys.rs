@@ -1,8 +1,8 @@
-//! Where keys come from: made from a seed, read from a list, or read from a trace.
+//! Key sources: synthetic keys, key lists and traces.
 //!
-//! Keys are streamed, never collected: what is kept is one line at a time (at most
-//! [`MAX_LINE_BYTES`]) and, for files, the 64-bit hashes and request counts of the first [`MAX_REMEMBERED`] keys, so
-//! that a key that comes again adds its requests and is not counted as a second key.
+//! Keys are streamed, one line (at most [`MAX_LINE_BYTES`]) at a time. For files, the 64-bit hashes and
+//! request counts of the first [`MAX_REMEMBERED`] keys are kept, so that a repeated key adds its requests
+//! but is counted once.
 
 use std::{
     collections::HashMap,
@@ -22,45 +22,45 @@ use crate::{
 
 /// Longest line of a key list or a trace, in bytes.
 pub const MAX_LINE_BYTES: usize = 64 * 1024;
-/// Distinct keys of a file that are remembered to recognise repeats: at most 144 MiB.
+/// How many distinct keys of a file are remembered to detect repeats. Takes at most 144 MiB.
 pub const MAX_REMEMBERED: usize = 4 << 20;
 /// Sums of bytes and requests stay below this, so that every JSON reader holds them exactly.
 pub const MAX_SUM: u64 = 1 << 53;
-/// Most synthetic keys.
+/// The maximum number of synthetic keys.
 pub const MAX_SYNTHETIC: u64 = 1_000_000_000;
-/// How many keys pass between two signs of progress.
+/// The number of keys between progress updates.
 const TELL_EVERY: u64 = 1 << 16;
 
-/// One key with what it weighs.
+/// A key with its value size and request count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its bytes, as they stand.
+    /// The key's bytes.
     pub key: &'a [u8],
-    /// How large its value is.
+    /// The size of the value, in bytes.
     pub bytes: u64,
-    /// How often it is asked for.
+    /// The number of requests in this record.
     pub requests: u64,
-    /// Requests of this key up to and with this record.
+    /// The key's cumulative requests, including this record.
     pub so_far: u64,
     /// Whether this is the first record with this key.
     pub first: bool,
 }
 
-/// How popularity falls from key to key.
+/// The distribution of requests over keys.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Popularity {
-    /// Every key alike.
+    /// All keys are equally popular.
     Uniform,
     /// The i-th key gets requests in proportion to 1 / i^s (G. K. Zipf, 1949).
     Zipf(f64),
 }
 
-/// How values are sized: every size from `least` to `most` bytes, evenly by order of magnitude.
+/// A log-uniform distribution of value sizes from `least` to `most` bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Smallest, in bytes.
+    /// The minimum size, in bytes.
     pub least: u64,
-    /// Largest, in bytes.
+    /// The maximum size, in bytes.
     pub most: u64,
 }
 
@@ -69,28 +69,28 @@ impl Sizes {
         if self.least == self.most {
             return self.least;
         }
-        // 53 random bits fill a double's fraction.
+        // Use 53 random bits, the precision of an `f64`.
         let part = (mix(seed ^ 0x0051_57e5, index) >> 11) as f64 / (1_u64 << 53) as f64;
         let (low, high) = ((self.least.max(1) as f64).ln(), (self.most as f64).ln());
         ((low + part * (high - low)).exp().round() as u64).clamp(self.least, self.most)
     }
 }
 
-/// Keys made from a seed.
+/// Keys generated from a seed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Synthetic {
-    /// How many.
+    /// The number of keys.
     pub count: u64,
     /// Equal seeds give equal keys, sizes and requests.
     pub seed: u64,
-    /// Who is asked for how often.
+    /// The distribution of requests over keys.
     pub popularity: Popularity,
-    /// Requests over all keys.
+    /// The total number of requests.
     pub requests: u64,
-    /// Sizes of values.
+    /// The distribution of value sizes.
     pub sizes: Sizes,
-    /// `user:1`, `user:2`, ..: the pattern of real ids, on which weak hashes show. Else 16
-    /// hexadecimal digits after `user:`.
+    /// Whether keys are `user:1`, `user:2`, ..., a realistic pattern that exposes weak hashes. Otherwise,
+    /// `user:` is followed by 16 pseudorandom hexadecimal digits.
     pub sequential: bool,
 }
 
@@ -101,51 +101,51 @@ pub struct KeyList {
     pub path: PathBuf,
     /// Keep every byte of a line except its final LF.
     pub raw: bool,
-    /// Seed of the sizes.
+    /// The seed for value sizes.
     pub seed: u64,
-    /// Who is asked for how often: the first line most.
+    /// The distribution of requests over keys. The first line is the most popular.
     pub popularity: Popularity,
-    /// Requests over all lines; 0 for ten a line.
+    /// The total number of requests, or 0 for ten per line.
     pub requests: u64,
-    /// Sizes of values.
+    /// The distribution of value sizes.
     pub sizes: Sizes,
 }
 
-/// Where keys come from.
+/// A source of keys.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Source {
-    /// Made up.
+    /// Keys generated from a seed.
     Synthetic(Synthetic),
-    /// One key a line.
+    /// A file with one key per line.
     Keys(KeyList),
-    /// Key, bytes, requests.
+    /// A trace file with the columns key, bytes and requests.
     Trace(PathBuf),
     /// A trace whose keys are never trimmed, decoded or skipped as totals.
     RawTrace(PathBuf),
 }
 
-/// What a source held.
+/// Totals over all records of a source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Totals {
-    /// Distinct keys, as far as repeats were recognised.
+    /// The number of distinct keys. See also `repeats_unknown`.
     pub keys: u64,
-    /// Bytes of their values.
+    /// The total size of the values, in bytes.
     pub bytes: u64,
-    /// Requests over all of them.
+    /// The total number of requests.
     pub requests: u64,
-    /// Lines that named a key seen before.
+    /// The number of lines that repeat an earlier key.
     pub repeated: u64,
-    /// Lines without a key.
+    /// The number of lines without a key.
     pub empty_lines: u64,
-    /// Whether more keys came than are remembered, so that later repeats count as keys.
+    /// Whether the file exceeded [`MAX_REMEMBERED`] keys, so that some repeats may count as new keys.
     pub repeats_unknown: bool,
 }
 
 impl Source {
-    /// Calls `each` with every record, in order, and says what there was.
+    /// Calls `each` with every record, in order, and returns the totals.
     ///
     /// # Errors
-    /// [`InputError`]: the first line that makes no sense.
+    /// [`InputError`] for the first invalid line or setting.
     pub fn visit(
         &self,
         progress: &dyn Progress,
@@ -162,7 +162,7 @@ impl Source {
         }
     }
 
-    /// One line for people.
+    /// Returns a one-line description for reports.
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
@@ -193,10 +193,10 @@ impl std::fmt::Display for Popularity {
 }
 
 impl Synthetic {
-    /// Checks the bounds.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`InputError::Setting`].
+    /// [`InputError::Setting`] if a value is out of range.
     pub fn check(&self) -> Result<(), InputError> {
         if self.count == 0 || self.count > MAX_SYNTHETIC {
             return Err(setting("--key-count", self.count, "1 to 1,000,000,000"));
@@ -218,7 +218,7 @@ impl Synthetic {
         let _ = if self.sequential {
             write!(key, "user:{}", index + 1)
         } else {
-            // `mix` is a bijection of the index for one seed: no key comes twice.
+            // For a fixed seed, `mix` is a bijection of the index, so keys are unique.
             write!(key, "user:{:016x}", mix(self.seed, index))
         };
     }
@@ -255,7 +255,7 @@ impl Synthetic {
     }
 }
 
-/// Bounds that hold for synthetic keys and for lists.
+/// Validates the request, popularity and size settings shared by synthetic keys and key lists.
 pub(crate) fn check_weights(
     requests: u64,
     popularity: Popularity,
@@ -287,7 +287,7 @@ impl KeyList {
             let expected = "a regular file, because a key list is read twice";
             return Err(setting("--keys", self.path.display(), expected));
         }
-        // Shares of requests need the number of lines first: a pass that only counts.
+        // Distributing requests needs the key count, so a first pass only counts lines.
         let mut count = 0;
         let mut lines = Lines::open(&self.path, self.raw, progress, "counting keys")?;
         while let Some((_, line)) = lines.next_line()? {
@@ -313,11 +313,11 @@ impl KeyList {
     }
 }
 
-/// Sums of a file, and which keys it has named.
+/// Accumulates a file's totals and detects repeated keys.
 pub(crate) struct Tally {
     path: String,
     pub totals: Totals,
-    /// Hash of a key to its requests so far.
+    /// Cumulative requests by key hash.
     seen: HashMap<u64, u64>,
 }
 

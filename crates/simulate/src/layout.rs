@@ -1,11 +1,11 @@
-//! Layouts: nodes to "who holds this key", ours and what people use instead.
+//! Layouts, which map keys to nodes: those of Annulus and common alternatives.
 //!
 //! ```text
-//!   Layout (what was asked for) + nodes [+ what there was] ---> Map ---> list(key)
+//!   layout + nodes [+ previous map] ---> Map ---> list(key)
 //! ```
 //!
-//! `slots` and `redis-slots` start from the map before, as their tables are moved and not
-//! computed anew; all others follow from the nodes alone.
+//! `slots` and `redis-slots` update the previous map incrementally. The other offline layouts depend only
+//! on the nodes.
 
 use std::{fmt, num::NonZeroU32};
 
@@ -28,57 +28,57 @@ mod ours;
 pub use live::LiveRing;
 pub use ours::Ring;
 
-/// Most buckets of modulo, weights unfolded.
+/// The maximum number of modulo buckets, after expanding weights into repeated buckets.
 const MAX_BUCKETS: u64 = 1 << 22;
 const REDIS_SLOTS: usize = SLOTS_OF_CRC16 as usize;
 
-/// How keys are laid out.
+/// An algorithm that maps keys to nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// Ours: 2^`bits` equal ranges, assigned.
+    /// The default layout of Annulus: the assigner distributes 2^`bits` equal slots over the nodes.
     Slots {
-        /// k.
+        /// The base-2 logarithm of the slot count.
         bits: u8,
     },
-    /// The classic ring with so many points per unit of weight.
+    /// Classic consistent hashing with virtual nodes (tokens).
     Tokens {
-        /// Points per unit of weight.
+        /// Tokens per unit of weight.
         per_weight: u32,
     },
-    /// Highest random weight, per key over all nodes.
+    /// Rendezvous (highest random weight) hashing, which scores every node for each key.
     Rendezvous,
-    /// Numbered buckets.
+    /// Jump consistent hashing over numbered buckets.
     Jump,
-    /// The ring of memcached's clients.
+    /// The ketama ring used by memcached clients.
     Ketama,
     /// Hash modulo the number of nodes.
     Modulo,
-    /// 16,384 slots by CRC-16, as Redis Cluster has them.
+    /// Redis Cluster's 16,384 slots, selected by CRC-16.
     RedisSlots,
     /// A running ring: a strategy assigns 2^`bits` slots.
     Live {
         /// How slots are assigned.
         strategy: Strategy,
-        /// k.
+        /// The base-2 logarithm of the slot count.
         bits: u8,
     },
 }
 
-/// How many replicas, and by which hash.
+/// The layout, hash and replication factor of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// How keys are laid out.
+    /// The algorithm that maps keys to nodes.
     pub layout: Layout,
-    /// Hash of keys and points; ketama and Redis bring their own.
+    /// The hash for keys and tokens. The ketama and Redis layouts use their own instead.
     pub hash: Hash,
-    /// Seed of the hash.
+    /// The hash seed.
     pub seed: u64,
-    /// Replicas of a key.
+    /// The replication factor.
     pub rf: u8,
 }
 
 impl Layout {
-    /// All names, as users write them.
+    /// The layout names that `--layout` accepts.
     pub const NAMES: [&str; 7] = [
         "slots",
         "tokens",
@@ -89,10 +89,10 @@ impl Layout {
         "redis-slots",
     ];
 
-    /// Reads a name; `bits` and `tokens` go to the layouts that have them.
+    /// Parses a layout name. `bits` and `tokens` apply only to layouts that use them.
     ///
     /// # Errors
-    /// [`InputError::Setting`] with all names.
+    /// [`InputError::Setting`] if the name is unknown or a number is out of range.
     pub fn parse(name: &str, bits: u8, tokens: u32) -> Result<Self, InputError> {
         if !slots::SLOT_BITS.contains(&bits) {
             return Err(setting("--slot-bits", bits, "1 to 20"));
@@ -127,7 +127,7 @@ impl Layout {
         Ok(Self::Live { strategy, bits })
     }
 
-    /// Whether it can place more than one copy, on other zones where there are some.
+    /// Whether the layout supports multiple replicas, spread across zones.
     #[must_use]
     pub fn replicates(self) -> bool {
         match self {
@@ -146,7 +146,7 @@ impl Layout {
         }
     }
 
-    /// The name alone.
+    /// Returns the layout's name, without its parameters.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -176,16 +176,16 @@ impl fmt::Display for Layout {
     }
 }
 
-/// Who holds which key: a layout laid out over nodes, immutable.
+/// An immutable mapping from keys to nodes, built by applying a layout to a node set.
 #[derive(Debug)]
 pub enum Map {
     /// See [`Layout::Slots`].
     Slots {
-        /// Hash of keys.
+        /// The key hash.
         hash: Hash,
-        /// Its seed.
+        /// The hash seed.
         seed: u64,
-        /// The assigned lists.
+        /// The replica set of each slot.
         table: SlotTable,
     },
     /// See [`Layout::Tokens`].
@@ -194,15 +194,15 @@ pub enum Map {
     Rendezvous(Rendezvous),
     /// See [`Layout::Ketama`].
     Ketama(Ketama),
-    /// [`Layout::Jump`] and [`Layout::Modulo`]: nodes by number.
+    /// Numbered buckets, for [`Layout::Jump`] and [`Layout::Modulo`].
     Numbered {
-        /// Hash of keys.
+        /// The key hash.
         hash: Hash,
-        /// Its seed.
+        /// The hash seed.
         seed: u64,
-        /// Jump, not modulo.
+        /// True for jump hashing, false for modulo.
         jump: bool,
-        /// Nodes in order of joining; with modulo, each as often as its weight says.
+        /// Each bucket's node, in join order. For modulo, nodes repeat in proportion to their weight.
         handles: Vec<Handle>,
     },
     /// See [`Layout::RedisSlots`].
@@ -212,10 +212,10 @@ pub enum Map {
 }
 
 impl Map {
-    /// Lays the nodes out; `previous` is where a table starts from.
+    /// Builds a map. Incremental layouts start from `previous`.
     ///
     /// # Errors
-    /// [`InputError::Layout`] when the layout cannot do what the nodes or the settings ask.
+    /// [`InputError::Layout`] if the layout does not support the nodes or settings.
     pub fn build(
         settings: Settings,
         nodes: &Nodes,
@@ -273,7 +273,7 @@ impl Map {
                     .iter()
                     .map(|node| u64::from(node.weight.get()) * u64::from(per_weight))
                     .sum();
-                // Before any is made: one by one they could fill the memory.
+                // Check the limit before generating tokens, which could otherwise exhaust memory.
                 if points > tokens::MAX_TOKENS as u64 {
                     return Err(refused(format!(
                         "{points} tokens, at most {} are allowed; lower --tokens or the weights",
@@ -374,9 +374,8 @@ impl Map {
         }
     }
 
-    /// How many bytes a client must have to look up by itself: an estimate from what the layout
-    /// carries (handles of the smallest width, 8 bytes a token, 48 bytes a node), not the
-    /// encoder's own count.
+    /// Estimates the size of a client's routing state, without encoding it: bit-packed handles, 8 bytes
+    /// per token and 48 bytes per node.
     #[must_use]
     pub fn snapshot_bytes(&self, nodes: &Nodes) -> u64 {
         let width = handle_bits(nodes);
@@ -393,15 +392,15 @@ impl Map {
         carried + NODE_BYTES * nodes.len() as u64
     }
 
-    /// How many bytes tell a client that has `before` what is new, estimated likewise: changed
-    /// slots with their lists, the tokens of new nodes, one node's section per changed node.
+    /// Estimates the size of the update from `before` to this map: the changed slots with their replica
+    /// sets, the tokens of new nodes, and one entry per changed node.
     #[must_use]
     pub fn delta_bytes(&self, before: &Self, nodes: (&Nodes, &Nodes)) -> u64 {
         let changed = changed(nodes.0, nodes.1);
         let width = handle_bits(nodes.1);
         let table_bytes = |old: &SlotTable, new: &SlotTable| {
             let slots = annulus_ring::placement::diff(old, new).len() as u64;
-            // A changed slot is named by its distance from the one before: a byte or two.
+            // A changed slot is encoded as its distance from the previous one, in one or two bytes.
             slots * 2 + (slots * u64::from(new.rf()) * width).div_ceil(8)
         };
         let carried = match (before, self) {
@@ -425,7 +424,7 @@ impl Map {
     }
 }
 
-/// A node's name, zone, weight, address and state in a snapshot, roughly.
+/// The approximate size of a node's name, zone, weight, address and state in a snapshot.
 const NODE_BYTES: u64 = 48;
 
 fn handle_bits(nodes: &Nodes) -> u64 {
@@ -444,7 +443,7 @@ fn gcd(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// The assigner of the control plane, then the hand-overs that even the owners out.
+/// Runs the control plane's assigner, then applies the handovers of primary rebalancing.
 fn assign(current: &SlotTable, nodes: &Nodes) -> Result<SlotTable, place::AssignError> {
     let candidates: Vec<Candidate> = nodes
         .iter()
@@ -464,8 +463,8 @@ fn assign(current: &SlotTable, nodes: &Nodes) -> Result<SlotTable, place::Assign
     Ok(table)
 }
 
-/// Redis Cluster's way: contiguous slots at first (`redis-cli --cluster create`); then those
-/// above their share give their first slots to those below (`--cluster rebalance`).
+/// Assigns slots as Redis Cluster does: contiguously at first (`redis-cli --cluster create`). Later,
+/// nodes above their share give their first slots to nodes below it (`--cluster rebalance`).
 fn rebalance(current: Option<&Vec<Handle>>, nodes: &[Node]) -> Vec<Handle> {
     let shares = quotas(nodes, REDIS_SLOTS);
     let Some(current) = current else {
@@ -498,7 +497,7 @@ fn rebalance(current: Option<&Vec<Handle>>, nodes: &[Node]) -> Vec<Handle> {
     table
 }
 
-/// Whole slots by weight that add up: the largest remainders are rounded up.
+/// Divides `slots` among the nodes by weight, using the largest remainder method.
 fn quotas(nodes: &[Node], slots: usize) -> Vec<usize> {
     let total: u64 = nodes.iter().map(|node| u64::from(node.weight.get())).sum();
     let part = |node: &Node| u64::from(node.weight.get()) * slots as u64;

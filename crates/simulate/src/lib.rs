@@ -1,11 +1,11 @@
-//! Placement offline: what a layout does to your keys, and what others would do to them.
+//! Offline placement simulation: measures how layouts distribute and move a set of keys.
 //!
-//! No cluster, no network: nodes and events come from flags or a file, keys are made from a seed
-//! or read from a list or a trace. Floats are at home here, as nothing of it is ever replicated;
-//! equal input and seed give equal reports, but for measured times.
+//! No cluster or network is needed. Nodes and events come from flags or a file, and keys from a seed, a
+//! list or a trace. Floats are allowed because no result is replicated. Equal inputs and seeds give equal
+//! reports, except for timings.
 //!
-//! It must never decide anything: the assigner and the lookup are `annulus-ring`'s own, and what
-//! other systems do is rebuilt here only to stand beside them.
+//! This crate makes no placement decisions for real rings. It calls the assigner and lookup of
+//! `annulus-ring`, and reimplements other systems' algorithms only for comparison.
 //!
 //! ```text
 //!   Plan: nodes, layout, events ---> one map before and after each event --+
@@ -13,11 +13,11 @@
 //!   Source: seed, list or trace ---> one pass over the keys, streamed -----+    JSON, CSV, charts
 //! ```
 //!
-//! Memory does not grow with the number of keys: maps (a few MiB each at 2^14 slots), five counts
-//! per node and map, and for files what [`keys`] remembers of repeats.
+//! Memory use is bounded regardless of the key count: the maps (a few MiB each at 2^14 slots), five
+//! counters per node and map, and the table with which [`keys`] detects repeats in files.
 //!
-//! Read on in [`scenario`] (what can be asked), [`measure`] (the one pass), [`report`] (what comes
-//! out), [`compare`] (ours beside others) and [`claims`] (what is said elsewhere, checked).
+//! See [`scenario`] for inputs, [`measure`] for the pass over the keys, [`report`] for outputs,
+//! [`compare`] for layout comparisons and [`claims`] for checks of commonly quoted figures.
 
 mod chart;
 pub mod claims;

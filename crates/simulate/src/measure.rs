@@ -1,4 +1,4 @@
-//! The one pass over the keys: what every map does with each of them, counted.
+//! Measures load and movement for all maps in a single pass over the keys.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,22 @@ use crate::{
     progress::Progress,
 };
 
-/// Keys kept to time lookups with, and how many bytes they may have in all.
+/// Limits on the number and total size of the keys sampled for timing lookups.
 const SAMPLE_KEYS: usize = 1 << 16;
 const SAMPLE_BYTES: usize = 8 << 20;
-/// Rings with more nodes than this have no table of who takes over from whom (n^2 counts).
+/// Larger rings skip the failover load matrix, which needs n^2 counters.
 pub const MAX_TAKEOVER_NODES: usize = 1_024;
 
-/// A map over its nodes.
+/// A node set and the map built for it.
 #[derive(Debug)]
 pub struct Stage {
-    /// Who is there.
+    /// The nodes at this stage.
     pub nodes: Nodes,
-    /// Who holds what.
+    /// The mapping from keys to these nodes.
     pub map: Map,
 }
 
-/// What nodes hold, by handle.
+/// Per-node load counters, indexed by handle.
 #[derive(Clone, Debug, Default)]
 pub struct Load {
     /// Keys owned.
@@ -36,9 +36,9 @@ pub struct Load {
     pub bytes: Vec<u64>,
     /// Requests to owned keys.
     pub requests: Vec<u64>,
-    /// Keys held, as owner or not.
+    /// Keys stored, as owner or as another replica.
     pub held_keys: Vec<u64>,
-    /// Bytes held, as owner or not.
+    /// Bytes stored, as owner or as another replica.
     pub held_bytes: Vec<u64>,
 }
 
@@ -69,22 +69,22 @@ impl Load {
     }
 }
 
-/// What differs between two maps.
+/// The data that moves between two maps.
 #[derive(Clone, Debug, Default)]
 pub struct Movement {
-    /// Keys with another owner.
+    /// The number of keys that change owner.
     pub keys: u64,
-    /// Their bytes.
+    /// The bytes that change owner.
     pub bytes: u64,
-    /// Requests to them.
+    /// The requests for keys that change owner.
     pub requests: u64,
-    /// New (key, replica) pairs: what must be copied.
+    /// The number of new (key, replica) pairs, each of which must be copied.
     pub copies: u64,
-    /// Their bytes.
+    /// The bytes that must be copied.
     pub copied_bytes: u64,
-    /// Requests to keys whose new owner did not hold them: cold, until asked for once.
+    /// The requests for cold keys, which are keys whose new owner was not a replica before.
     pub cold_requests: u64,
-    /// The same, by how often a key is asked for.
+    /// The cold keys, grouped by request count.
     pub warmth: Warmth,
 }
 
@@ -113,17 +113,17 @@ impl Movement {
     }
 }
 
-/// Keys by how often they are asked for, in steps of 1/32 octave: bounded, whatever the trace.
+/// A histogram of keys by request count, with 32 buckets per doubling, so its size is bounded.
 #[derive(Clone, Debug, Default)]
 pub struct Warmth {
-    /// Step to (keys, requests).
+    /// The key count and request total of each bucket.
     steps: BTreeMap<u32, (u64, u64)>,
 }
 
 impl Warmth {
     fn add(&mut self, requests: u64) {
         let bits = u64::BITS - requests.leading_zeros();
-        // Below 64 exact; above, the leading one and the five bits after it.
+        // Counts below 64 get their own bucket. Larger ones are bucketed by their top six bits.
         let step = match bits.checked_sub(6) {
             None | Some(0) => requests as u32,
             Some(shift) => (shift << 6) | ((requests >> shift) as u32 & 63),
@@ -133,9 +133,10 @@ impl Warmth {
         *sum += requests;
     }
 
-    /// First requests per second still to come, `seconds` after all these keys became cold, when
-    /// `rate` requests a second arrive over `total` requests of the trace, each by chance: a key
-    /// asked for x times a second is still cold with probability e^(-x t).
+    /// Returns the expected cache misses per second, `seconds` after these keys became cold.
+    ///
+    /// `rate` is the overall requests per second, and `total` is the trace's request count. Arrivals are
+    /// Poisson: a key requested x times per second is still cold with probability e^(-x t).
     #[must_use]
     pub fn misses(&self, seconds: f64, rate: f64, total: u64) -> f64 {
         let per_request = rate / total.max(1) as f64;
@@ -149,61 +150,61 @@ impl Warmth {
     }
 }
 
-/// What becomes of keys when a node or a zone is lost, in the first map.
+/// The impact of losing each node or zone in the initial map.
 #[derive(Clone, Debug)]
 pub struct Losses {
-    /// By node handle.
+    /// The impact of losing each node, indexed by handle.
     pub nodes: Vec<Loss>,
-    /// By zone, in the order of their names.
+    /// The impact of losing each zone, sorted by name.
     pub zones: Vec<(String, Loss)>,
-    /// Requests by (owner, next in the list), row by row; empty for large rings or one replica.
+    /// A row-major matrix of requests by (owner, second replica). Empty for large rings or rf 1.
     pub takeover: Vec<u64>,
 }
 
-/// One loss.
+/// The impact of losing one node or zone.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Loss {
     /// Requests to keys whose owner is lost.
     pub requests: u64,
-    /// Keys without a copy left.
+    /// The number of keys with no replica left.
     pub gone_keys: u64,
-    /// Their bytes.
+    /// The bytes with no replica left.
     pub gone_bytes: u64,
-    /// Keys with fewer copies left than a majority of rf.
+    /// The number of keys left without a majority of their replicas.
     pub unwritable_keys: u64,
 }
 
-/// The key that is asked for most.
+/// The most requested key.
 #[derive(Clone, Debug, Default)]
 pub struct Hottest {
     /// The key.
     pub key: Vec<u8>,
-    /// How often.
+    /// The key's request count.
     pub requests: u64,
 }
 
-/// Everything that one pass found.
+/// The results of one pass over the keys.
 #[derive(Debug)]
 pub struct Measured {
-    /// What the source held.
+    /// The key, byte and request totals of the source.
     pub totals: Totals,
-    /// One per map.
+    /// The load under each map.
     pub loads: Vec<Load>,
-    /// Between each map and the one before: one fewer than maps.
+    /// The movement between each pair of consecutive stages.
     pub movements: Vec<Movement>,
-    /// Of the first map.
+    /// The impact of failures in the initial map.
     pub losses: Losses,
-    /// The key that is asked for most.
+    /// The most requested key.
     pub hottest: Hottest,
-    /// The first keys, for timing.
+    /// The first keys of the source, for timing lookups.
     pub sample: Vec<Vec<u8>>,
 }
 
-/// Streams `source` through `stages`, which follow one another, and through `others`, which
-/// stand alone; the loads of the latter come after those of the former.
+/// Streams `source` through the consecutive `stages` and the independent `others`. Movement is measured
+/// only between stages. In the result, the loads of `others` follow those of `stages`.
 ///
 /// # Errors
-/// The source's.
+/// Any error from reading `source`.
 pub fn measure(
     source: &Source,
     stages: &[Stage],
@@ -264,7 +265,7 @@ pub fn measure(
     })
 }
 
-/// Counts losses of the first map while keys pass.
+/// Accumulates [`Losses`] for the initial map, one key at a time.
 struct Watch {
     zone_of: Vec<usize>,
     losses: Losses,
@@ -323,7 +324,7 @@ impl Watch {
             count(&mut self.losses.nodes[handle.index()], list.len() - 1);
             let zone = self.zone_of[handle.index()];
             let same = |other: &&Handle| self.zone_of[other.index()] == zone;
-            // A zone is counted at the first of its replicas.
+            // Count each zone once, at its first replica.
             if !list[..at].iter().any(|other| same(&other)) {
                 let left = list.len() - list.iter().filter(same).count();
                 count(&mut self.losses.zones[zone].1, left);
@@ -336,19 +337,19 @@ impl Watch {
     }
 }
 
-/// How evenly something is spread: each node's part over its fair part.
+/// How evenly load is spread, based on each node's ratio of actual share to fair share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct Balance {
-    /// Largest part over its fair part; 1 is perfect.
+    /// The highest ratio of actual to fair share. 1 is perfect.
     pub max_over_mean: f64,
-    /// Smallest part over its fair part.
+    /// The lowest ratio of actual to fair share.
     pub min_over_mean: f64,
     /// Coefficient of variation: standard deviation over mean of these ratios.
     pub cv: f64,
 }
 
 impl Balance {
-    /// Of counts by handle, against fair shares of `nodes` (those with none are left out).
+    /// Computes the balance of `counts`, indexed by handle. Nodes with a fair share of 0 are skipped.
     #[must_use]
     pub fn of(counts: &[u64], nodes: &[Node], fair: &[f64]) -> Self {
         let total: u64 = nodes.iter().map(|node| counts[node.handle.index()]).sum();
@@ -362,7 +363,7 @@ impl Balance {
         Self::of_ratios(&ratios)
     }
 
-    /// Of ratios to the fair part.
+    /// Computes the balance from each node's ratio of actual to fair share.
     #[must_use]
     pub fn of_ratios(ratios: &[f64]) -> Self {
         let count = ratios.len().max(1) as f64;
@@ -384,7 +385,7 @@ impl Balance {
     }
 }
 
-/// ns per lookup over `sample`: the best of `rounds`, single-threaded, keys in memory.
+/// Returns nanoseconds per lookup over `sample`, on one thread, as the best of `rounds`.
 #[must_use]
 pub fn lookup_ns(map: &Map, sample: &[Vec<u8>], rounds: u32) -> f64 {
     let mut list = List::new();
@@ -413,7 +414,7 @@ mod tests {
         assert_eq!(balance.max_over_mean, 2.0);
         assert_eq!(balance.min_over_mean, 0.0);
         assert!((balance.cv - 0.5_f64.sqrt()).abs() < 1e-12);
-        // By weight 3:1, 30 and 10 are perfect.
+        // With weights 3:1, counts of 30 and 10 are perfectly balanced.
         let nodes = regular(2, 1, &[3, 1]).expect("fine");
         let balance = Balance::of(&[30, 10], &nodes, &[0.75, 0.25]);
         assert_eq!((balance.max_over_mean, balance.cv), (1.0, 0.0));
@@ -424,7 +425,7 @@ mod tests {
         let mut warmth = Warmth::default();
         warmth.add(50);
         warmth.add(50);
-        // 100 requests in the trace, 10 a second: each key is asked for 5 times a second.
+        // The trace has 100 requests, replayed at 10 per second, so each key gets 5 per second.
         assert!((warmth.misses(0.0, 10.0, 100) - 10.0).abs() < 1e-9);
         let later = 10.0 * (-5.0_f64 * 0.2).exp();
         assert!((warmth.misses(0.2, 10.0, 100) - later).abs() < 1e-9);

@@ -1,16 +1,16 @@
-//! How long work tells how far it is; the terminal is somebody else's business.
+//! Progress reporting for long operations. The caller decides how to display it.
 
-/// Listens to long work.
+/// Receives progress updates.
 pub trait Progress {
-    /// A piece of work begins; `total` in the unit of [`Progress::at`], if known.
+    /// Starts a phase. `total`, if known, is in the same unit as [`Progress::at`].
     fn start(&self, what: &str, total: Option<u64>);
-    /// So much of it is done.
+    /// Reports how much of the current phase is complete.
     fn at(&self, done: u64);
-    /// Reports how a doubtful line of an input file was read.
+    /// Reports how an ambiguous line of an input file was interpreted.
     fn note(&self, _path: &str, _line: u64, _message: &str) {}
 }
 
-/// Nobody listens.
+/// Discards all progress updates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Silent;
 

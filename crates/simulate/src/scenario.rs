@@ -1,4 +1,4 @@
-//! What can be asked: options from flags or a file, checked into a plan.
+//! Simulation options from flags or a file, and their validation into a plan.
 
 use std::path::{Path, PathBuf};
 
@@ -14,62 +14,61 @@ use crate::{
     layout::{Layout, Settings},
 };
 
-/// Keys where nothing else is said.
+/// The default number of synthetic keys.
 pub const DEFAULT_KEYS: u64 = 1_000_000;
-/// The exponent of Zipf's law where nothing else is said, that of YCSB.
+/// The default Zipf exponent, as in YCSB.
 pub const DEFAULT_ZIPF: f64 = 0.99;
-/// What happens where nothing else is said: one of each kind.
+/// The default events, one of each kind.
 pub const DEFAULT_EVENTS: [&str; 5] =
     ["join +1", "drain n1", "fail n2", "weight n3 2", "flap n4 3"];
 
-/// Everything that may be said, by flag or in a TOML file under the same name. What is not said
-/// has the default named here.
+/// Simulation options, set by flags or by TOML keys of the same names.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Options {
-    /// Nodes n1, n2, ..; 12.
+    /// The number of nodes, named n1, n2, and so on. Default: 12.
     pub nodes: Option<usize>,
-    /// Zones that they are dealt out to; 3, or as many as nodes if fewer.
+    /// The number of zones, assigned round-robin. Default: 3, or the node count if lower.
     pub zones: Option<usize>,
-    /// Their weights, repeated; 1.
+    /// Node weights, assigned round-robin. Default: 1.
     pub weights: Option<Vec<u32>>,
-    /// Nodes one by one instead, each with a name, a zone and a weight.
+    /// An explicit node list, as an alternative to `nodes`, `zones` and `weights`.
     pub node: Vec<NodeEntry>,
-    /// The layout; slots.
+    /// The layout's name. Default: `slots`.
     pub layout: Option<String>,
-    /// Model a running ring: weights default to 100, and `tokens` counts for that weight; false.
+    /// Whether to model a running ring, where weights default to 100 and `tokens` is per weight 100.
     pub live: Option<bool>,
-    /// k of slots; 14.
+    /// The base-2 logarithm of the slot count. Default: 14.
     pub slot_bits: Option<u8>,
-    /// Tokens per unit of weight; 256.
+    /// Tokens per unit of weight. Default: 256.
     pub tokens: Option<u32>,
-    /// Hash of keys; xxh3-64.
+    /// The key hash. Default: `xxh3-64`.
     pub hash: Option<String>,
-    /// Seed of keys, sizes and hash; 0.
+    /// The seed for keys, value sizes and the hash. Default: 0.
     pub seed: Option<u64>,
-    /// Replicas of a key; 3 for layouts that have replicas, no more than nodes; else 1.
+    /// The replication factor. Default: 3, capped at the node count, or 1 if the layout cannot replicate.
     pub rf: Option<u8>,
-    /// What happens, in order; one of each kind.
+    /// The membership events, in order. Default: one of each kind.
     pub events: Option<Vec<String>>,
-    /// Synthetic keys; 1,000,000.
+    /// The number of synthetic keys. Default: 1,000,000.
     pub key_count: Option<u64>,
-    /// Synthetic keys are user:1, user:2, ..; false.
+    /// Whether synthetic keys are `user:1`, `user:2`, and so on. Default: false.
     pub sequential: Option<bool>,
-    /// A file of keys instead.
+    /// A key list to use instead of synthetic keys.
     pub keys: Option<PathBuf>,
-    /// A trace instead.
+    /// A trace to use instead of synthetic keys.
     pub trace: Option<PathBuf>,
-    /// Take the keys of a file byte for byte; false.
+    /// Whether to use a file's keys byte for byte, without trimming or decoding. Default: false.
     pub raw_keys: Option<bool>,
-    /// Exponent of popularity, 0 for uniform; 0.99.
+    /// The Zipf exponent of key popularity, or 0 for uniform. Default: 0.99.
     pub zipf: Option<f64>,
-    /// Requests over all keys; ten a key.
+    /// The total number of requests. Default: ten per key.
     pub requests: Option<u64>,
-    /// Size of values, "1024" or "64..16384"; 1024.
+    /// The value size in bytes, such as `1024` or `64..16384`. Default: 1024.
     pub value_bytes: Option<String>,
-    /// Reads a second of a cache; without it the cache is left out.
+    /// Cache reads per second. The cache is modeled only if this is set.
     pub reads_per_second: Option<f64>,
-    /// Which part of them hits, before anything happens; 0.94.
+    /// The cache's hit ratio before any event. Default: 0.94.
     pub hit_ratio: Option<f64>,
 }
 
@@ -77,35 +76,35 @@ pub struct Options {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeEntry {
-    /// Its name.
+    /// The node's name.
     pub name: NodeId,
-    /// Its zone; z1.
+    /// The node's zone. Default: `z1`.
     pub zone: Option<Zone>,
-    /// Its weight; 1.
+    /// The node's weight. Default: 1, or 100 for a running ring.
     pub weight: Option<u32>,
 }
 
-/// A cache in front of a store.
+/// The workload of a cache in front of a backing store.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub struct Cache {
     /// Reads per second.
     pub reads_per_second: f64,
-    /// Which part hits.
+    /// The fraction of reads that hit the cache.
     pub hit_ratio: f64,
 }
 
-/// Checked options.
+/// Validated simulation options.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// Who is there at first.
+    /// The initial nodes.
     pub nodes: Nodes,
-    /// How keys are laid out.
+    /// The layout, hash and replication factor.
     pub settings: Settings,
-    /// What happens then.
+    /// The membership events, in order.
     pub events: Vec<Event>,
-    /// Where keys come from.
+    /// The source of keys.
     pub source: Source,
-    /// The cache, if it is one.
+    /// The cache workload, if one is modeled.
     pub cache: Option<Cache>,
 }
 
@@ -133,10 +132,11 @@ impl Options {
         })
     }
 
-    /// What is said here; where nothing is, what `base` says.
+    /// Fills unset options from `base`.
     #[must_use]
     pub fn or(self, base: Self) -> Self {
-        // Nodes are said in two ways, keys in three: saying one takes back the others.
+        // Nodes can be specified in two ways and keys in three. Choosing one discards the others in
+        // `base`.
         let regular = self.nodes.is_some() || self.zones.is_some() || self.weights.is_some();
         let own_keys = self.keys.is_some() || self.trace.is_some() || self.key_count.is_some();
         let base_keys = |value| if own_keys { None } else { value };
@@ -172,10 +172,10 @@ impl Options {
         }
     }
 
-    /// Checks everything.
+    /// Validates the options and applies defaults.
     ///
     /// # Errors
-    /// [`InputError`]: the first thing that makes no sense.
+    /// [`InputError`] for the first invalid option.
     pub fn plan(&self) -> Result<Plan, InputError> {
         let nodes = self.node_list()?;
         let name = self.layout.as_deref().unwrap_or("slots");
@@ -227,7 +227,7 @@ impl Options {
         if self.is_live() { 100 } else { 1 }
     }
 
-    /// One event of each kind that the layout can have.
+    /// Returns one event of each kind that the layout supports.
     fn usual_events(&self, nodes: &Nodes, layout: Layout) -> Vec<Event> {
         let exists = |event: &Event| {
             use cluster::Happening::{Drain, Fail, Flap, Join, Reweigh};
@@ -304,10 +304,10 @@ impl Options {
         Ok(nodes)
     }
 
-    /// Where keys come from.
+    /// Returns the key source that the options select.
     ///
     /// # Errors
-    /// [`InputError::Setting`].
+    /// [`InputError::Setting`] if the key options conflict or are out of range.
     pub fn source(&self) -> Result<Source, InputError> {
         let said = [
             self.keys.is_some(),

@@ -1,4 +1,4 @@
-//! Reports as tables for people and as rows for spreadsheets.
+//! Renders reports as text tables and as CSV.
 
 use std::io::{self, Write};
 
@@ -7,21 +7,21 @@ use serde::Serialize;
 
 use crate::InputError;
 
-/// One table with what must be said about it.
+/// A text table with a title and footnotes.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
-    /// Its title, a sentence or less.
+    /// The line printed above the table.
     pub title: String,
-    /// Column heads.
+    /// The column headings.
     pub header: Vec<&'static str>,
-    /// Rows of as many cells.
+    /// The rows, each with one cell per column.
     pub rows: Vec<Vec<String>>,
-    /// Sentences below it.
+    /// The footnotes printed below the table.
     pub notes: Vec<String>,
 }
 
 impl Table {
-    /// An empty table.
+    /// Creates a table without rows.
     #[must_use]
     pub fn new(title: impl Into<String>, header: &[&'static str]) -> Self {
         Self {
@@ -36,28 +36,28 @@ impl Table {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Adds a sentence below.
+    /// Adds a footnote.
     pub fn note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
 }
 
-/// A report in the forms in which it leaves.
+/// A report that can be rendered as text tables and charts, or serialized.
 pub trait Report: Serialize {
-    /// For people.
+    /// Returns the report as text tables.
     fn tables(&self) -> Vec<Table>;
 
-    /// Draws charts into `directory`; gives the names of the files.
+    /// Writes charts into `directory` and returns their paths.
     ///
     /// # Errors
-    /// [`InputError::File`].
+    /// [`InputError::File`] if a chart cannot be written.
     fn charts(&self, directory: &std::path::Path) -> Result<Vec<String>, InputError>;
 }
 
-/// Writes tables for a terminal: no lines, the first column to the left, numbers to the right.
+/// Writes borderless tables for a terminal, with numeric columns aligned right.
 ///
 /// # Errors
-/// The writer's.
+/// Any error from `out`.
 pub fn write_text(out: &mut dyn Write, tables: &[Table]) -> io::Result<()> {
     for (at, table) in tables.iter().enumerate() {
         if at > 0 {
@@ -94,10 +94,10 @@ pub fn write_text(out: &mut dyn Write, tables: &[Table]) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a report as CSV, one figure a line: section, item, measure, value.
+/// Writes a report as CSV, with one value per line and the columns section, item, measure and value.
 ///
 /// # Errors
-/// The writer's.
+/// Any error from `out`.
 pub fn write_csv(out: &mut dyn Write, report: &impl Serialize) -> io::Result<()> {
     let value = serde_json::to_value(report).map_err(io::Error::from)?;
     let mut writer = csv::Writer::from_writer(out);

@@ -1,6 +1,6 @@
-//! Numbers as people read them.
+//! Number formatting for reports.
 
-/// A number with thousands set apart.
+/// Formats a number with thousands separators.
 #[must_use]
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
@@ -14,7 +14,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// Bytes with a binary unit.
+/// Formats a byte count with a binary unit.
 #[must_use]
 pub fn bytes(count: f64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -31,13 +31,13 @@ pub fn bytes(count: f64) -> String {
     }
 }
 
-/// A part of a whole, in percent.
+/// Formats a fraction as a percentage.
 #[must_use]
 pub fn percent(part: f64) -> String {
     format!("{:.2} %", part * 100.0)
 }
 
-/// A ratio with three places, or a dash where there is none.
+/// Formats a ratio with three decimals, or a dash for `None`.
 #[must_use]
 pub fn ratio(value: Option<f64>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| format!("{value:.3}"))

@@ -24,11 +24,11 @@ use crate::{
 
 const NAMES: [&str; 3] = ["key", "bytes", "requests"];
 
-/// Writes a synthetic trace: with a header, tabs if the name says `.tsv`, gzip if it ends in
-/// `.gz`. A line is at most a key of 21 bytes and two numbers; nothing is collected.
+/// Streams a synthetic trace with a header to `path`. A `.tsv` extension selects tabs, and `.gz` selects
+/// gzip. Each line has a key of at most 21 bytes and two numbers.
 ///
 /// # Errors
-/// [`InputError`] when the settings make no sense or the file cannot be written.
+/// [`InputError`] if the settings are invalid or the file cannot be written.
 pub fn generate(
     synthetic: &Synthetic,
     path: &Path,
@@ -78,14 +78,14 @@ pub fn generate(
     out.finish().map_err(refused).map(|()| totals)
 }
 
-/// A file, compressed or not.
+/// An output file, optionally compressed.
 enum Out {
     Plain(BufWriter<File>),
     Gzip(flate2::write::GzEncoder<BufWriter<File>>),
 }
 
 impl Out {
-    /// Writes what is held back, and the end of the stream.
+    /// Flushes buffered data and, for gzip, writes the trailer.
     fn finish(self) -> std::io::Result<()> {
         match self {
             Self::Plain(mut file) => file.flush(),

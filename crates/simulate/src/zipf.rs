@@ -1,4 +1,4 @@
-//! Numbers from a seed, and requests shared out by popularity.
+//! Seeded pseudorandom numbers, and the distribution of requests over keys by popularity.
 
 use crate::keys::Popularity;
 
@@ -15,16 +15,15 @@ pub fn mix(seed: u64, index: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Shares `total` requests out over `count` keys in order, exactly: the parts add up to it.
+/// Distributes exactly `total` requests over `count` keys, in rank order.
 ///
-/// No part is drawn by chance. The sum of the first i parts is the whole number nearest below
-/// what the first i keys ought to have together.
+/// No randomness is involved: the first i keys together get their ideal share, rounded down.
 pub(crate) struct Apportion {
     popularity: Popularity,
     total: u64,
-    /// Sum of all weights.
+    /// The sum of all keys' popularity weights.
     whole: f64,
-    /// Sum of the weights so far.
+    /// The sum of the popularity weights of the keys visited so far.
     sum: f64,
     given: u64,
     index: u64,
@@ -45,7 +44,7 @@ impl Apportion {
         }
     }
 
-    /// The next key's requests.
+    /// Returns the next key's request count.
     pub fn next(&mut self) -> u64 {
         self.index += 1;
         self.sum += weight(self.popularity, self.index);

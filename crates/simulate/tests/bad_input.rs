@@ -1,4 +1,4 @@
-//! Input that makes no sense is refused with its name, its line and what to do.
+//! Invalid input is rejected with the file name, the line number and a suggested fix.
 
 use std::path::Path;
 

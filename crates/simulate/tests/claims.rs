@@ -1,4 +1,4 @@
-//! The figures of design.md section 10, each by name.
+//! Checks the measured value and verdict of each claim in `annulus compare --claims`.
 
 use annulus_simulate::{
     claims::{Claims, Verdict, check},
@@ -25,7 +25,7 @@ fn the_figures_worth_knowing_are_reproduced() {
     at("modulo, 8 -> 9 moves", 0.889, 0.005, Holds);
     at("modulo, 120 -> 121 moves", 0.992, 0.005, Holds);
     for layout in ["ring of 160", "rendezvous", "jump", "slots"] {
-        // A ring's newcomer gets its share only nearly; the rest is chance among 100,000 keys.
+        // A new token ring node gets only roughly its share. Other layouts vary only by key sampling.
         let near = if layout == "ring of 160" { 0.25 } else { 0.15 };
         at(
             &format!("{layout}, 8 -> 9 moves"),
@@ -49,12 +49,13 @@ fn the_figures_worth_knowing_are_reproduced() {
     at("ring, 3 -> 4 moves", 0.25, 1e-9, Wrong);
     at("ring, 12 -> 14 moves", 1.0 / 7.0, 1e-9, Wrong);
 
-    // The mean of the largest of 8 random arcs is 1 + 1/2 + .. + 1/8 = 2.72 shares, that of the
-    // smallest 1/8; 4.3 and 0.04 are the luck of one ring.
+    // The largest of 8 random arcs averages 1 + 1/2 + ... + 1/8 = 2.72 fair shares, and the smallest 1/8.
+    // The claimed 4.3 and 0.04 describe one unlucky ring.
     at("one point, 8 nodes: the fullest", 2.72, 0.25, OneDraw);
     at("one point, 8 nodes: the emptiest", 0.125, 0.05, OneDraw);
     at("160 points, 8 nodes: deviation", 0.10, 0.04, Holds);
-    // At least three times, that is; names that end in a few digits make it worse.
+    // The claimed factor of three is a lower bound. Names that differ only in their last digits fare
+    // worse.
     at("160 points by bare FNV-1a", 6.0, 3.0, Holds);
     at("weights 4:4:1:1, 160 points a unit", 0.40, 0.01, Holds);
     at("weights 4:4:1:1, slots", 1.0, 0.01, Holds);

@@ -14,7 +14,7 @@ const EXTRAS: Extras = Extras {
     timing: false,
 };
 
-/// Slots of these keys by the Redis documentation: foo 12182, bar 5061, somekey 11058, and
+/// Per the Redis documentation, these keys have the slots foo 12182, bar 5061, somekey 11058 and
 /// foo{hello} 2515.
 const TRACE: &str = "foo,100,10\nbar,200,20\nsomekey,300,30\nfoo{hello},400,40\n";
 
@@ -72,8 +72,8 @@ fn four_keys_on_redis_slots_come_out_as_by_hand() {
     near(n1.gone_keys, 0.5);
     assert_eq!(n1.gone_bytes, 600);
 
-    // 40 of 100 reads a second were for foo{hello}; 90 % of them hit before. It is asked for 40
-    // times a second, so it is back within a second.
+    // The moved key foo{hello} gets 40 of 100 reads per second, of which 90% were hits. At that rate it
+    // is cached again within a second.
     let felt = &report.cache[0];
     near(felt.cold_reads, 0.4);
     near(felt.extra_misses_per_second, 36.0);
@@ -101,7 +101,7 @@ fn a_trace_may_be_tabs_a_header_in_any_order_gzip_and_repeat_keys() {
     let mut encoder = flate2::write::GzEncoder::new(out, flate2::Compression::fast());
     std::io::Write::write_all(&mut encoder, TRACE.as_bytes()).expect("written");
     encoder.finish().expect("written");
-    // The same key again adds requests, neither key nor bytes.
+    // A repeated key adds to the requests, but not to the key or byte count.
     let split = TRACE.replace("foo,100,10", "foo,100,4\n\nfoo,100,6");
     let (_d, split) = file("split.csv", &split);
 
@@ -164,7 +164,7 @@ fn the_loss_of_a_zone_leaves_two_of_three_copies() {
         near(zone.gone_keys, 0.0);
         near(zone.unwritable_keys, 0.0);
     }
-    // In two zones, one of them has two of the three copies of half the keys.
+    // With two zones, every key has two of its three replicas in one zone.
     let report = run(&Options {
         zones: Some(2),
         ..options
@@ -192,7 +192,7 @@ fn flapping_with_names_alone_comes_back_to_where_it_was() {
     };
     for layout in ["tokens", "rendezvous", "ketama"] {
         let report = report(layout);
-        // Out and in, three times: six times n4's share.
+        // Leaving and rejoining three times moves n4's share six times.
         let n4 = report
             .nodes
             .iter()

@@ -1,4 +1,4 @@
-//! What people see, whole: reviewed like code, renewed with `cargo x golden`.
+//! Snapshot tests of the printed reports. Regenerate the snapshots with `cargo x golden`.
 
 use annulus_simulate::{
     compare::{Contest, compare},

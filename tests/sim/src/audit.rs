@@ -1,5 +1,5 @@
-//! The last look, when everything works again: every key is read, the table is compared with its
-//! layout, and every server says which epochs it keeps.
+//! The final audit, after all faults have ended. It reads every key, checks the slot table against its
+//! layout, and records the epochs that each server stores.
 
 use crate::judge::{Act, Kept, Meanings, Observation, Recorder, Stamp};
 use annulus_client::{AdminClient, AdminConfig, admin::Read};
@@ -11,24 +11,24 @@ use crate::{layout::check_replica_sets, load::ClientPlan, net};
 
 const READS_AT_ONCE: usize = 32;
 
-/// What is looked at.
+/// The inputs of the final audit.
 #[derive(Clone, Debug)]
 pub struct Audit {
-    /// Reads the keys.
+    /// The client that reads the keys.
     pub reader: ClientPlan,
-    /// Reaches the control plane.
+    /// The admin client's settings.
     pub admin: AdminConfig,
-    /// The ring.
+    /// The ring to audit.
     pub ring: RingName,
-    /// What is judged.
+    /// The history for the checker.
     pub seen: Recorder,
 }
 
 impl Audit {
-    /// Looks once at everything.
+    /// Runs the audit.
     ///
     /// # Errors
-    /// What cannot be had although nothing is wrong any more.
+    /// A read fails although no fault is active, or the slot table does not match its layout.
     pub async fn run(self) -> turmoil::Result {
         let client = self.reader.watch()?;
         client.ready(std::time::Duration::from_secs(5)).await?;

@@ -1,4 +1,4 @@
-//! AVAILABLE and TRUTHFUL, checked against the simulator's own knowledge of the faults.
+//! Checks the AVAILABLE and TRUTHFUL invariants against the faults that the simulator injected.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -6,40 +6,40 @@ use annulus_ring::{Handle, Slot, Snapshot, Step};
 
 use crate::{canary::Round, slots::same_slots};
 
-/// AVAILABLE allows twice the down time plus this. The tails here take no time to transfer.
+/// AVAILABLE allows an outage of twice the ring's down time plus this. Data transfer takes no time here.
 const ALLOWANCE: Duration = Duration::from_secs(20);
-/// After the down time and this, no step can rest on evidence from before a fault.
+/// Once the ring's down time plus this margin has passed, the leader must have noticed a fault.
 pub const DETECTION: Duration = Duration::from_secs(2);
-/// How long the status may lag behind slots that serve again.
+/// How long the status may still report slots as unavailable after they have recovered.
 const STATUS_LAG: Duration = Duration::from_secs(4);
 
-/// Follows the canary's rounds. The control plane must have a quorum meanwhile.
+/// Checks the canary client's write rounds. Assumes that the control plane keeps its quorum.
 #[derive(Debug)]
 pub struct Monitor {
     /// The first violation of TRUTHFUL.
     pub untruth: Option<String>,
     down: Duration,
-    /// Nodes that count toward no quorum.
+    /// The faulty nodes, which do not count toward any quorum.
     impaired: BTreeSet<String>,
     /// When a fault last began or ended.
     last_fault: Duration,
     snapshot: Option<Arc<Snapshot>>,
     slots: Vec<SlotState>,
-    /// Since when every slot serves although some are reported as unavailable.
+    /// When the status began to report unavailable slots although every slot accepts writes.
     false_alarm_since: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SlotState {
     failing_since: Option<Duration>,
-    /// When it last lacked a quorum.
+    /// When the slot last lacked a quorum, which excuses an outage.
     excused_at: Duration,
-    /// It had its quorums under the current faults, so no change of the ring may take them away.
+    /// Whether the slot had its quorums under the current faults. If so, no ring change may remove them.
     had_quorums: bool,
 }
 
 impl Monitor {
-    /// For a ring with this down time, whose last fault ended `now`.
+    /// Creates a monitor for a ring with the down time `down`, whose last fault ended at `now`.
     #[must_use]
     pub fn new(down: Duration, now: Duration) -> Self {
         Self {
@@ -59,7 +59,7 @@ impl Monitor {
         2 * self.down + ALLOWANCE
     }
 
-    /// A fault began or ended `now`, which leaves these nodes impaired.
+    /// Records that a fault began or ended at `now`, leaving these nodes impaired.
     pub fn fault(&mut self, now: Duration, impaired: BTreeSet<String>) {
         (self.last_fault, self.impaired) = (now, impaired);
         for slot in &mut self.slots {

@@ -12,10 +12,10 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Copies a node, whether it runs or not.
+    /// Backs up a node, which may be running.
     ///
     /// # Errors
-    /// Its files cannot be read.
+    /// The node's files cannot be read.
     pub fn of(node: &NodePlan) -> io::Result<Self> {
         let mut files = Vec::new();
         if node.dir.exists() {
@@ -25,10 +25,10 @@ impl Backup {
         Ok(Self { disk, files })
     }
 
-    /// Puts the copy back. The node must be stopped.
+    /// Restores the backup. The node must be stopped.
     ///
     /// # Errors
-    /// Its files cannot be written.
+    /// The node's files cannot be written.
     pub fn restore(&self, node: &NodePlan) -> io::Result<()> {
         node.disk.set_image(&self.disk);
         fs::remove_dir_all(&node.dir)?;

@@ -31,8 +31,8 @@ pub struct Round {
     pub reported: Option<u32>,
 }
 
-/// Adds a round to the desk about once a second while an incident runs. Before it, deletes new keys
-/// if tombstones are wanted.
+/// During an incident, writes one round about every second and queues it in the shared state. Before the
+/// incident, deletes unique keys if the test needs tombstones.
 ///
 /// # Errors
 /// The settings are invalid.

@@ -1,19 +1,19 @@
-//! A server's wall clock, which may be wrong: people are shown it, and nothing may be decided by it.
+//! A server's wall clock, which can be skewed. The server may display its time, but not depend on it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// One machine's. Clones are the same clock.
+/// One host's wall clock. Clones share the same clock.
 #[derive(Clone, Debug, Default)]
 pub struct Clock(Arc<Mutex<Wrong>>);
 
-/// How wrong a clock is.
+/// A clock's offset and drift.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wrong {
-    /// So many ms ahead, or behind.
+    /// The offset in milliseconds. Negative if the clock is behind.
     pub ahead_ms: i64,
-    /// It gains so many percent, or loses them.
+    /// The drift in percent. Negative if the clock runs slow.
     pub gains: i64,
-    /// Since this true time, in ms.
+    /// The true time at which the drift began, in milliseconds.
     pub since_ms: i64,
 }
 
@@ -22,12 +22,12 @@ impl Clock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It is stepped, and runs at another pace from now on.
+    /// Replaces the clock's offset and drift.
     pub fn set(&self, wrong: Wrong) {
         *self.wrong() = wrong;
     }
 
-    /// What it shows when it is `ms` in truth.
+    /// Returns the clock's reading at the true time `ms`.
     #[must_use]
     pub fn shows(&self, ms: i64) -> u64 {
         let wrong = *self.wrong();

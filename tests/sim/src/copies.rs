@@ -1,5 +1,5 @@
-//! Which ranges a data node has copies of, as its own store says: looked at now and then, so that
-//! whoever deletes the last one is caught.
+//! Polls a data node's store for the replicas that it holds, so that the checker can detect the deletion
+//! of a slot's last replica.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,7 @@ use crate::judge::{Copied, CopyState, Moment, Observation, Recorder};
 
 const EVERY: Duration = Duration::from_millis(50);
 
-/// What one node was last seen to hold; outlives its process.
+/// The replicas last observed on one node. This state survives restarts of the node.
 #[derive(Clone, Debug)]
 pub struct Copies {
     node: NodeId,
@@ -26,7 +26,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Of a node that holds nothing yet.
+    /// Creates a tracker for a node without replicas.
     #[must_use]
     pub fn of(node: NodeId, seen: Recorder) -> Self {
         Self {
@@ -61,9 +61,9 @@ impl Copies {
         }));
     }
 
-    /// Looks until the node's store fails.
+    /// Polls the node's store until the store fails.
     pub async fn watch(&self, server: &Server) {
-        // What is gone at one look was there at the one before.
+        // A deletion is dated to the previous poll, the last time that the replica was known to exist.
         let mut last = self.seen.now();
         loop {
             let looked = self.seen.now();
@@ -91,7 +91,7 @@ impl Copies {
         }
     }
 
-    /// Tells what is other than at the last look, which was at `last`.
+    /// Records the changes since the previous poll, which happened at `last`.
     fn compare(&self, held: BTreeMap<Slot, Option<CopyState>>, epoch: Epoch, last: Moment) {
         let mut known = self.known();
         known.retain(|slot, _| {
@@ -111,7 +111,7 @@ impl Copies {
         }
     }
 
-    /// The node's disk was wiped.
+    /// Records all replicas as lost, because the node's disk was wiped.
     pub fn lost(&self) {
         let now = self.seen.now();
         for slot in std::mem::take(&mut *self.known()).into_keys() {

@@ -1,5 +1,4 @@
-//! A disk for redb that can lose power: what was not synced may be there afterwards, or not, or in
-//! part.
+//! A simulated disk for redb. After a power loss, unsynced writes may be kept, lost or torn.
 
 use std::{
     io,
@@ -9,35 +8,35 @@ use std::{
 
 use redb::StorageBackend;
 
-/// What a torn write leaves whole.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// One node's disk. Clones are the same disk: keep one to start the node again.
+/// One node's disk. Clones share the same disk, so a clone can be used to restart the node.
 #[derive(Clone, Debug, Default)]
 pub struct Disk(Arc<Mutex<Platter>>);
 
 #[derive(Debug, Default)]
 struct Platter {
-    /// As whoever runs now sees it.
+    /// The contents that the running process sees, including unsynced writes.
     seen: Vec<u8>,
-    /// As of the last sync.
+    /// The contents as of the last sync.
     synced: Vec<u8>,
-    /// Since then, in order.
+    /// The writes since the last sync, in order.
     pending: Vec<(usize, Vec<u8>)>,
-    /// Counts the times that it was opened: an older handle reaches nothing.
+    /// How often the disk was opened. Handles from earlier opens are invalid.
     opened: u64,
-    /// Writes and syncs until the power goes.
+    /// The number of writes and syncs that will succeed before the disk fails.
     fuse: Option<u32>,
     dead: bool,
     sync_takes: Duration,
     /// No sync ends before this simulated time.
     stalled_until: Duration,
-    /// What was synced some time ago, on a disk that forgets the newest syncs when its power goes.
+    /// On a disk that lies about syncs, the older contents to which a power cut reverts.
     old: Option<Vec<u8>>,
     syncs: u32,
 }
 
-/// Such a disk forgets fewer syncs than this.
+/// A lying disk persists only every n-th sync.
 const FORGOTTEN: u32 = 10;
 
 impl Disk {
@@ -45,7 +44,7 @@ impl Disk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For the process that starts now.
+    /// Opens the disk for a new process, invalidating earlier handles.
     #[must_use]
     pub fn open(&self) -> Handle {
         let mut platter = self.platter();
@@ -58,7 +57,7 @@ impl Disk {
         }
     }
 
-    /// The power goes now: each sector that was not synced is there or not, by chance.
+    /// Simulates a power cut. Each unsynced sector is randomly kept or lost.
     pub fn cut(&self, random: &mut fastrand::Rng) {
         let mut platter = self.platter();
         platter.dead = true;
@@ -78,22 +77,22 @@ impl Disk {
         platter.synced = left;
     }
 
-    /// After so many more writes and syncs every further one fails.
+    /// Makes every write and sync fail after this many more have succeeded.
     pub fn fail_after(&self, operations: u32) {
         self.platter().fuse = Some(operations);
     }
 
-    /// A disk that lies from now on: it answers syncs before they are done.
+    /// Makes the disk acknowledge syncs before the data is durable.
     pub fn lie(&self) {
         self.platter().old = Some(Vec::new());
     }
 
-    /// How long syncs take from now on.
+    /// Sets the latency of future syncs.
     pub fn set_sync(&self, takes: Duration) {
         self.platter().sync_takes = takes;
     }
 
-    /// How long a sync takes now.
+    /// Returns the current sync latency, including any stall.
     #[must_use]
     pub fn sync_takes(&self) -> Duration {
         let (platter, now) = (self.platter(), turmoil::sim_elapsed().unwrap_or_default());
@@ -120,7 +119,7 @@ impl Disk {
         (platter.seen, platter.synced) = (image.to_vec(), image.to_vec());
     }
 
-    /// An empty one, in the place of what was there.
+    /// Erases the disk.
     pub fn wipe(&self) {
         let mut platter = self.platter();
         *platter = Platter {
@@ -140,7 +139,7 @@ fn put(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     image[at..end].copy_from_slice(bytes);
 }
 
-/// What one process has of a disk.
+/// One process's handle to a disk.
 #[derive(Debug)]
 pub struct Handle {
     disk: Disk,
@@ -148,7 +147,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// The disk, if this process still has it.
+    /// Locks the disk, or fails if it has lost power or was reopened by a newer process.
     fn reach(&self) -> io::Result<MutexGuard<'_, Platter>> {
         let platter = self.disk.platter();
         if platter.dead || platter.opened != self.opened {

@@ -1,41 +1,41 @@
-//! What goes wrong, when, and how it ends: all drawn from the seed.
+//! Fault injection. The seed determines each fault's kind, start and duration.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use crate::{clock::Wrong, world::World};
 
-/// One thing that goes wrong for a while.
+/// A temporary fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing passes between two hosts.
+    /// A network partition between two hosts.
     Cut(String, String),
-    /// Nothing passes from the first to the second.
+    /// A one-way partition that drops traffic from the first host to the second.
     OneWay(String, String),
-    /// Nothing passes between a host and all others.
+    /// A partition between one host and all others.
     Alone(String),
-    /// What is sent waits, and comes all at once in the end.
+    /// Messages between two hosts are held, and delivered together when the fault ends.
     Held(String, String),
-    /// Everything from and to a host takes long.
+    /// All of a host's links have high latency.
     Far(String, Duration),
-    /// One message in a few is lost, and with it the connection.
+    /// Some messages between two hosts are lost, which breaks their connection.
     Lossy(String, String),
-    /// The process is killed; its peers are told by the system.
+    /// The process is killed, and the OS closes its connections.
     Killed(String),
-    /// The machine loses power: nobody is told, and what was not synced may be gone.
+    /// The machine loses power. Peers are not notified, and unsynced writes may be lost.
     PowerCut(String),
-    /// Syncs take long.
+    /// The host's disk syncs are slow.
     SlowDisk(String, Duration),
-    /// The machine is off for so long that its ranges get other owners.
+    /// The machine is off long enough for its slots to fail over.
     Away(String),
-    /// The disk fails, of a data node in the middle of a commit, and the process ends of it.
+    /// The disk fails, on a data node in the middle of a commit, and the process exits.
     TornCommit(String, u32),
-    /// A server's disk is full; it is started again while that lasts.
+    /// A server's disk is full, and the server restarts while it is still full.
     FullDisk(String),
-    /// A server's wall clock is stepped, and runs at another pace.
+    /// A server's wall clock jumps and drifts.
     Clock(String, Wrong),
-    /// A server is voted out of the control plane.
+    /// A server is removed from the Raft voters.
     VotedOut(String),
-    /// A reader's machine goes without a word, in the middle of a stream.
+    /// A watcher's machine disappears in mid-stream without closing its connection.
     Vanished(String),
     /// A node's calls to other nodes fail. Calls to it, and its control stream, work.
     NoOutbound(String),
@@ -68,7 +68,7 @@ impl Fault {
         "restored backup",
     ];
 
-    /// Its kind, for counting.
+    /// Returns the fault's kind, for statistics.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -93,7 +93,7 @@ impl Fault {
         }
     }
 
-    /// Hosts that it is about: no second fault is laid on the same.
+    /// Returns the affected hosts. The schedule gives a host only one fault at a time.
     #[must_use]
     pub fn hosts(&self) -> Vec<&str> {
         match self {
@@ -146,34 +146,34 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Faults at once, at most.
+/// The maximum number of concurrent faults.
 const AT_ONCE: usize = 3;
-/// Between two faults, on average: while data moves, and otherwise.
+/// The mean interval between faults while data moves, and at other times.
 const BETWEEN: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(1_500));
-/// How long one lasts.
+/// The range of fault durations.
 const LASTS_MS: std::ops::Range<u64> = 150..1_800;
-/// Members that are silent for 10 s are taken for down; then their ranges are handed over.
+/// Longer than the 10 s after which an unresponsive member is marked down and its slots fail over.
 const AWAY: Duration = Duration::from_millis(14_000);
-/// One seed in so many has somebody who is away.
+/// One in this many seeds includes a [`Fault::Away`].
 const AWAY_ONE_IN: u64 = 6;
 
-/// The schedule of one run, made as it goes: most faults come while data moves.
+/// Generates one run's faults as the run proceeds. Most faults occur while data moves.
 #[derive(Debug)]
 pub struct Schedule {
     random: fastrand::Rng,
     running: Vec<(Duration, Fault)>,
-    /// Somebody is to be away.
+    /// Whether a [`Fault::Away`] is still to be injected.
     away: bool,
     /// Whether faults may change the set of voters.
     pub changes_voters: bool,
-    /// In how much moving or quiet time the next one comes.
+    /// The time until the next fault, as a multiple of the mean interval.
     budget: f64,
-    /// All that came, with when, and whether data moved.
+    /// Every injected fault, with its start time and whether data was moving.
     pub came: Vec<(Duration, Fault, bool)>,
 }
 
 impl Schedule {
-    /// The one of this seed.
+    /// Creates the schedule for a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -186,20 +186,20 @@ impl Schedule {
         }
     }
 
-    /// Faults that came while data moved.
+    /// Returns the number of faults that began while data was moving.
     #[must_use]
     pub fn inside(&self) -> usize {
         self.came.iter().filter(|(_, _, moves)| *moves).count()
     }
 
-    /// Somebody is still away.
+    /// Whether a [`Fault::Away`] is still active.
     #[must_use]
     pub fn waits(&self) -> bool {
         let away = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::Away(_));
         self.running.iter().any(away)
     }
 
-    /// Called after each step of the simulation.
+    /// Starts and ends the faults that are due. Call this after each simulation step.
     pub fn step(&mut self, world: &mut World<'_>, tick: Duration) {
         let now = world.sim.elapsed();
         let over = |(until, _): &(Duration, Fault)| *until <= now;
@@ -212,7 +212,7 @@ impl Schedule {
             world.renew(&host, &mut self.random);
         }
         let moves = world.place().moves();
-        // Rarer with each: a transition needs some quiet to get anywhere.
+        // Each fault makes the next one rarer, because a transition needs quiet periods to progress.
         let between = if moves {
             BETWEEN.0.mul_f64(1.0 + self.came.len() as f64 / 8.0)
         } else {
@@ -271,7 +271,7 @@ impl Schedule {
         let nodes = free(world.node_hosts());
         let random = &mut self.random;
         let mut one = |hosts: &[String]| hosts.get(random.usize(..hosts.len().max(1))).cloned();
-        // The leader more often than chance would have it: it does the most.
+        // Favor the leader, because it does the most work.
         let leader = world.leader().filter(|host| servers.contains(host));
         let server = one(&servers);
         let node = one(&nodes);
@@ -298,7 +298,7 @@ impl Schedule {
             return Some(Fault::Away(node?));
         }
         let ms = Duration::from_millis;
-        // One at a time: the others must be able to go on.
+        // Remove only one voter at a time, so that the others keep a quorum.
         let voted_out = |(_, fault): &(Duration, Fault)| matches!(fault, Fault::VotedOut(_));
         let is_one_out = self.running.iter().any(voted_out);
         let some_server = free_server.filter(|_| random.u8(..5) == 0);
@@ -336,7 +336,7 @@ impl Schedule {
         })
     }
 
-    /// Everything works again.
+    /// Ends all faults and restarts every stopped process.
     pub fn heal(&mut self, world: &mut World<'_>) {
         for (_, fault) in std::mem::take(&mut self.running) {
             world.end(&fault, &mut self.random);

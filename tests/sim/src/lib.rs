@@ -1,13 +1,13 @@
-//! Whole clusters in one process, from a seed.
+//! Deterministic simulation of whole clusters in one process.
 //!
-//! The product's own servers, data nodes and clients run on simulated hosts: their network and
-//! clock are turmoil's, their disks ours. Everything that happens follows from the seed.
+//! Real servers, data nodes and clients run on simulated hosts. turmoil simulates the network and clock,
+//! and this crate simulates the disks. The seed determines the entire run.
 //!
-//! A crate of its own, because turmoil has tokio built with a clock for tests, which the binary that
-//! `annulus-tests` runs must not have.
+//! This is a separate crate because turmoil enables tokio's test clock, which must stay out of the binary
+//! that `annulus-tests` runs.
 
-/// Observers and the judge, which every layer of tests has. Taken in as they are: by way of
-/// `annulus-tests` the whole command line would be built first.
+/// Admin helpers. Like the checker, they are included by path, because depending on `annulus-tests` would
+/// build the whole CLI.
 #[path = "../../src/admin.rs"]
 pub mod admin;
 pub mod audit;

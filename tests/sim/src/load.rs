@@ -1,5 +1,5 @@
-//! Clients: each routes by its own watch, reads, writes and deletes a few keys that all share, and
-//! tells the judge what it was told.
+//! Simulated clients. Each watches the ring, reads, writes and deletes a few shared keys, and records the
+//! responses for the checker.
 
 use std::time::Duration;
 
@@ -14,30 +14,30 @@ use tokio::sync::watch;
 
 use crate::{net, operator::Desk, record::Record, slots::certain_slot};
 
-/// One client and what it does.
+/// The configuration of one simulated client.
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
-    /// Its number.
+    /// The client's ID.
     pub id: u32,
-    /// The ring.
+    /// The ring that the client uses.
     pub ring: RingName,
     /// Servers of the control plane.
     pub control: Vec<Endpoint>,
-    /// Its draws follow from this.
+    /// The seed of the client's RNG.
     pub seed: u64,
-    /// Keys that everybody shares.
+    /// The number of keys, which all clients share.
     pub keys: u32,
-    /// Between two of its operations, on average.
+    /// The mean pause between operations.
     pub pause: Duration,
-    /// What is judged.
+    /// The history for the checker.
     pub seen: Recorder,
-    /// What is printed.
+    /// The run's event log.
     pub record: Record,
-    /// Where it tells the driver of the world what it holds.
+    /// State shared with the test driver, where the client publishes its current epoch.
     pub desk: Desk,
 }
 
-/// How long one operation is tried.
+/// The deadline for one operation, including retries.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// The n-th shared key.
@@ -47,13 +47,13 @@ pub fn key(at: u32) -> String {
 }
 
 impl ClientPlan {
-    /// Its host.
+    /// Returns the client's host name.
     #[must_use]
     pub fn host(&self) -> String {
         format!("client-{}", self.id)
     }
 
-    /// Settings of its watch: times that fit into a short run.
+    /// Returns a client builder with timeouts short enough for a simulated run.
     pub fn builder(&self) -> annulus_client::Builder {
         Client::builder(&self.ring)
             .endpoints(&self.control)
@@ -65,17 +65,17 @@ impl ClientPlan {
             .seed(self.seed)
     }
 
-    /// Watches the ring and tells what it is shown.
+    /// Starts watching the ring, and records every epoch received.
     ///
     /// # Errors
-    /// None that a seed can bring about: the settings are fixed.
+    /// The settings are invalid, which does not depend on the seed.
     pub fn watch(&self) -> Result<Client, annulus_client::ConfigError> {
         let client = self.builder().connect_lazy()?;
         tokio::spawn(tell_epochs(client.epochs(), self.clone()));
         Ok(client)
     }
 
-    /// Runs for ever.
+    /// Issues random operations forever.
     ///
     /// # Errors
     /// See [`Self::watch`].
@@ -107,7 +107,7 @@ impl ClientPlan {
         Ok(())
     }
 
-    /// One operation, told to the judge.
+    /// Performs one operation and records it for the checker. Returns whether it succeeded.
     pub async fn operate(&self, kv: &KvClient, key: String, act: Act) -> bool {
         let begin = self.seen.now();
         let before = kv.ring().current().map(|ring| ring.snapshot().clone());
@@ -152,7 +152,7 @@ impl ClientPlan {
     }
 }
 
-/// Values are the numbers of the writes that made them; anything else is nobody's.
+/// Parses a value as the ID of the write that stored it. Corrupt values map to an unused ID.
 fn read_back(value: &[u8]) -> Value {
     let number = std::str::from_utf8(value)
         .ok()

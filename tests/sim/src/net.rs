@@ -1,5 +1,4 @@
-//! The simulated network as the product's own code sees it: connections that come in, and
-//! diallers.
+//! Listeners and dialers that connect the production code to the simulated network.
 
 use std::{
     cell::{Cell, RefCell},
@@ -19,15 +18,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::{Channel, Endpoint, server::Connected};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// Where everybody listens, each on a host of its own.
+/// The port of every server and node. Each has its own host.
 pub const PORT: u16 = 7000;
 
-/// turmoil loses what is under way when a link is cut, and repeats nothing: a connection that lost
-/// a piece is dead until somebody notices. Short, so that seeds need not be long.
+/// turmoil drops in-flight data on a partition and never retransmits, so the connection hangs until a
+/// keepalive fails. A short interval keeps runs short.
 const KEEPALIVE: Duration = Duration::from_millis(600);
 const CONNECT: Duration = Duration::from_millis(400);
 
-/// A turmoil connection; None once its host's process has ended.
+/// A turmoil connection, or `None` once its host's process has ended.
 type Shared = Mutex<Option<TcpStream>>;
 
 thread_local! {
@@ -46,22 +45,22 @@ pub fn block_outbound(host: IpAddr, blocked: bool) {
     });
 }
 
-/// Ends or restarts a host's process: `end` drops its runtime.
+/// Runs `end`, which stops or restarts a host by dropping its runtime, with a deterministic close order.
 ///
-/// tokio drops a runtime's tasks in an order that depends on how many tasks the whole program has
-/// made, other simulations' among them; the seed would mean another latency for each goodbye. So
-/// the first connection that goes takes all of its host's along, oldest first.
+/// tokio drops tasks in an order that depends on how many tasks the whole program has spawned, including
+/// other simulations. That would change the random latency of each close. So the first connection to be
+/// dropped closes all connections of its host, oldest first.
 pub fn ending(end: impl FnOnce()) {
     ENDING.set(true);
     end();
     ENDING.set(false);
 }
 
-/// One connection.
+/// A simulated TCP connection.
 pub struct Connection {
     number: u64,
     host: IpAddr,
-    /// Whether this end opened it, to a data node.
+    /// Whether this is an outgoing connection to a data node.
     calls_node: bool,
     stream: Arc<Shared>,
 }
@@ -147,7 +146,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Listens on the present host.
+/// Listens on the current simulated host.
 ///
 /// # Errors
 /// The port is taken.
@@ -160,7 +159,7 @@ pub async fn listen() -> io::Result<impl Stream<Item = io::Result<Connection>> +
     }))
 }
 
-/// What a listener's own address looks like to the product; others use the host's name.
+/// The bind address given to servers and nodes. Peers connect by host name instead.
 #[must_use]
 pub fn local_address() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, PORT).into()
@@ -182,7 +181,7 @@ pub fn connect(address: &Endpoint) -> Channel {
     }))
 }
 
-/// For clients and data nodes.
+/// Returns the dialer for clients and data nodes.
 #[must_use]
 pub fn client_dial() -> annulus_client::Dial {
     let settings = DialSettings {
@@ -193,7 +192,7 @@ pub fn client_dial() -> annulus_client::Dial {
     annulus_client::Dial::new(settings, |address| connect(&address))
 }
 
-/// For servers of the control plane.
+/// Returns the dialer for control-plane servers.
 #[must_use]
 pub fn server_dial() -> annulus_control_plane::raft::Dial {
     use annulus_control_plane::raft::{Dial, dial};

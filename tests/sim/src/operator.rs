@@ -1,5 +1,4 @@
-//! The operator: asks for one change after the other, now and then for some at once, which overlap in
-//! whatever way the control plane allows, and sometimes thinks better of one.
+//! A simulated operator that requests random ring changes, sometimes overlapping, and aborts some.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -18,51 +17,51 @@ use crate::{
     record::Record,
 };
 
-/// What an operator is told.
+/// The configuration of the simulated operator.
 #[derive(Clone, Debug)]
 pub struct OperatorPlan {
-    /// How it reaches the control plane.
+    /// The admin client's settings.
     pub admin: AdminConfig,
-    /// The ring.
+    /// The ring that the operator manages.
     pub ring: RingName,
     /// The control plane's servers.
     pub servers: Vec<(u64, annulus_ring::Endpoint)>,
-    /// Members from the beginning.
+    /// The ring's initial members.
     pub founders: Vec<String>,
     /// The ring's first layout and its conversions.
     pub layouts: Layouts,
-    /// Its draws follow from this.
+    /// The seed of the operator's RNG.
     pub seed: u64,
-    /// What is judged.
+    /// The history for the checker.
     pub seen: Recorder,
-    /// What is printed.
+    /// The run's event log.
     pub record: Record,
-    /// Shared with whoever drives the world.
+    /// State shared with the test driver.
     pub desk: Desk,
 }
 
-/// What the operator and the driver of the world tell each other.
+/// A handle to the state that the operator, the clients and the test driver share.
 #[derive(Clone, Debug, Default)]
 pub struct Desk(std::sync::Arc<std::sync::Mutex<Notes>>);
 
-/// See [`Desk`].
+/// The shared state behind a [`Desk`].
 #[derive(Clone, Debug, Default)]
 pub struct Notes {
-    /// The ring has its first members.
+    /// Whether the ring has been bootstrapped.
     pub founded: bool,
-    /// No more changes, please.
+    /// Tells the operator to stop requesting changes.
     pub enough: bool,
-    /// Every change that was asked for is over.
+    /// Whether every requested change has finished.
     pub at_rest: bool,
-    /// Joins, drains and the like that were taken while others were not over.
+    /// The number of changes that were accepted while another was in progress.
     pub overlaps: usize,
     /// IDs of the layout conversions that completed.
     pub conversions: BTreeSet<u64>,
     /// The sessions of the repartitions that completed.
     pub cutovers: BTreeSet<u64>,
-    /// What is waited for, in the control plane's words.
+    /// What the running change is waiting for, as the control plane reports it.
     pub waiting_for: Vec<String>,
-    /// A node that is to be started again with an empty disk: it left the ring.
+    /// A node that left the ring, which the driver should restart with an empty disk.
     pub renew: Option<String>,
     /// The number of acknowledged writes.
     pub writes: u64,
@@ -72,7 +71,7 @@ pub struct Notes {
     pub drawn: BTreeSet<&'static str>,
     /// A request that the operator makes next, and clears when it is answered.
     pub order: Option<Wish>,
-    /// Whether an incident runs: the canary writes, and no node is renewed.
+    /// Whether an incident (a long failure) is running. If so, the canary writes and no node is wiped.
     pub incident: bool,
     /// Whether the canary deletes keys, so that a backup holds uncollected tombstones.
     pub wants_tombstones: bool,
@@ -84,12 +83,13 @@ pub struct Notes {
     pub rounds: VecDeque<Round>,
     /// The keys of the canary's acknowledged writes.
     pub canaries: Vec<String>,
-    /// The length of the history when the nodes' holdings stopped being evidence for LAST-COPY.
+    /// The history's length when replica observations stopped being valid for the LAST-COPY invariant.
     pub replica_counts_end: Option<usize>,
 }
 
 impl Notes {
-    /// From now on, replicas vanish without being deleted: slots are renumbered, or a backup is restored.
+    /// Stops the LAST-COPY check here, because renumbering slots or restoring a backup looks like
+    /// deletion.
     pub fn end_replica_counts(&mut self, seen: &Recorder) {
         self.replica_counts_end
             .get_or_insert_with(|| seen.so_far().observations.len());
@@ -135,7 +135,7 @@ fn operation(wish: &Wish) -> &'static str {
 }
 
 impl Desk {
-    /// Reads or changes the notes.
+    /// Reads or updates the shared state.
     pub fn with<T>(&self, look: impl FnOnce(&mut Notes) -> T) -> T {
         look(
             &mut self
@@ -149,12 +149,12 @@ impl Desk {
 /// What the operator does next.
 enum Next {
     Ask(Wish),
-    /// A node that has left comes back as somebody new, with an empty disk.
+    /// Restart a node that left the ring with an empty disk, so that it can join again.
     Renew(String),
 }
 
 const BETWEEN: Duration = Duration::from_millis(150);
-/// Changes that are asked for and not over, at most.
+/// The maximum number of unfinished changes.
 const OPEN: usize = 3;
 const SLOT_BITS: u32 = 4;
 
@@ -165,10 +165,10 @@ struct Operator {
 }
 
 impl OperatorPlan {
-    /// Founds everything, then changes the ring until told that it is enough.
+    /// Initializes the cluster and bootstraps the ring, then requests changes until told to stop.
     ///
     /// # Errors
-    /// None that faults can bring about.
+    /// The admin client's settings are invalid. Faults cause no errors.
     pub async fn run(self) -> turmoil::Result {
         let operator = Operator {
             admin: Admin {
@@ -276,7 +276,7 @@ impl Operator {
         self.say("founded");
     }
 
-    /// The ring as it is, told to the judge.
+    /// Fetches the ring's status and records it for the checker.
     async fn look(&self) -> Option<v1::RingStatus> {
         let status = match self.admin.look().await {
             Ok(status) => status,
@@ -309,7 +309,8 @@ impl Operator {
 
     fn wish(&mut self, status: &v1::RingStatus) -> Option<Next> {
         let enough = self.plan.desk.with(|notes| notes.enough);
-        // During recovery the status shows the backup's members, so a renewal could wipe a replica.
+        // During recovery the status shows the backup's members, so wiping a non-member could erase a
+        // replica.
         if enough || status.recovery.is_some() {
             return None;
         }
@@ -332,14 +333,14 @@ impl Operator {
             return match random.u32(..200) {
                 0 => Some(Next::Ask(Wish::Abort(open[random.usize(..open.len())]))),
                 1..=2 => Some(Next::Ask(Wish::Settle)),
-                // Beside what runs already, and maybe about the same node.
+                // Request an overlapping change, possibly for the same node.
                 3..=8 if open.len() < OPEN => self.another(status).map(Next::Ask),
-                // The last one, which has hardly begun or waits for its turn.
+                // Abort the newest change, which has barely started or is still queued.
                 9..=10 if open.len() > 1 => open.last().map(|last| Next::Ask(Wish::Abort(*last))),
                 _ => None,
             };
         }
-        // Who has left for good comes back as somebody new, with an empty disk.
+        // Sometimes wipe a removed node, so that it can join again as a new incarnation.
         let left = |node: &&v1::NodeStatus| !node.member && node.linked == Some(false);
         if let Some(node) = status.nodes.iter().find(left)
             && !self.plan.desk.with(|notes| notes.incident)
@@ -350,7 +351,7 @@ impl Operator {
         self.another(status).map(Next::Ask)
     }
 
-    /// A change of membership, weight or layout.
+    /// Picks a random change of membership, weight or layout.
     fn another(&mut self, status: &v1::RingStatus) -> Option<Wish> {
         let random = &mut self.random;
         if self.plan.layouts.doubles && status.slot_bits == SLOT_BITS && random.u8(..3) == 0 {
@@ -389,8 +390,8 @@ impl Operator {
         }
     }
 
-    /// Asks, and again with the same id while the outcome is unknown, and now and then when it is
-    /// known: that must change nothing. Whether it was taken, as far as is known.
+    /// Sends a request, and retries with the same ID while the outcome is unknown. Sometimes repeats it
+    /// anyway, to test idempotency. Returns whether the request is known to have been accepted.
     async fn ask(&mut self, wish: &Wish) -> bool {
         let id = self.admin.client.request_id();
         let mut taken = false;

@@ -1,4 +1,5 @@
-//! An hour without any server: who has a ring routes by it, and who begins anew has the one on disk.
+//! A one-hour control-plane outage. Running clients keep routing, and restarted ones use their disk
+//! cache.
 
 use std::{
     path::PathBuf,
@@ -17,26 +18,26 @@ use crate::{
 };
 
 const OUTAGE: Duration = Duration::from_secs(3_600);
-/// Each program is ended and begun again so often.
+/// The interval at which each client program restarts.
 const RESTARTED: Duration = Duration::from_secs(300);
 const PROGRAMS: usize = 3;
 const LOOKS: Duration = Duration::from_millis(500);
 
-/// What programs saw of it.
+/// Counters that the client programs update during the outage.
 #[derive(Debug, Default)]
 pub struct Seen {
     /// Lookups made.
     pub lookups: AtomicU64,
     /// Lookups that failed.
     pub failed: AtomicU64,
-    /// Programs that began while there was no server.
+    /// Client restarts during the outage.
     pub restarts: AtomicU64,
 }
 
-/// A program that looks keys up for ever.
+/// A client program that looks keys up forever.
 async fn program(plan: ClientPlan, dir: PathBuf, seen: Arc<Seen>) -> turmoil::Result {
     let client = plan.builder().cache_dir(dir).connect_lazy()?;
-    // Only the first one has to wait: there is no file yet.
+    // Only the first start waits here. Later starts find the cache file.
     client.ready(OUTAGE).await?;
     for at in 0.. {
         let found = client.lookup(key(at).as_bytes()).is_ok();
@@ -47,10 +48,10 @@ async fn program(plan: ClientPlan, dir: PathBuf, seen: Arc<Seen>) -> turmoil::Re
     Ok(())
 }
 
-/// Founds a ring, ends every server for an hour, and says what became of lookups.
+/// Bootstraps a ring, stops every server for an hour, and returns the lookup counters.
 ///
 /// # Panics
-/// If the ring is not founded, or the simulation cannot go on.
+/// If bootstrap times out or the simulation fails.
 #[must_use]
 pub fn an_hour(seed: u64) -> Arc<Seen> {
     let mut world = World::new(seed, Record::default());
@@ -78,7 +79,7 @@ pub fn an_hour(seed: u64) -> Arc<Seen> {
             "the ring is not founded"
         );
     }
-    // What came before the ring had owners is not what this is about.
+    // Count only lookups during the outage, not those from before the ring had owners.
     seen.lookups.store(0, Ordering::Relaxed);
     seen.failed.store(0, Ordering::Relaxed);
     for host in world.server_hosts().into_iter().chain(world.node_hosts()) {

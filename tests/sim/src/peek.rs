@@ -1,5 +1,5 @@
-//! What the schedule goes by: who leads, and how far the ring is. Read in the servers' memory, for
-//! placing faults, counting, and archiving the epochs that a restore would lose.
+//! Reads the leader and ring state directly from the servers' memory. The driver uses this to time
+//! faults, to count changes, and to archive the epochs that a restore would lose.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::voters::voting;
 
-/// One server's memory, while it runs.
+/// Access to one server's in-memory state while the server runs.
 #[derive(Clone, Debug, Default)]
 pub struct Peek(Arc<Mutex<Option<Open>>>);
 
@@ -23,10 +23,10 @@ struct Open {
     standings: watch::Receiver<Standing>,
 }
 
-/// Where a ring is.
+/// A ring's epoch and the change that is in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// Its newest epoch.
+    /// The ring's newest epoch.
     pub epoch: Epoch,
     /// The running transition, and its step.
     pub transition: Option<(u64, Step)>,
@@ -37,7 +37,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Whether data moves.
+    /// Whether a transition or repartition is moving data.
     #[must_use]
     pub fn moves(&self) -> bool {
         self.repartitions
@@ -74,7 +74,7 @@ impl Peek {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The server runs.
+    /// Attaches to a server that has started.
     pub fn at(&self, node: &Node) {
         *self.open() = Some(Open {
             shared: Arc::clone(node.shared()),
@@ -82,12 +82,12 @@ impl Peek {
         });
     }
 
-    /// It does not.
+    /// Detaches from a server that has stopped.
     pub fn close(&self) {
         *self.open() = None;
     }
 
-    /// Whether it leads.
+    /// Whether the server is the Raft leader.
     #[must_use]
     pub fn leads(&self) -> bool {
         let open = self.open();
@@ -95,7 +95,7 @@ impl Peek {
         standing.is_some_and(|standing| standing.is_leader())
     }
 
-    /// Who votes, as it knows; nobody, while it does not run.
+    /// Returns the voters known to this server, or an empty set if it is stopped.
     #[must_use]
     pub fn voting(&self) -> BTreeSet<u64> {
         let open = self.open();
@@ -137,7 +137,7 @@ impl Peek {
         })
     }
 
-    /// Where it has the ring.
+    /// Returns the ring's progress as this server sees it.
     #[must_use]
     pub fn place(&self, ring: &RingName) -> Place {
         let open = self.open().clone();

@@ -1,4 +1,4 @@
-//! What runs on simulated hosts: the product's own servers and data nodes.
+//! Runs real servers and data nodes on simulated hosts.
 
 use std::{
     num::{NonZeroU32, NonZeroU64},
@@ -16,36 +16,36 @@ use crate::{
     clock::Clock, copies::Copies, disk::Disk, net, peek::Peek, record::Record, voters::Voters,
 };
 
-/// One server of the control plane, as often as it is started.
+/// The configuration of one control-plane server, reused across restarts.
 #[derive(Clone, Debug)]
 pub struct ServerPlan {
-    /// Its number, from 1.
+    /// The server's ID, starting at 1.
     pub id: u64,
-    /// The host that it runs on.
+    /// The server's host name.
     pub host: String,
-    /// Its log, which outlives it.
+    /// The server's Raft log, which survives restarts.
     pub log: MemoryStorage,
-    /// Its machine's wall clock.
+    /// The host's wall clock.
     pub clock: Clock,
-    /// Who shall be in the control plane.
+    /// The desired set of Raft voters.
     pub voters: Voters,
-    /// What happens is told here.
+    /// The run's event log.
     pub record: Record,
-    /// Lets the schedule look in.
+    /// Gives the test driver access to the server's state.
     pub peek: Peek,
 }
 
 impl ServerPlan {
-    /// Its host.
+    /// Returns the server's host name.
     #[must_use]
     pub fn host(&self) -> String {
         self.host.clone()
     }
 
-    /// Runs it until it ends by itself.
+    /// Runs the server until it stops or fails.
     ///
     /// # Errors
-    /// It does not start.
+    /// The server cannot listen on its port.
     pub async fn run(self) -> turmoil::Result {
         let id = NonZeroU64::new(self.id).expect("servers are numbered from 1");
         let mut config = Config::new(id, net::local_address(), PathBuf::new());
@@ -71,7 +71,8 @@ impl ServerPlan {
         let started = Server::start_with(config, wiring, incoming, net::local_address()).await;
         let server = match started {
             Ok(server) => server,
-            // On a full disk it may say so at once. Whoever never starts is missed when all is healed.
+            // A full disk can fail startup. A server that never starts is caught by the final liveness
+            // checks.
             Err(error) => {
                 self.record
                     .say(&self.host(), &format!("does not start: {error}"));
@@ -93,34 +94,34 @@ impl ServerPlan {
     }
 }
 
-/// One data node, as often as it is started.
+/// The configuration of one data node, reused across restarts.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
-    /// Its name, and its host's.
+    /// The node's name, which is also its host name.
     pub name: NodeId,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// The ring it serves.
+    /// The ring that the node serves.
     pub ring: RingName,
     /// Servers of the control plane.
     pub control: Vec<Endpoint>,
-    /// Its store's disk, which outlives it.
+    /// The store's disk, which survives restarts.
     pub disk: Disk,
-    /// Where its agent keeps who it is.
+    /// The directory in which the agent persists the node's identity.
     pub dir: PathBuf,
-    /// What it was seen to hold.
+    /// Tracks the replicas that the node holds.
     pub copies: Copies,
-    /// What happens is told here.
+    /// The run's event log.
     pub record: Record,
 }
 
 impl NodePlan {
-    /// Runs it until its store fails.
+    /// Runs the node until its store fails.
     ///
     /// # Errors
-    /// It does not start.
+    /// The node cannot start.
     pub async fn run(self) -> turmoil::Result {
-        // The system lets go of a dead process's lock; here nobody died but a runtime.
+        // A simulated crash does not end the OS process, so the agent's file lock must be removed here.
         match std::fs::remove_file(self.dir.join("agent/lock")) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
             Ok(()) | Err(_) => {}
@@ -134,7 +135,7 @@ impl NodePlan {
             self.control.clone(),
         );
         config.dial = net::client_dial();
-        // Measured on the machine's clock, which no seed repeats.
+        // Adaptive copy throttling reads the real clock, which would make runs nondeterministic.
         config.copy_limits = CopyLimits {
             eases: false,
             ..CopyLimits::default()

@@ -1,11 +1,11 @@
-//! What happened, line by line, with simulated time: equal seeds give equal lines.
+//! A run's event log, with simulated timestamps. Equal seeds give equal logs.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-/// Everybody writes to the same one.
+/// An event log shared by all simulated hosts.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     lines: Arc<Mutex<Vec<String>>>,
@@ -13,7 +13,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// One that is also printed as it comes.
+    /// Creates a log that also prints each line immediately.
     #[must_use]
     pub fn printed() -> Self {
         Self {
@@ -26,12 +26,12 @@ impl Record {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more line.
+    /// Appends a line with the current simulated time.
     pub fn say(&self, who: &str, what: &str) {
         self.say_at(turmoil::sim_elapsed().unwrap_or_default(), who, what);
     }
 
-    /// The same, by whoever is on no host and knows the time.
+    /// Appends a line with an explicit time, for callers outside a simulated host.
     pub fn say_at(&self, at: Duration, who: &str, what: &str) {
         let line = format!("{:>9.3} {who:<10} {what}", at.as_secs_f64());
         if self.printed {
@@ -40,7 +40,7 @@ impl Record {
         self.lines().push(line);
     }
 
-    /// All lines.
+    /// Returns all lines logged so far.
     #[must_use]
     pub fn all(&self) -> Vec<String> {
         self.lines().clone()

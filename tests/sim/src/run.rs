@@ -1,7 +1,7 @@
-//! One seed from its beginning to its verdict.
+//! Runs the simulation for one seed and checks its history.
 //!
 //! ```text
-//!   found --> changes, load, short faults --> incident --> liveness, with deadlines --> last look
+//!   bootstrap --> changes, load, short faults --> incident --> liveness deadlines --> audit
 //! ```
 
 use std::{
@@ -24,7 +24,7 @@ use crate::{
     world::{TICK, World},
 };
 
-/// What a seed must have seen to count.
+/// The minimum activity for a run to count toward a sweep.
 const ENOUGH: Enough = Enough {
     changes: 20,
     transitions: 2,
@@ -35,14 +35,14 @@ struct Enough {
     transitions: usize,
     faults: usize,
 }
-/// Trouble lasts at least, and at most.
+/// The minimum and maximum duration of the random-fault phase.
 const TROUBLE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(40));
 /// The length of each phase around a blackout.
 const BLACKOUT_PHASE: Duration = Duration::from_secs(5);
 /// The ticks between two opportunities for a backup.
 const BACKUP_TICKS: u32 = 37;
 const FOUNDED_WITHIN: Duration = Duration::from_secs(20);
-/// Once nothing is wrong any more: a leader, every watcher current, every change done.
+/// Liveness deadlines after all faults end: for a leader, finished changes and up-to-date watchers.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
 const VOTE_WITHIN: Duration = Duration::from_secs(15);
 /// A change may wait for a node's hold-down, which is 120 s after its third failure.
@@ -50,18 +50,18 @@ const REST_WITHIN: Duration = Duration::from_secs(150);
 const CURRENT_WITHIN: Duration = Duration::from_secs(2);
 const AUDIT_WITHIN: Duration = Duration::from_secs(20);
 
-/// What one seed came to.
+/// The result of simulating one seed.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
-    /// Which.
+    /// The run's seed.
     pub seed: u64,
-    /// Committed entries that changed the ring: its epochs.
+    /// The number of epochs that the ring committed.
     pub changes: u64,
-    /// Transitions and repartitions that went all the way.
+    /// The number of completed transitions and repartitions.
     pub transitions: usize,
-    /// Changes that were taken while others were not over.
+    /// The number of changes that were accepted while another was in progress.
     pub overlaps: usize,
-    /// The layouts that it exercised.
+    /// The layouts that the run exercised.
     pub layouts: Layouts,
     /// Layout conversions that completed.
     pub conversions: usize,
@@ -69,32 +69,32 @@ pub struct Run {
     pub cutovers: usize,
     /// Replicas whose tombstones were collected.
     pub collections: usize,
-    /// Which of [`everything`] occurred.
+    /// The items of [`everything`] that occurred in this run.
     pub drawn: BTreeSet<&'static str>,
-    /// Its long failure.
+    /// The run's long failure scenario, if any.
     pub incident: Option<Incident>,
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, usize>,
-    /// Of these, while data moved.
+    /// The number of faults that began while data was moving.
     pub faults_inside: usize,
-    /// All of them, with when each came.
+    /// Every fault, with its start time.
     pub schedule: Vec<(Duration, Fault)>,
-    /// Simulated time.
+    /// The run's duration in simulated time.
     pub lasted: Duration,
-    /// Processor time.
+    /// The CPU time that the run took.
     pub cpu: Duration,
-    /// The first promise that was broken.
+    /// The first invariant violation or other failure.
     pub broken: Option<String>,
-    /// What was judged.
+    /// The checker's result.
     pub verdict: Verdict,
-    /// Everything that happened.
+    /// The run's event log.
     pub record: Vec<String>,
-    /// What observers saw.
+    /// The observations that the checker examined.
     pub history: History,
 }
 
 impl Run {
-    /// Whether this seed counts: enough of everything came together in it.
+    /// Whether the run had enough changes, transitions and faults to count toward a sweep.
     #[must_use]
     pub fn counts(&self) -> bool {
         self.changes >= ENOUGH.changes
@@ -106,7 +106,7 @@ impl Run {
         self.layouts.initial.name() == layout && self.conversions > 0
     }
 
-    /// The faults, for people.
+    /// Formats each fault as a line with its start time.
     pub fn schedule(&self) -> impl Iterator<Item = String> {
         let faults = self.schedule.iter();
         faults.map(|(at, fault)| format!("{:>9.3} {fault}", at.as_secs_f64()))
@@ -136,7 +136,7 @@ impl fmt::Display for Run {
 
 type Occurred = fn(&Run) -> bool;
 
-/// What a sweep must bring about, beyond accepted requests.
+/// The outcomes that a sweep must cover, in addition to accepted requests.
 const OUTCOMES: [(&str, Occurred); 8] = [
     ("cutover", |run| run.cutovers > 0),
     ("tombstone collection", |run| run.collections > 0),
@@ -213,7 +213,7 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     ));
     let mut schedule = Schedule::new(seed);
     let mut finished = BTreeSet::new();
-    // A panic of the product's own is a finding like others, and its record the more wanted.
+    // Report a panic in production code like any other failure, so that the event log is kept.
     let lived = catch_unwind(AssertUnwindSafe(|| {
         let most = blackout.map_or(TROUBLE.1, |_| BLACKOUT_PHASE);
         let mut backups = (incident == Some(Incident::OldDirectory)).then(|| random.fork());
@@ -310,21 +310,21 @@ fn cut_all_nodes(world: &mut World<'_>, random: &mut fastrand::Rng) -> turmoil::
     world.run_for(BLACKOUT_PHASE)
 }
 
-/// A run in which nothing happened proves nothing, whatever it did not find.
+/// Fails a run without changes or without faults, because such a run proves nothing.
 fn vacuous(changes: u64, faults: usize) -> Option<String> {
     let nothing = changes == 0 || faults == 0;
     nothing.then(|| format!("VACUOUS: {changes} changes were committed, {faults} faults came"))
 }
 
-/// Processor time of this thread.
+/// Returns this thread's CPU time.
 fn cpu() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     let nanos = u32::try_from(now.tv_nsec).unwrap_or_default();
     Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), nanos)
 }
 
-/// The ring is founded, and everything goes wrong for a while. With `backups`, the nodes are
-/// backed up at a time that is drawn evenly from all of it.
+/// Waits for bootstrap, then injects random faults for a while. With `backups`, the nodes are backed up
+/// at a uniformly random time in this phase.
 fn trouble(
     world: &mut World<'_>,
     schedule: &mut Schedule,
@@ -357,7 +357,7 @@ fn trouble(
         world
             .desk
             .with(|notes| notes.cutovers.extend(place.cutover));
-        // A server that knows less than another did is no news.
+        // Remember an unfinished transition even if the servers that are now running lag behind it.
         last = place
             .transition
             .or(last.filter(|(id, _)| !finished.contains(id)));
@@ -373,7 +373,7 @@ fn trouble(
     Ok(())
 }
 
-/// Nothing is wrong any more: everything comes to its end in time.
+/// Ends all faults, checks that the cluster converges within the deadlines, and runs the audit.
 ///
 /// # Errors
 /// A deadline passed, or the audit failed.
@@ -383,7 +383,7 @@ pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), Str
     until(world, LEADER_WITHIN, "a leader", |world| {
         world.leader().is_some()
     })?;
-    // What was said before the trouble ended is no answer.
+    // Discard the operator's earlier status, which may predate the end of the faults.
     world.desk.with(|notes| notes.at_rest = false);
     until(world, VOTE_WITHIN, "every server to vote again", |world| {
         world.all_vote()

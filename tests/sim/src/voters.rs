@@ -1,4 +1,4 @@
-//! Servers that are voted out of the control plane, and come back to it.
+//! Removes servers from the Raft voters and adds them back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,15 +8,15 @@ use std::{
 
 use annulus_control_plane::raft::{Node, Standing, testing};
 
-/// Who shall vote, with addresses; whoever leads sees to it. Nobody has a wish at first.
+/// The desired voters and their addresses, which the current leader applies. Initially unset.
 #[derive(Clone, Debug, Default)]
 pub struct Voters(Arc<Mutex<BTreeMap<u64, String>>>);
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// A leader that hangs with its change is asked again, or another one is.
+/// A voter change that hangs for this long is retried, possibly by a new leader.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Who votes, as a server has it.
+/// Returns the voters in a server's Raft status.
 #[must_use]
 pub fn voting(standing: &Standing) -> BTreeSet<u64> {
     let servers = standing.servers.iter().filter(|(_, server)| server.voter);
@@ -24,7 +24,7 @@ pub fn voting(standing: &Standing) -> BTreeSet<u64> {
 }
 
 impl Voters {
-    /// These from now on.
+    /// Sets the desired voters.
     pub fn want(&self, servers: BTreeMap<u64, String>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = servers;
     }
@@ -34,7 +34,7 @@ impl Voters {
         wanted.clone()
     }
 
-    /// Runs beside a server for as long as that lives.
+    /// Applies the desired voters whenever `node` is the leader. Never returns.
     pub async fn see_to_it(&self, node: &Node) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
@@ -45,7 +45,7 @@ impl Voters {
             let standing = node.standing();
             let differs = !wanted.keys().eq(voting(&standing).iter());
             if differs && standing.is_leader() {
-                // What it came to is seen at the next look.
+                // Ignore the result, because the next poll retries if the voters still differ.
                 let _ = tokio::time::timeout(PATIENCE, testing::change_voters(node, wanted)).await;
             }
         }

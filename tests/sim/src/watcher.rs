@@ -1,5 +1,5 @@
-//! Reads watch streams as they come over the wire, from one server after the other: what the client
-//! library takes in is judged, and what it would have refused as well.
+//! Reads raw watch streams from random servers, so that the checker also sees messages that the client
+//! library would reject.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::{
     net,
 };
 
-/// Silence after which a stream counts as broken: three progress messages.
+/// A stream counts as broken after this long without a message, which is three progress intervals.
 const SILENCE: Duration = Duration::from_millis(1_500);
-/// After one message in so many a reader is busy with other things.
+/// The watcher stalls after one in this many messages, to simulate a slow consumer.
 const SLOW: u32 = 12;
-/// One stream in so many is begun without anything, as by a new process.
+/// One in this many streams starts without a snapshot, as a new process would.
 const ANEW: u32 = 5;
 
 #[derive(Clone)]
@@ -33,10 +33,10 @@ struct Holding {
     stamp: Stamp,
 }
 
-/// Reads streams for ever.
+/// Opens and reads watch streams forever.
 ///
 /// # Errors
-/// A server sent what cannot be read.
+/// A server sent an invalid message.
 pub async fn watch(plan: ClientPlan) -> turmoil::Result {
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let mut held: Option<Holding> = None;
@@ -80,7 +80,7 @@ pub async fn watch(plan: ClientPlan) -> turmoil::Result {
                 if random.u32(..SLOW) == 0 {
                     tokio::time::sleep(Duration::from_millis(random.u64(500..4_000))).await;
                 }
-                // Readers leave, too.
+                // Occasionally disconnect from a healthy stream.
                 if random.u32(..40) == 0 {
                     break;
                 }

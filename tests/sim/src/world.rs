@@ -34,52 +34,53 @@ use crate::{
     watcher::watch,
 };
 
-/// The hosts, and what outlives their processes.
+/// The simulated hosts and the state that survives their restarts.
 pub struct World<'a> {
-    /// turmoil's.
+    /// The turmoil simulation.
     pub sim: turmoil::Sim<'a>,
-    /// What is judged.
+    /// The history for the checker.
     pub seen: Recorder,
-    /// What is printed.
+    /// The run's event log.
     pub record: Record,
     /// The current servers, in the order of their installation.
     pub servers: Vec<ServerPlan>,
-    /// Data nodes, members or not.
+    /// All data nodes, including those that are not ring members.
     pub nodes: Vec<NodePlan>,
     /// Hosts that read raw watch streams.
     pub readers: Vec<String>,
     /// Copies of the nodes' directories, by host.
     pub backups: BTreeMap<String, Backup>,
-    /// What the operator is told, and tells.
+    /// State shared with the operator and the clients.
     pub desk: Desk,
-    /// Who shall be in the control plane.
+    /// The desired set of Raft voters.
     voters: Voters,
     /// What each control-plane host runs when it boots.
     installed: BTreeMap<String, Rc<RefCell<Option<ServerPlan>>>>,
     /// The only ring.
     pub ring: RingName,
     seed: u64,
-    /// Numbers of all that only read and write.
+    /// The IDs of all started clients.
     clients: Vec<u32>,
     dir: TempDir,
 }
 
-/// How messages travel when nothing is wrong.
+/// The minimum and maximum message latency without faults.
 const LATENCY: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(8));
-/// What a sync takes when nothing is wrong.
+/// The sync latency without faults.
 const SYNC: Duration = Duration::from_millis(1);
-/// What one step of the simulation is.
+/// The simulated time of one step.
 pub const TICK: Duration = Duration::from_millis(5);
 
 impl World<'_> {
-    /// An empty one. This thread is the simulation's from now on.
+    /// Creates an empty cluster and seeds this thread's RNGs, so the thread must run no other simulation.
     ///
     /// # Panics
-    /// If there is no room for a few small files.
+    /// If a temporary directory cannot be created.
     #[must_use]
     pub fn new(seed: u64, record: Record) -> Self {
         let memory = PathBuf::from("/dev/shm");
-        // Its name is drawn, which the seed must not be asked for: another run may have that one.
+        // Create the directory before seeding the RNGs, so that runs with equal seeds get different
+        // names.
         let dir = match memory.is_dir() {
             true => tempfile::tempdir_in(memory),
             false => tempfile::tempdir(),
@@ -200,7 +201,7 @@ impl World<'_> {
         self.sim.host(plan.host(), move || watch(plan.clone()));
     }
 
-    /// Starts somebody who asks data nodes past all routing.
+    /// Starts a client that sends requests directly to data nodes, ignoring ownership.
     pub fn add_prober(&mut self) {
         let plan = self.next_client();
         self.sim.host(plan.host(), move || {
@@ -253,7 +254,7 @@ impl World<'_> {
         self.client(id)
     }
 
-    /// A client that is not started.
+    /// Returns a client's configuration without starting the client.
     #[must_use]
     pub fn client(&self, id: u32) -> ClientPlan {
         ClientPlan {
@@ -269,7 +270,7 @@ impl World<'_> {
         }
     }
 
-    /// Starts the operator, who founds the ring on the first so many nodes.
+    /// Starts the operator, which bootstraps the ring on the first `founders` nodes.
     pub fn add_operator(&mut self, founders: usize, layouts: Layouts) {
         let names = self.nodes.iter().map(|node| node.name.to_string());
         let plan = OperatorPlan {
@@ -293,7 +294,7 @@ impl World<'_> {
         self.sim.host("operator", move || plan.clone().run());
     }
 
-    /// The operator's client, to be used on a simulated host.
+    /// Returns the settings for an admin client on a simulated host.
     #[must_use]
     pub fn admin_config(&self) -> AdminConfig {
         AdminConfig {
@@ -307,10 +308,10 @@ impl World<'_> {
         }
     }
 
-    /// Goes on for so long.
+    /// Advances the simulation by `time`.
     ///
     /// # Errors
-    /// A process that should not have ended did.
+    /// A simulated process failed.
     pub fn run_for(&mut self, time: Duration) -> turmoil::Result {
         let until = self.sim.elapsed() + time;
         while self.sim.elapsed() < until {
@@ -319,7 +320,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A line about the world itself.
+    /// Adds a line from the test driver to the event log.
     pub fn say(&self, what: &str) {
         self.record.say_at(self.sim.elapsed(), "world", what);
     }
@@ -361,7 +362,7 @@ impl World<'_> {
         leader.peek.ownership(&self.ring)
     }
 
-    /// Where the ring is, as the foremost server has it.
+    /// Returns the ring's progress according to the most up-to-date server.
     #[must_use]
     pub fn place(&self) -> Place {
         let places = self
@@ -377,7 +378,7 @@ impl World<'_> {
         hosts
     }
 
-    /// Lays a fault on.
+    /// Injects a fault.
     pub fn begin(&mut self, fault: &Fault, random: &mut fastrand::Rng) {
         match fault {
             Fault::Cut(a, b) => self.sim.partition(a.as_str(), b.as_str()),
@@ -424,7 +425,7 @@ impl World<'_> {
         }
     }
 
-    /// Takes it off again.
+    /// Ends a fault.
     pub fn end(&mut self, fault: &Fault, random: &mut fastrand::Rng) {
         match fault {
             Fault::Cut(a, b) => self.sim.repair(a.as_str(), b.as_str()),
@@ -456,7 +457,7 @@ impl World<'_> {
             Fault::Clock(host, _) => self.set_clock(host, Wrong::default()),
             Fault::VotedOut(_) => self.vote(None),
             Fault::SlowDisk(host, _) => self.set_sync(host, SYNC),
-            // Whoever had no write to fail on goes on without the fuse.
+            // Restart even if no write has failed yet, which clears the pending disk failure.
             Fault::TornCommit(host, _) => self.start(host, random),
         }
     }
@@ -496,7 +497,7 @@ impl World<'_> {
         }
     }
 
-    /// Every server shall vote, but this one.
+    /// Requests that every server except `but` be a voter.
     fn vote(&self, but: Option<&str>) {
         let servers = self.servers.iter();
         let servers = servers.filter(|server| Some(&*server.host()) != but);
@@ -504,7 +505,7 @@ impl World<'_> {
         self.voters.want(servers.collect());
     }
 
-    /// Whether every server is a voter, and knows it.
+    /// Whether every server sees all servers as voters.
     #[must_use]
     pub fn all_vote(&self) -> bool {
         let all: BTreeSet<u64> = self.servers.iter().map(|server| server.id).collect();
@@ -513,7 +514,7 @@ impl World<'_> {
             .all(|server| server.peek.voting() == all)
     }
 
-    /// What a right clock shows.
+    /// Returns the true simulated wall-clock time, in milliseconds.
     #[must_use]
     pub fn true_ms(&self) -> i64 {
         i64::try_from(self.sim.since_epoch().as_millis()).unwrap_or(i64::MAX)
@@ -521,7 +522,7 @@ impl World<'_> {
 
     fn stop(&mut self, host: &str, random: &mut fastrand::Rng) {
         if let Some(node) = self.node(host) {
-            // First: what is still in the process's hands must not reach the disk any more.
+            // Cut the disk first, so that the process cannot flush anything while it is dropped.
             node.disk.cut(random);
         }
         if let Some(server) = self.server(host) {
@@ -530,7 +531,7 @@ impl World<'_> {
         self.crash(host);
     }
 
-    /// Starts a process anew, whether it still runs or not.
+    /// Starts or restarts a host's process. A data node may lose its unsynced writes.
     fn start(&mut self, host: &str, random: &mut fastrand::Rng) {
         if let Some(node) = self.node(host) {
             node.disk.cut(random);
@@ -541,24 +542,24 @@ impl World<'_> {
         self.bounce(host);
     }
 
-    /// Ends a host's process; its disk is as it was.
+    /// Kills a host's process without touching its disk.
     pub fn crash(&mut self, host: &str) {
         net::ending(|| self.sim.crash(host));
     }
 
-    /// Starts a host's process anew, whether it still runs or not.
+    /// Starts or restarts a host's process without touching its disk.
     pub fn bounce(&mut self, host: &str) {
         net::ending(|| self.sim.bounce(host));
     }
 
-    /// Starts a data node with nothing on its disk.
+    /// Restarts a data node with an empty disk.
     pub fn renew(&mut self, host: &str, random: &mut fastrand::Rng) {
         self.stop(host, random);
         self.backups.remove(host);
         if let Some(node) = self.node(host) {
             node.copies.lost();
             node.disk.wipe();
-            // Where it was never started there is nothing.
+            // The directory does not exist if the node never started.
             let _ = std::fs::remove_dir_all(&node.dir);
         }
         self.start(host, random);
@@ -575,14 +576,14 @@ impl World<'_> {
         }
     }
 
-    /// What everybody who routes goes by.
+    /// Returns the epoch by which each client currently routes.
     #[must_use]
     pub fn held(&self) -> Vec<Epoch> {
         self.desk
             .with(|notes| notes.held.values().copied().collect())
     }
 
-    /// Starts the last look; the simulation is over when it is.
+    /// Starts the final audit. The simulation ends when the audit does.
     pub fn add_audit(&mut self) {
         let audit = Audit {
             reader: self.client(99),

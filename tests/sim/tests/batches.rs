@@ -142,7 +142,7 @@ fn interrupt(kind: Kind, victim: Victim, ticks: u32) {
     world.begin(&kill, random);
     assert!(!world.sim.is_host_running(host.as_str()));
     match (kind, victim) {
-        // It returns at once, while its replicas are fencing it.
+        // Reconnect the owner immediately, while its replicas are still fencing it.
         (Kind::Failover, Victim::Owner) => {
             world.end(&isolated(&host), random);
             outgoing.retain(|node| *node != host);
@@ -173,7 +173,7 @@ fn interrupt(kind: Kind, victim: Victim, ticks: u32) {
 fn interrupt_each(kind: Kind) {
     for victim in [Victim::Successor, Victim::Owner, Victim::Leader] {
         for ticks in [0, 3] {
-            // A simulation seeds thread-local state.
+            // Use a new thread, because each simulation seeds thread-local state.
             std::thread::spawn(move || interrupt(kind, victim, ticks))
                 .join()
                 .unwrap();

@@ -130,7 +130,7 @@ impl Cluster {
         }
     }
 
-    /// The host stops responding.
+    /// Crashes the host, so that it stops responding.
     fn power_off(&mut self, id: u64) {
         net::ending(|| self.sim.crash(host(id)));
     }

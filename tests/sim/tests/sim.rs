@@ -1,7 +1,7 @@
-//! Simulated clusters, judged.
+//! Runs simulated clusters and checks their histories against the invariants.
 //!
-//! `ANNULUS_SIM_SEEDS` says how many seeds must count, `ANNULUS_SIM_SEED` runs one and prints all of it
-//! (`cargo x sim SEED`), with `RUST_LOG=info` also what its servers and nodes log.
+//! `ANNULUS_SIM_SEEDS` sets how many runs with enough activity are required. `ANNULUS_SIM_SEED` (`cargo x
+//! sim SEED`) runs one seed and prints its events. `RUST_LOG=info` adds server and node logs.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -20,20 +20,20 @@ use annulus_sim::{
     run::{Disks, Run, everything, run, run_with},
 };
 
-/// Simulations at once: each has one thread.
+/// The number of concurrent simulations, each on its own thread.
 const AT_ONCE: usize = 2;
-/// Seeds that must count, unless `ANNULUS_SIM_SEEDS` says otherwise.
+/// The default for `ANNULUS_SIM_SEEDS`.
 const SEEDS: u64 = 10;
 /// From this many seeds on, every operation and fault must have occurred.
 const FULL_COVERAGE: u64 = 60;
-/// Of so many lines the last ones are printed when a promise is broken.
+/// The number of final event log lines printed when an invariant is violated.
 const LAST: usize = 200;
 
 fn told(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap())
 }
 
-/// On a thread of its own: what the product keeps per thread begins anew.
+/// Runs a seed on a new thread, which resets the production code's thread-local state.
 fn alone(seed: u64, record: Record) -> Run {
     std::thread::spawn(move || run(seed, record))
         .join()
@@ -87,7 +87,7 @@ fn every_promise_holds() {
     }
 }
 
-/// Runs seeds until `wanted` of them count.
+/// Runs consecutive seeds until `wanted` runs have had enough changes and faults.
 fn sweep(first: u64, wanted: u64) -> Sum {
     let began = Instant::now();
     let next = AtomicU64::new(first);
@@ -146,7 +146,7 @@ fn tell(sum: &Sum, took: Duration) {
         }
     }
     let cpu = total(|run| run.cpu.as_secs_f64()) / sum.runs.len() as f64;
-    // Not by `println!`, of which a green test shows nothing.
+    // Write to stderr directly, because the test harness hides `println!` output of passing tests.
     let _ = writeln!(
         std::io::stderr(),
         "{} simulated clusters count, {cpu:.2} CPU seconds each",
@@ -201,7 +201,7 @@ fn disks_that_lie_are_found_out() {
 fn the_same_seed_gives_the_same_run() {
     for seed in [1, 3] {
         let one = alone(seed, Record::default());
-        // Nor may it matter what else the program does: tokio counts the tasks of all of it.
+        // Advance tokio's process-wide task counter, which must not affect the run.
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.unwrap().block_on(async {
             tokio::spawn(async {}).await.unwrap();

@@ -1,19 +1,19 @@
-//! What any placement must move, from integer quotas alone: knows nothing of the assigner.
+//! Lower bounds on data movement, computed from integer quotas independently of the assigner.
 //!
-//! A node's share is its zone's share times its part of the zone's weight; a zone's share is by
-//! weight, but no more than one replica of every slot (rf is at most the number of zones here).
-//! A table is balanced when every node holds its share rounded down or up. The least that must
-//! be copied to get there follows from the counts before: nobody can gain less than it lacks.
+//! A node's share is its zone's share times its fraction of the zone's weight. A zone's share follows its
+//! weight, capped at one replica per slot (rf is at most the zone count here). A table is balanced when
+//! every node holds its share, rounded down or up. To get there, each node must copy at least as many
+//! slots as it lacks.
 
 /// A node as (handle, zone, weight).
 pub type Spec = (u16, u8, u32);
 
-/// An exact share of slots: `whole + part / of`, `part < of`.
+/// A node's exact, possibly fractional, share of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// Whole slots.
+    /// The share, rounded down.
     pub whole: u64,
-    /// Whether a fraction of one more is due.
+    /// Whether the share has a fractional part.
     pub fraction: bool,
     numerator: u128,
     denominator: u128,
@@ -38,7 +38,7 @@ impl Share {
 /// Share of replicas per node, in the order of `specs`.
 ///
 /// # Panics
-/// If there are fewer zones than `rf`: then a zone gives more than one replica of a slot.
+/// If there are fewer zones than `rf`, because a zone would then hold several replicas of a slot.
 pub fn replicas(specs: &[Spec], slots: u64, rf: u64) -> Vec<Share> {
     let zones = specs
         .iter()
@@ -53,7 +53,7 @@ pub fn replicas(specs: &[Spec], slots: u64, rf: u64) -> Vec<Share> {
         weight.iter().filter(|weight| **weight > 0).count() as u64 >= rf,
         "this bound is for rf up to the number of zones"
     );
-    // Zones whose share by weight is above one replica of every slot hold exactly that.
+    // Cap each zone's share at one replica per slot, and redistribute the excess.
     let mut full = vec![false; zones];
     let (total, of) = loop {
         let rest = u128::from(slots)
@@ -80,7 +80,7 @@ pub fn replicas(specs: &[Spec], slots: u64, rf: u64) -> Vec<Share> {
     specs.iter().map(share).collect()
 }
 
-/// Share of owned slots per node: by weight over all, but no more than `held` of replicas.
+/// Returns each node's share of owned slots: by weight, but capped at the replicas that it holds.
 pub fn owners(specs: &[Spec], slots: u64, held: &[u64]) -> Vec<Share> {
     let mut full = vec![false; specs.len()];
     let (rest, open) = loop {
@@ -112,8 +112,8 @@ pub fn owners(specs: &[Spec], slots: u64, held: &[u64]) -> Vec<Share> {
     (0..specs.len()).map(share).collect()
 }
 
-/// The least that must be gained so that each holds its share rounded down or up and all hold
-/// `total`; `held` is what each has before.
+/// Returns the minimum number of slots that nodes must gain so that each holds its share, rounded down or
+/// up, and the counts sum to `total`. `held` gives the current counts.
 pub fn least_gain(shares: &[Share], held: &[u64], total: u64) -> u64 {
     let floor: u64 = shares.iter().map(|share| share.whole).sum();
     let lacking: u64 = shares
@@ -129,12 +129,12 @@ pub fn least_gain(shares: &[Share], held: &[u64], total: u64) -> u64 {
     lacking + (total - floor).saturating_sub(free)
 }
 
-/// One zone's owners: what evening costs it, by how many of its shares are rounded up.
+/// The cost of primary rebalancing in one zone, as a function of how many shares are rounded up.
 #[derive(Default)]
 struct ZoneOwners {
-    /// Sum of distances from the shares rounded down.
+    /// The total distance between the nodes' owned slots and their rounded-down shares.
     apart: u64,
-    /// Shares that come one nearer when rounded up, and those that go one further.
+    /// How many nodes get one slot closer to their share if it is rounded up, and how many get further.
     nearer: u64,
     further: u64,
 }
@@ -145,10 +145,10 @@ impl ZoneOwners {
     }
 }
 
-/// The least hand-overs that can even owners out, for lists of at most one member per zone: a
-/// hand-over inside a list then goes from one zone to another, so those to a zone's lacking
-/// nodes and those from its nodes that own too much are all different ones. The least over all
-/// ways to round shares.
+/// Returns the minimum number of handovers that balance owners, over all ways to round the shares.
+///
+/// Replica sets must have at most one member per zone. Every handover then crosses zones, so none can fix
+/// both a surplus and a deficit in the same zone.
 pub fn least_hand_overs(specs: &[Spec], shares: &[Share], owned: &[u64], total: u64) -> u64 {
     let count = specs
         .iter()
@@ -167,7 +167,7 @@ pub fn least_hand_overs(specs: &[Spec], shares: &[Share], owned: &[u64], total: 
     }
     let up = total - shares.iter().map(|share| share.whole).sum::<u64>();
     let feasible = |limit: u64| {
-        // Per zone: the fewest and the most shares rounded up at a cost within the limit.
+        // For each zone, find the fewest and most shares that can be rounded up within the cost limit.
         let (mut fewest, mut near, mut most) = (0, 0, 0);
         for zone in &zones {
             let Some(slack) = limit.checked_sub(zone.cost(zone.nearer)) else {
@@ -177,7 +177,7 @@ pub fn least_hand_overs(specs: &[Spec], shares: &[Share], owned: &[u64], total: 
             near += zone.nearer;
             most += zone.nearer + slack.min(zone.further);
         }
-        // Every hand-over takes from one node and gives to another: both are in the costs.
+        // Each handover affects two nodes, so it reduces the total distance by at most two.
         let apart: u64 = zones.iter().map(|zone| zone.apart).sum();
         let all = apart - up.min(near) + up.saturating_sub(near);
         (fewest..=most).contains(&up) && all <= 2 * limit

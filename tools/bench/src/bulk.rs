@@ -1,5 +1,5 @@
-//! Moving data at 2^14 slots: a fourth `kv` process joins three, beside a bulk insert of the moved
-//! records into one redb file. Numeric arguments are the megabytes to move.
+//! Data movement at 2^14 slots: a fourth `kv` process joins three. The baseline is a bulk insert of the
+//! same records into one redb file. Numeric arguments are the megabytes to move.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Bytes of snapshots and deltas, and the time from bytes to a compiled table.
+//! The sizes of snapshots and deltas, and the time to decode and compile them into a lookup table.
 
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ pub fn bytes(report: &mut Report, _quick: bool) {
     let epochs = join(120, 14);
     let encoded = epochs.each_ref().map(encode);
     let messages = encoded.each_ref().map(|encoded| encoded.message());
-    // One node of each of three zones of 40, in any order.
+    // Each slot picks one of 40 nodes in each of three zones, in any of 6 orders.
     let entropy = (f64::from(40 * 40 * 40 * 6).log2() * f64::from(1 << 14) / 8.0).ceil();
     let nodes: usize = encoded[0].sections[..=120]
         .iter()

@@ -1,4 +1,4 @@
-//! Commit latency, throughput and leader failover of three servers, beside etcd.
+//! Commit latency, throughput and leader failover of three servers, compared with etcd.
 //!
 //! Both get the same election timeout and unary gRPC calls on one connection to the leader. A write
 //! replaces a 64-byte value: the reason of a ring's deletion hold, or one etcd key.

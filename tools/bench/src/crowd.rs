@@ -1,7 +1,7 @@
-//! Readers by the thousand, each with a connection of its own, and what servers spend on them.
+//! A crowd is thousands of watchers, each with its own connection. Also measures their cost to servers.
 //!
-//! They live in a process of their own for each push: in one process the first crowd spent half of its time
-//! on page faults, and those after it found their memory ready.
+//! Each measurement runs its crowd in a new process. In a shared process, the first crowd spent half of
+//! its time on page faults that later crowds avoided.
 
 use std::{
     pin::pin,
@@ -22,24 +22,24 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::{etcd, reader::Call, watch};
 
-/// Connections that come up at once.
+/// The maximum number of concurrent connection attempts.
 const DIALLING: usize = 200;
-/// Whatever has not come by then will not.
+/// The timeout for all watchers to receive a message.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-/// Between the last reader that came and a push: what its coming set off is over by then.
+/// The pause between the last watcher connecting and a push, so that the servers are idle again.
 pub const REST: Duration = Duration::from_secs(2);
 
 /// The environment variables that give a crowd its CA, certificate and key.
 const TLS_FILES: [&str; 3] = ["CROWD_CA", "CROWD_CERT", "CROWD_KEY"];
 
-/// What a crowd reads.
+/// The kind of stream that a crowd watches.
 #[derive(Clone, Copy)]
 pub enum Kind {
-    /// Our streams, always whole snapshots.
+    /// Annulus watch streams that send only full snapshots.
     Whole,
-    /// Our streams, as clients read them.
+    /// Annulus watch streams with deltas, as real clients use.
     Deltas,
-    /// etcd's.
+    /// etcd watch streams.
     Etcd,
 }
 
@@ -59,25 +59,25 @@ impl Kind {
     }
 }
 
-/// When readers had an epoch: the first, half, 99 % and all of them.
+/// When the first watcher, 50%, 99% and all watchers received an epoch.
 #[derive(Clone, Copy)]
 pub struct Arrived {
-    /// Since 1970.
+    /// The arrival times, since the Unix epoch.
     at: [Duration; 4],
-    /// Of the message before, and of this one.
+    /// The sizes of the previous message and of this one.
     bytes: [usize; 2],
 }
 
-/// Readers that end when it is dropped.
+/// A child process full of watchers, which is killed on drop.
 pub struct Crowd {
     _process: Child,
     told: Lines<BufReader<ChildStdout>>,
-    /// Of the newest message that all have.
+    /// The size of the newest message that all watchers have received.
     bytes: usize,
 }
 
 impl Crowd {
-    /// All have their first message when this returns.
+    /// Starts the watchers, and waits until each has received its first message.
     pub async fn gather(
         kind: Kind,
         endpoints: &[String],
@@ -106,7 +106,7 @@ impl Crowd {
         crowd
     }
 
-    /// When they had the epoch after the last one that was asked for.
+    /// Waits until all watchers have the next epoch, and returns the arrival times.
     pub async fn next(&mut self) -> Arrived {
         let line = timeout(PATIENCE, self.told.next_line()).await;
         let line = line.expect("everybody has it in time").expect("a pipe");
@@ -122,10 +122,10 @@ impl Crowd {
     }
 }
 
-/// The argument that makes this program a crowd.
+/// The subcommand that runs this program as a crowd of watchers.
 pub const NAME: &str = "readers";
 
-/// `KIND COUNT ENDPOINT..`: reads for ever, and prints a line for each epoch that all have.
+/// Runs watchers forever, given `KIND COUNT ENDPOINT..`. Prints a line once all have received an epoch.
 pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
     let mut next = || arguments.next().expect("KIND COUNT ENDPOINT..");
     let (kind, readers) = (next(), next().parse().expect("a number"));
@@ -156,7 +156,7 @@ pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
                     tokio::time::sleep(REST).await;
                 };
                 drop(door);
-                // Each gets all: as many messages as there were epochs.
+                // Every watcher receives every epoch, so its message count identifies the epoch.
                 let mut lengths = pin!(lengths.zip(stream::iter(1..)));
                 while let Some((bytes, epoch)) = lengths.next().await {
                     let at = now();
@@ -168,7 +168,7 @@ pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
     })
 }
 
-/// Who has the newest epoch. Counted by the readers themselves: a task that counts would be woken for each.
+/// Arrival times of the newest epoch. Watchers update it directly, to avoid waking a collector task.
 struct Tally {
     readers: usize,
     epoch: u64,
@@ -184,7 +184,7 @@ impl Tally {
         }
     }
 
-    /// Prints a line if this reader is the last.
+    /// Records an arrival, and prints the percentiles once every watcher has the epoch.
     fn count(&mut self, epoch: u64, at: Duration, bytes: usize) {
         if epoch < self.epoch {
             return;
@@ -209,7 +209,7 @@ fn now() -> Duration {
     now.expect("a clock that goes")
 }
 
-/// Connects at its first call, and with the settings of `annulus_client::Dial::snapshot_channel`.
+/// Creates a lazy channel with the settings of `annulus_client::Dial::snapshot_channel`.
 pub fn channel(endpoint: &str) -> Channel {
     channel_with(endpoint, None)
 }
@@ -228,26 +228,26 @@ pub fn channel_with(endpoint: &str, tls: Option<&Tls>) -> Channel {
     }
 }
 
-/// ms until half, 99 % and all had it.
+/// Milliseconds until 50%, 99% and all watchers received a push.
 #[derive(Clone, Copy)]
 pub struct Spread {
     pub half: f64,
     pub most: f64,
     pub all: f64,
-    /// Of the message before, and of this one: etcd sends values of the same lengths.
+    /// The sizes of the previous message and of this one. The etcd run uses values of the same sizes.
     pub bytes: [usize; 2],
 }
 
-/// A push, to be timed.
+/// The start time of a push.
 pub struct Clock(Duration);
 
 impl Clock {
-    /// What is pushed is under way.
+    /// Starts timing a push that has just been triggered.
     pub fn start() -> Self {
         Self(now())
     }
 
-    /// Counts from the first reader that had it, if that was earlier.
+    /// Computes latencies from the start time, or from the first arrival if that was earlier.
     pub fn spread(&self, arrived: Arrived) -> Spread {
         let begun = self.0.min(arrived.at[0]);
         let [_, half, most, all] = arrived.at.map(|at| (at - begun).as_secs_f64() * 1e3);
@@ -260,13 +260,13 @@ impl Clock {
     }
 }
 
-/// What a push cost the servers of one kind.
+/// The latency and server memory cost of one push.
 #[derive(Clone, Copy)]
 pub struct Push {
     pub spread: Spread,
-    /// Memory of a reader that waits.
+    /// Server memory per idle watcher, in KiB.
     pub kib_a_reader: f64,
-    /// The most memory during the push, as a multiple of what it was before.
+    /// Peak server memory during the push, as a multiple of idle memory.
     pub peak: f64,
 }
 
@@ -278,7 +278,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Of servers whose crowd has not come yet.
+    /// Records the baseline memory of these servers, before any watchers connect.
     pub fn of(pids: Vec<u32>) -> Self {
         let mut memory = Self {
             pids,
@@ -289,26 +289,26 @@ impl Memory {
         memory
     }
 
-    /// Now everybody watches, and nothing moves.
+    /// Records idle memory. Call this when all watchers are connected and no push is running.
     pub fn rests(&mut self) {
         self.resting = self.sum("VmRSS:");
         for pid in &self.pids {
-            // Peaks are counted from here.
+            // Reset the kernel's peak RSS counter.
             std::fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("one's own child");
         }
     }
 
-    /// KiB that each of so many readers costs while it waits.
+    /// Returns server memory per idle watcher, in KiB.
     pub fn a_reader(&self, readers: usize) -> f64 {
         self.resting.saturating_sub(self.before) as f64 / readers as f64
     }
 
-    /// MiB while everybody waits.
+    /// Returns the servers' total idle memory, in MiB.
     pub fn resting_mib(&self) -> u64 {
         self.resting / 1024
     }
 
-    /// The most since then, as a multiple of it.
+    /// Returns the peak memory since the idle measurement, as a multiple of idle memory.
     pub fn peak(&self) -> f64 {
         self.sum("VmHWM:") as f64 / self.resting as f64
     }
@@ -318,7 +318,7 @@ impl Memory {
     }
 }
 
-/// KiB, from the system's account of a process.
+/// Reads a memory field of `/proc/PID/status`, in KiB.
 fn status(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let line = status.lines().find_map(|line| line.strip_prefix(field));

@@ -68,7 +68,7 @@ pub fn measure(report: &mut Report, quick: bool) {
     }
 }
 
-/// One change, in seconds.
+/// The timings of one ring change, in seconds.
 struct Run {
     /// The longest write that was acknowledged in a new ownership term, so after the switch.
     pause: f64,

@@ -1,7 +1,6 @@
-//! What etcd does with the same readers on the same machine: three servers, a value of the same size,
-//! and a connection for each watcher.
+//! The etcd baseline: three servers on the same machine, with the same watchers and value sizes.
 //!
-//! Of its protocol as much as that takes (etcdserverpb and mvccpb, API version 3).
+//! Declares only the parts of etcd's v3 API (etcdserverpb and mvccpb) that the benchmarks need.
 
 use std::{
     path::Path,
@@ -46,7 +45,7 @@ struct Watch {
 struct Create {
     #[prost(bytes = "bytes", tag = "1")]
     key: Bytes,
-    /// Events from there on come first.
+    /// The watch first replays events from this revision.
     #[prost(int64, tag = "3")]
     start_revision: i64,
 }
@@ -65,14 +64,14 @@ struct Header {
     member_id: u64,
 }
 
-/// Whether there is an etcd to compare with.
+/// Whether `etcd` is on the `PATH`.
 pub fn is_here() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join("etcd").is_file())
 }
 
-/// The second of two values of so many bytes to everybody who watches their key. None where etcd is not
-/// installed.
+/// Writes two values of the given sizes, and measures how the second reaches all watchers. Returns `None`
+/// if etcd is not installed.
 pub async fn push(readers: usize, bytes: [usize; 2], secure: bool) -> Option<Push> {
     if !is_here() {
         return None;
@@ -104,7 +103,7 @@ pub async fn push(readers: usize, bytes: [usize; 2], secure: bool) -> Option<Pus
     })
 }
 
-/// They end when they are dropped, or when this process is killed: nothing else would end them then.
+/// Starts an etcd cluster. Its servers are killed on drop, and also if this process dies.
 pub fn start(dir: &Path, flags: &[String], pki: Option<&Pki>) -> (Vec<Child>, Vec<String>) {
     let scheme = if pki.is_some() { "https" } else { "http" };
     let url = |_| format!("{scheme}://{}", ports::free_endpoint());
@@ -184,7 +183,7 @@ pub async fn is_leader(channel: &Channel) -> Result<bool, tonic::Status> {
         .is_some_and(|header| header.member_id == status.leader))
 }
 
-/// Watches the key from its first value on.
+/// Returns a call that watches the key from its first revision.
 pub fn call() -> Call {
     let create = Some(Create {
         key: KEY,

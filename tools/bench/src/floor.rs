@@ -1,5 +1,5 @@
-//! What pushing one message to everybody costs at least: a tonic server of thirty lines that knows two
-//! messages, framed once, and nothing else.
+//! The lower bound ("floor") for a push to all watchers: a minimal tonic server that only sends two
+//! pre-encoded messages.
 
 use std::{
     convert::Infallible,
@@ -32,8 +32,8 @@ use crate::{
     reader::framed,
 };
 
-/// The second of two messages to everybody, from as many processes as there are servers; the first waits for
-/// whoever comes.
+/// Starts `servers` minimal servers and times the push of the second message to all watchers. Each
+/// watcher receives the first message when it connects.
 pub async fn push(servers: usize, readers: usize, messages: [v1::WatchEvent; 2]) -> Spread {
     let dir = tempfile::tempdir().expect("a directory");
     for (name, message) in FILES.iter().zip(messages) {
@@ -70,13 +70,14 @@ pub async fn push(servers: usize, readers: usize, messages: [v1::WatchEvent; 2])
     clock.spread(crowd.next().await)
 }
 
-/// The argument that makes this program the floor.
+/// The subcommand that runs this program as the minimal server.
 pub const NAME: &str = "floor";
 
-/// The framed messages.
+/// The names of the files that hold the two encoded messages.
 const FILES: [&str; 2] = ["first", "second"];
 
-/// Says where it listens, and sends the second message in `dir` when it is told to.
+/// Prints the listen address, serves the first message in `dir`, and pushes the second on input from
+/// stdin.
 pub fn serve(dir: &Path) {
     let read = |name| Bytes::from(std::fs::read(dir.join(name)).expect("a message"));
     let [first, second] = FILES.map(read);
@@ -88,7 +89,7 @@ pub fn serve(dir: &Path) {
         tokio::spawn(accept(listener, sent));
         let mut word = [0; 4];
         let mut stdin = tokio::io::stdin();
-        // At the end of whoever measures, too.
+        // This read also returns if the parent process exits.
         let _ = stdin.read_exact(&mut word).await;
         send.send_replace(second);
         let _ = stdin.read(&mut word).await;
@@ -104,7 +105,7 @@ async fn accept(listener: TcpListener, sent: watch::Receiver<Bytes>) {
         .expect("it serves");
 }
 
-/// Answers every call with the newest framed message, and with those after it.
+/// A gRPC service that streams the current message and all later ones to every caller.
 #[derive(Clone)]
 struct Everybody(watch::Receiver<Bytes>);
 

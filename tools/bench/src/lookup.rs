@@ -1,4 +1,4 @@
-//! Lookup time: ours through the handles that clients hold, the bare tables, the peers.
+//! Lookup time through the client API, compared with minimal tables and with other crates.
 
 use std::{
     num::NonZeroU32,
@@ -30,9 +30,9 @@ use crate::{
 };
 
 pub const SEED: u64 = 42;
-/// Keys of a batch's pass: enough that large tables do not stay in the nearest cache.
+/// Keys per pass for batch lookups: enough that large tables do not fit in the L1 cache.
 const KEYS: usize = 1 << 15;
-/// Keys of a single lookup's pass: over before another program is let in.
+/// Keys per pass for single lookups: few enough to finish within one scheduler time slice.
 pub const SHORT: usize = 1 << 13;
 const TOKENS: u32 = 256;
 
@@ -56,7 +56,7 @@ pub fn ends(list: &[Handle]) -> u64 {
     }
 }
 
-/// The least that a table of slots can be.
+/// A minimal slot table, as a lower bound on lookup time.
 struct BareSlots {
     shift: u32,
     table: Vec<[u16; 4]>,
@@ -81,7 +81,7 @@ impl BareSlots {
     }
 }
 
-/// The least that a bucket index of tokens can be.
+/// A minimal bucket index over tokens, as a lower bound on lookup time.
 struct BareTokens {
     shift: u32,
     buckets: Vec<u32>,
@@ -118,7 +118,7 @@ impl BareTokens {
     }
 }
 
-/// The layout of tokens: 256 a node.
+/// Builds a token table with 256 tokens per node.
 fn token_table(specs: &[Spec]) -> TokenTable {
     let tokens_per_weight = NonZeroU32::new(TOKENS).expect("256 is not 0");
     let node = |spec: &Spec| {
@@ -141,12 +141,12 @@ fn token_table(specs: &[Spec]) -> TokenTable {
     TokenTable::place(3, &nodes).expect("nodes have weight")
 }
 
-/// A client that started from its file, as after a restart without a control plane.
+/// Creates a client from a cache file, as after a restart without a control plane.
 fn client(lookup: &Lookup) -> (tokio::runtime::Runtime, Client) {
     client_with(lookup.snapshot(), &Placement::default())
 }
 
-/// The same for a ring of any strategy.
+/// Creates a client from a cache file, for a ring of any strategy.
 pub fn client_with(
     snapshot: &Snapshot,
     placement: &Placement,
@@ -179,7 +179,7 @@ pub fn client_with(
     (runtime, client)
 }
 
-/// Named times of a race.
+/// Pairs each contender's name with its time.
 fn named(contenders: &[Contender<'_>], times: &[f64]) -> Vec<(&'static str, f64)> {
     contenders
         .iter()
@@ -188,7 +188,7 @@ fn named(contenders: &[Contender<'_>], times: &[f64]) -> Vec<(&'static str, f64)
         .collect()
 }
 
-/// The fastest peer that uses the same hash.
+/// Returns the fastest third-party implementation that uses XXH3, as Annulus does.
 fn best<'a>(times: &'a [(&'static str, f64)]) -> &'a (&'static str, f64) {
     times
         .iter()
@@ -210,7 +210,7 @@ pub fn lookup(report: &mut Report, quick: bool) {
     let tokens = TokenIndex::of(placed.ranges()).expect("few enough");
     let (_runtime, client) = client(&compiled);
     let mut reader = client.reader();
-    // The offline token table, without slots, behind the same kind of handle.
+    // The offline token table has no slots. Put it behind the same cached `ArcSwap` as a client's table.
     let swap = Arc::new(ArcSwapOption::from_pointee((SEED, tokens)));
     let mut cached = Cache::new(Arc::clone(&swap));
 
@@ -336,7 +336,7 @@ pub fn batch(report: &mut Report, quick: bool) {
         ];
         let times = race(&mut contenders, &keys, passes);
         let (bare, batch) = (1e3 / times[0], 1e3 / times[1]);
-        // The goals are for a machine whose bare table reaches so many; a slower one owes less.
+        // The goals assume this rate for the minimal table. They are scaled down on slower machines.
         let reference = match nodes {
             120 => 200.0,
             1_000 => 80.0,
@@ -356,8 +356,8 @@ pub fn batch(report: &mut Report, quick: bool) {
     }
 }
 
-/// Lookups per ns on a core, summed over `threads` readers that run at once; `make` gives each
-/// its pass over `count` keys.
+/// Returns lookups per nanosecond of CPU time, summed over `threads` concurrent readers. `make` creates
+/// each reader's pass over `count` keys.
 fn readers<F: FnMut() -> u64>(threads: usize, count: usize, make: &(impl Fn() -> F + Sync)) -> f64 {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -369,7 +369,7 @@ fn readers<F: FnMut() -> u64>(threads: usize, count: usize, make: &(impl Fn() ->
                 std::hint::black_box(run());
                 lookups += count;
             }
-            // Time on a core: what else runs on this machine takes nothing from the figure.
+            // Use CPU time, so that other processes on the machine do not affect the result.
             let on_core = thread_ns().zip(cpu).map(|(end, begin)| end - begin);
             let wall = begun.elapsed().as_nanos() as f64;
             lookups as f64 / on_core.filter(|ns| *ns > 0.0).unwrap_or(wall)

@@ -1,11 +1,11 @@
-//! `cargo run --release -p annulus-bench -- ring`: every figure that the ring promises; `-- moving`:
-//! what clients feel of a hand-over and of a join, on real processes; `-- watch`: from a commit to
-//! all watchers; `-- fleet`: join, drain and failover at 6, 120 and 1,000 nodes.
+//! Benchmarks, run with `cargo run --release -p annulus-bench -- SUITE`. `ring` measures lookups and
+//! placement, `moving` the effect of handovers and joins on clients, `watch` the delay from a commit to
+//! all watchers, and `fleet` join, drain and failover at 6, 120 and 1,000 nodes.
 //!
-//! One table: what was measured, the goal, their ratio, and MET or MISSED. Times are compared
-//! within one run, by interleaved repetitions and their medians, as machines are noisy.
+//! Each row shows a measurement, its goal, their ratio, and MET or MISSED. Machines are noisy, so times
+//! are compared within one run, as medians of interleaved repetitions.
 
-// The measuring side may panic: there is nobody to answer to.
+// Benchmarks have no public API, and may panic on any error.
 #![allow(missing_docs)]
 
 mod bound;
@@ -39,7 +39,7 @@ const USAGE: &str =
   of commit: latency throughput killed frozen; of bulk: sizes in MB; of cutover: hash single
   ANNULUS_BIN names the binary to measure; ANNULUS_BASELINE names one for fleet to compare with";
 
-/// Measures one group of rows; quickly, if asked.
+/// Measures one group of rows. The flag selects quick mode.
 type Group = fn(&mut Report, bool);
 
 fn main() {

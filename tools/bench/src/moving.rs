@@ -1,10 +1,9 @@
-//! What clients feel: the pause in writes at a hand-over, and requests that needed a second try
-//! during a join. Three servers and five nodes, as processes on loopback; this program is all of
-//! them.
+//! Client-visible effects of data movement: the write pause at a handover, and retries during a join.
+//! This binary also runs the three servers and five nodes, as processes on loopback.
 //!
-//! The pause of one hand-over is the time that the one write took which spans it: begun before
-//! the old owner sealed the range or while it was sealed, acknowledged by the new owner. One writer a
-//! range, a write every few ms. Beside it stands what a write takes otherwise, in the same run.
+//! A handover's pause is the latency of the write that spans it: the write starts before or while the old
+//! owner has the slot sealed, and the new owner acknowledges it. Each slot has one writer that writes
+//! every few milliseconds. The latency of other writes is reported for comparison.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +26,13 @@ use crate::report::{Goal, Report};
 
 const RING: &str = "bench";
 const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
-/// Between two writes of a range, so that hardly a hand-over falls between them.
+/// The interval between writes to a slot, short enough that a write spans almost every handover.
 const PACE: Duration = Duration::from_millis(8);
-/// What that asks for, and the slot bits of a ring with as many ranges, each with a writer. Servers, nodes and
-/// clients share the machine, so that a hand-over waits for it as writes do: more under the second.
+/// Each load's label and slot bits, with one writer per slot. All processes share one machine, so the
+/// higher load slows handovers as well as writes.
 const LOADS: [(&str, u8); 2] = [("250 writes/s", 1), ("2,000 writes/s", 4)];
 
-/// The name under which this program is a server, a node or a command of the cluster it measures.
+/// When invoked under this name, this program acts as the `annulus` binary.
 pub const ANNULUS: &str = "annulus";
 
 /// The binary that `ANNULUS_BIN` names, to compare builds; by default this program.
@@ -44,7 +43,7 @@ pub fn measured_binary() -> std::path::PathBuf {
         .expect("the binary exists")
 }
 
-/// Runs this program as `annulus`; its exit code.
+/// Runs the `annulus` CLI and returns its exit code.
 pub fn as_annulus() -> i32 {
     let code = annulus_cli::run();
     i32::from(code != ExitCode::SUCCESS)
@@ -74,14 +73,14 @@ pub fn measure(report: &mut Report, quick: bool) {
     });
 }
 
-/// One write of one range.
+/// The latency and ownership term of one write.
 #[derive(Clone, Copy)]
 struct Write {
     took: Duration,
     reign: Epoch,
 }
 
-/// A writer for every range; what each wrote, in order.
+/// One writer task per slot. Each task returns its writes in order.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     tasks: Vec<tokio::task::JoinHandle<Vec<Write>>>,
@@ -102,7 +101,7 @@ impl Writers {
                 tokio::spawn(write(
                     client.clone(),
                     key,
-                    // All at once they would wait for each other.
+                    // Stagger the writers, so that they do not queue behind each other.
                     Instant::now() + turn * at,
                     stop.clone(),
                     Arc::clone(&hand_overs),
@@ -170,7 +169,7 @@ async fn write(
     writes
 }
 
-/// A key of each range.
+/// Returns one key for each slot.
 pub fn keys(client: &KvClient) -> BTreeMap<Slot, Vec<u8>> {
     let lookup = client.ring().current();
     let lookup = lookup.as_ref().expect("the client has a ring");
@@ -195,7 +194,7 @@ async fn hand_overs(
 ) {
     let writers = Writers::start(client);
     let mut at = 0;
-    // Maintenance takes everything that a node owns from it; its end brings some of it back.
+    // Maintenance hands over all slots that a node owns, and ending it hands some back.
     while writers.hand_overs() < wanted {
         let (node, _) = NODES[at % NODES.len()];
         for how in [&["--for", "10m"][..], &["--end"]] {
@@ -236,7 +235,7 @@ async fn hand_overs(
     );
 }
 
-/// Until no wave runs and none is due: owners stay as they are for a second.
+/// Waits until the epoch has not changed for a second, which means that handovers have finished.
 async fn settled(cluster: &Cluster) {
     let mut last = (0, Instant::now());
     while last.1.elapsed() < Duration::from_secs(1) {

@@ -1,4 +1,4 @@
-//! What others offer, each used as its documentation says, and once more with our hash.
+//! Third-party consistent hashing crates ("peers"), each with its default hash and, if possible, XXH3.
 
 use std::{
     collections::{BTreeMap, hash_map::DefaultHasher},
@@ -13,24 +13,24 @@ use crate::{
     timing::{Contender, Key, contender},
 };
 
-/// Points per node of ring peers, as many as our tokens.
+/// Virtual nodes per node in third-party rings, equal to the token count used for Annulus.
 const POINTS: usize = 256;
 
-/// A node as peers hold it.
+/// The node type stored in third-party structures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
     id: u16,
     zone: u8,
 }
 
-/// A point of a ring of points.
+/// A virtual node on a hash ring.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Point {
     node: Node,
     number: u32,
 }
 
-/// The hash that our layouts use, for peers that take a hasher.
+/// XXH3, the default hash of Annulus, for crates that accept a custom hasher.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ours;
 
@@ -88,12 +88,12 @@ fn sum(keys: &[Key], mut find: impl FnMut(&Key) -> u64) -> u64 {
     keys.iter().fold(0, |sum, key| sum.wrapping_add(find(key)))
 }
 
-// Keys of a pass, by how long a lookup takes: a pass is over before another program is let in.
+// Keys per pass. Slower implementations get fewer, so that a pass fits in one scheduler time slice.
 const MANY: usize = 1 << 13;
 const SOME: usize = 1 << 10;
 const FEW: usize = 1 << 5;
 
-/// Peers that name one owner.
+/// Returns the third-party implementations that look up a single owner.
 pub fn single(specs: &[Spec]) -> Vec<Contender<'static>> {
     let nodes = nodes(specs);
     let id = |node: Option<&Node>| node.map_or(0, |node| u64::from(node.id));
@@ -176,7 +176,7 @@ pub fn single(specs: &[Spec]) -> Vec<Contender<'static>> {
     ]
 }
 
-/// The first three nodes in three zones of a walk.
+/// Picks the first three nodes in distinct zones, and returns the sum of their IDs.
 fn three(walk: impl Iterator<Item = Node>) -> u64 {
     let mut found = [Node::default(); 3];
     let mut count = 0;
@@ -192,7 +192,7 @@ fn three(walk: impl Iterator<Item = Node>) -> u64 {
     found.iter().map(|node| u64::from(node.id)).sum()
 }
 
-/// Ways to three replicas in three zones that a user can put together from peers.
+/// Returns lookups of three replicas in three zones, built from third-party crates.
 pub fn triple(specs: &[Spec]) -> Vec<Contender<'static>> {
     let all = nodes(specs);
     let zones: Vec<Vec<Node>> = (0..3)

@@ -15,7 +15,7 @@ use crate::{
 
 const RF: u64 = 3;
 
-/// How a table of `specs` is held: replicas and owners per node, in the order of `specs`.
+/// Counts each node's replicas and owned slots, in the order of `specs`.
 fn counts(table: &SlotTable, specs: &[Spec]) -> (Vec<u64>, Vec<u64>) {
     let mut at = vec![usize::MAX; 1 << 16];
     for (place, spec) in specs.iter().enumerate() {
@@ -35,19 +35,19 @@ fn counts(table: &SlotTable, specs: &[Spec]) -> (Vec<u64>, Vec<u64>) {
     (replicas, owners)
 }
 
-/// Largest count over its share.
+/// Returns the highest ratio of a node's count to its fair share.
 fn worst(counts: &[u64], shares: &[Share]) -> f64 {
     let ratio = |(count, share): (&u64, &Share)| *count as f64 / share.value();
     counts.iter().zip(shares).map(ratio).fold(0.0, f64::max)
 }
 
-/// Largest relative distance of a count from its share, either way.
+/// Returns the largest relative deviation of a node's count from its fair share.
 fn off(counts: &[u64], shares: &[Share]) -> f64 {
     let ratio = |(count, share): (&u64, &Share)| (*count as f64 / share.value() - 1.0).abs();
     counts.iter().zip(shares).map(ratio).fold(0.0, f64::max)
 }
 
-/// Hands over until owners are even; how many hand-overs that took.
+/// Applies primary rebalancing, and returns the number of handovers.
 fn even(table: &mut SlotTable, candidates: &[Candidate]) -> u64 {
     let hand_overs = even_owners(table, candidates);
     for (slot, successor) in &hand_overs {
@@ -61,7 +61,7 @@ fn even(table: &mut SlotTable, candidates: &[Candidate]) -> u64 {
     hand_overs.len() as u64
 }
 
-/// Founds a ring and evens its owners out.
+/// Builds the table of a newly bootstrapped ring, with balanced owners.
 pub fn founded(bits: u8, specs: &[Spec]) -> SlotTable {
     let candidates = candidates(specs);
     let mut table =
@@ -70,7 +70,7 @@ pub fn founded(bits: u8, specs: &[Spec]) -> SlotTable {
     table
 }
 
-/// What one change of members came to.
+/// The cost of one membership change, and its lower bounds.
 struct Change {
     copied: u64,
     least_copied: u64,
@@ -82,7 +82,7 @@ struct Change {
 }
 
 impl Change {
-    /// Moves over the least; 1 where nothing had to move and nothing did.
+    /// Returns copied slots divided by the minimum, or 1 if both are zero.
     fn copied_ratio(&self) -> f64 {
         ratio(self.copied, self.least_copied)
     }
@@ -99,7 +99,7 @@ fn ratio(found: u64, least: u64) -> f64 {
     }
 }
 
-/// Changes members, evens owners out, and compares with the bounds.
+/// Applies a membership change and primary rebalancing, and compares the cost with the lower bounds.
 fn change(table: &mut SlotTable, specs: &[Spec]) -> Change {
     let slots = table.slot_count() as u64;
     let candidates = candidates(specs);
@@ -261,7 +261,7 @@ pub fn movement_of_changes(report: &mut Report, _quick: bool) {
         "weight 1 to 2",
         &change(&mut table.clone(), &heavier),
     );
-    // Five zones: who gains depends on whole lists, not on one zone alone.
+    // With more zones than replicas, a slot's new node depends on its whole replica set.
     let five = equal(5, 120);
     let table = founded(14, &five);
     let mut joined = five.clone();
@@ -288,7 +288,7 @@ pub fn movement_of_changes(report: &mut Report, _quick: bool) {
     );
 }
 
-/// 1,000 random joins, drains and weight changes; owners are evened out after each.
+/// Applies 1,000 random joins, drains and weight changes, rebalancing owners after each.
 pub fn churn(report: &mut Report, quick: bool) {
     let (rounds, bits) = if quick { (100, 12) } else { (1_000, 14) };
     for zones in [3_u8, 5] {
@@ -337,7 +337,7 @@ pub fn churn(report: &mut Report, quick: bool) {
         let (replicas, owners) = counts(&table, &specs);
         let shares = bound::replicas(&specs, slots, RF);
         let owner_shares = bound::owners(&specs, slots, &replicas);
-        // One slot is more than 1 % of a light node's share among heavy ones.
+        // Measure the excess in slots, because one slot can exceed 1% of a low-weight node's share.
         let within = |counts: &[u64], shares: &[Share]| {
             let slot = |(count, share): (&u64, &Share)| {
                 count.saturating_sub(share.whole + u64::from(share.fraction))
@@ -370,7 +370,7 @@ pub fn churn(report: &mut Report, quick: bool) {
             Goal::None,
             "",
         );
-        // And one more change at the end, by itself.
+        // Measure one more join separately, on the table that the churn produced.
         specs.push((9_999, 0, 2));
         movement_rows(
             report,
@@ -380,7 +380,7 @@ pub fn churn(report: &mut Report, quick: bool) {
     }
 }
 
-/// Planning time on a core, the median of five runs.
+/// Measures the CPU time of planning a join, as the median of five runs.
 pub fn planning(report: &mut Report, quick: bool) {
     let mut plan = |name: &str, nodes: u16, bits: u8, goal: f64| {
         let specs = equal(3, nodes);
@@ -407,7 +407,7 @@ pub fn planning(report: &mut Report, quick: bool) {
     }
 }
 
-/// A node of the ring in the words of the assigner.
+/// Converts a node specification to the assigner's input type.
 pub fn candidate((handle, zone, weight): Spec) -> Candidate {
     Candidate {
         handle: Handle(handle),

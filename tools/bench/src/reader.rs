@@ -1,8 +1,7 @@
-//! One reader of a gRPC stream, as cheap as it can be: it counts its messages' bytes as they come off the
-//! connection, and puts nothing together.
+//! A minimal gRPC stream reader that counts each message's bytes without assembling the message.
 //!
-//! tonic's client copies each message into a buffer of its own. With ten thousand of them on one machine that
-//! was most of a push, where every watcher has a machine for it elsewhere.
+//! tonic's client copies every message into a buffer. With 10,000 watchers on one machine, that copying
+//! dominated the measurement, although real watchers each have their own machine.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, stream};
@@ -13,17 +12,17 @@ use prost::Message;
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{Service as _, ServiceExt as _};
 
-/// gRPC's prefix of a message: whether it is compressed, and its length.
+/// The size of gRPC's message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// What is shorter says something about the stream itself.
+/// Shorter messages are control messages, such as progress updates, and are ignored.
 const LEAST_BYTES: usize = 1_000;
 
-/// A call that answers with a stream.
+/// A gRPC call with a streaming response.
 pub struct Call {
     path: PathAndQuery,
-    /// With its prefix.
+    /// The encoded request, including its gRPC prefix.
     request: Bytes,
-    /// Whether the caller may have more to say, for ever.
+    /// Whether the request stream stays open after the first message.
     stays_open: bool,
 }
 
@@ -36,7 +35,7 @@ impl Call {
         }
     }
 
-    /// For servers that end the stream when the caller has no more to say.
+    /// Keeps the request stream open, for servers that would otherwise end the response stream.
     pub fn staying_open(self) -> Self {
         Self {
             stays_open: true,
@@ -44,7 +43,7 @@ impl Call {
         }
     }
 
-    /// The bytes of each message, when it is whole. Ends with the connection.
+    /// Makes the call, and yields each message's length once it has fully arrived.
     pub async fn lengths(
         self,
         mut channel: Channel,
@@ -82,7 +81,7 @@ impl Call {
     }
 }
 
-/// With gRPC's prefix.
+/// Encodes a message with its gRPC prefix.
 pub fn framed(message: &impl Message) -> Bytes {
     let mut framed = BytesMut::new();
     framed.put_u8(0);
@@ -91,14 +90,14 @@ pub fn framed(message: &impl Message) -> Bytes {
     framed.freeze()
 }
 
-/// Finds where messages end.
+/// Finds message boundaries in a gRPC byte stream.
 #[derive(Default)]
 struct Meter {
-    /// Came, and belongs to no message yet.
+    /// Received bytes that have not been consumed yet.
     data: Bytes,
-    /// A prefix that is not whole, or whole in front of the message that comes.
+    /// The current message's prefix, which may be incomplete.
     prefix: BytesMut,
-    /// Of this message, so far.
+    /// How many bytes of the current message have arrived.
     come: usize,
 }
 
@@ -107,7 +106,7 @@ impl Meter {
         self.data = data;
     }
 
-    /// The length of a message that has come to its end.
+    /// Consumes received bytes, and returns the message's length if it is now complete.
     fn whole(&mut self) -> Option<usize> {
         let missing = (PREFIX_BYTES - self.prefix.len()).min(self.data.len());
         self.prefix.put(self.data.split_to(missing));

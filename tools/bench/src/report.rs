@@ -1,28 +1,28 @@
-//! Rows of figures: what was asked, what was measured, the goal, and whether it is met.
+//! The benchmark report: each measurement with its goal and whether the goal is met.
 
-/// Which side of the goal is good.
+/// The target for a measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
-    /// Measured must not exceed it.
+    /// The measurement must not exceed this value.
     AtMost(f64),
-    /// Measured must reach it.
+    /// The measurement must reach this value.
     AtLeast(f64),
-    /// For comparison only.
+    /// The measurement has no goal and is only informative.
     None,
 }
 
-/// One figure.
+/// One measurement in the report.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// What was asked; a filter matches it.
+    /// A description of what was measured.
     pub name: String,
-    /// The figure.
+    /// The measured value.
     pub measured: f64,
-    /// Its unit; `x` for ratios.
+    /// The value's unit, or `x` for a ratio.
     pub unit: &'static str,
-    /// What it should be.
+    /// The target for the value.
     pub goal: Goal,
-    /// What it was made of.
+    /// Supporting details, such as the raw numbers behind a ratio.
     pub note: String,
 }
 
@@ -52,7 +52,7 @@ impl Row {
     }
 }
 
-/// Collects rows, prints each as it comes, and all at the end as JSON if asked.
+/// Collects rows. Table output prints each row immediately, and JSON output prints all at the end.
 pub struct Report {
     json: bool,
     filter: Vec<String>,
@@ -74,7 +74,7 @@ impl Report {
         }
     }
 
-    /// Whether rows of a group whose names begin so are wanted.
+    /// Whether the command-line filters select this group.
     pub fn wants(&self, group: &str) -> bool {
         self.filter.is_empty()
             || self
@@ -125,7 +125,7 @@ impl Report {
         self.rows.push(row);
     }
 
-    /// Prints the rest and answers how many goals were missed.
+    /// Prints the JSON or the summary, and returns the number of missed goals.
     pub fn finish(self) -> usize {
         let missed: Vec<_> = self
             .rows
@@ -163,7 +163,7 @@ fn number(value: f64) -> String {
     }
 }
 
-/// Names and notes are ours: quotes and backslashes are all that JSON minds in them.
+/// Formats a row as JSON. Names and notes have no control characters, so only `"` and `\` are escaped.
 fn json(row: &Row) -> String {
     let text = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
     let figure = |value: f64| {

@@ -1,4 +1,4 @@
-//! Rings and keys to measure with; the same ones in every run.
+//! Deterministic rings and keys for the benchmarks.
 
 use annulus_ring::{
     Availability, Candidate, Checksum, ClusterId, Endpoint, Epoch, Generation, Handle, HashName,
@@ -8,7 +8,7 @@ use annulus_ring::{
 
 use crate::{bound::Spec, place::candidate};
 
-/// `count` equal nodes, dealt round `zones` zones.
+/// Creates `count` nodes of equal weight, assigned round-robin to `zones` zones.
 pub fn equal(zones: u8, count: u16) -> Vec<Spec> {
     (0..count)
         .map(|at| (at, (at % u16::from(zones)) as u8, 1))
@@ -29,13 +29,13 @@ pub fn next(state: &mut u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// A table of three random nodes in three zones per slot, for sizes that take long to balance.
+/// Builds a table with one random node per zone in each slot, for sizes that are slow to balance.
 pub fn scattered(bits: u8, specs: &[Spec]) -> SlotTable {
     let mut state = 5;
     let mut table = SlotTable::empty(bits, 3);
     let per_zone = specs.len() as u64 / 3;
     for slot in table.slots() {
-        // Nodes are dealt round the zones.
+        // Zones are assigned round-robin, so a node's index modulo 3 is its zone.
         let mut node =
             |zone: u64| Handle(specs[(next(&mut state) % per_zone * 3 + zone) as usize].0);
         table.set(slot, &[node(0), node(1), node(2)]);
@@ -43,7 +43,7 @@ pub fn scattered(bits: u8, specs: &[Spec]) -> SlotTable {
     table
 }
 
-/// A published epoch of that table.
+/// Wraps a table in a snapshot, as a server would publish it.
 pub fn snapshot(table: SlotTable, specs: &[Spec], seed: u64) -> Snapshot {
     let member = |spec: &Spec| Member {
         node_id: NodeId::new(format!("node-{:05}", spec.0)).expect("a short name"),

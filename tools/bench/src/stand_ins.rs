@@ -1,5 +1,5 @@
-//! Data nodes that speak the link's protocol and hold nothing: the same that tests of the control
-//! plane have.
+//! Fake data nodes that speak the control stream protocol but store nothing. The control plane's tests
+//! use the same code.
 
 #[path = "../../../control-plane/tests/it/support/mod.rs"]
 mod support;
@@ -7,7 +7,7 @@ mod support;
 use annulus_proto::v1;
 pub use support::{Admin, Agent, channel, create, found, hello};
 
-/// The only ring that they know.
+/// The name of the ring that the fake nodes register with.
 pub const RING: &str = "r";
 
 pub fn admin(endpoint: &str) -> Admin {

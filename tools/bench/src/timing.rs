@@ -1,22 +1,22 @@
-//! Interleaved repetitions and their medians.
+//! Timing helpers that interleave repetitions and report medians.
 
 use std::{
     hint::black_box,
     time::{Duration, Instant},
 };
 
-/// A key as benchmarks use it.
+/// A 16-byte benchmark key.
 pub type Key = [u8; 16];
 
-/// One way to look keys up; answers something that depends on every answer.
+/// A lookup implementation to be timed.
 pub struct Contender<'a> {
     pub name: &'static str,
-    /// Keys of one pass, at most as many as there are: slow ones take fewer.
+    /// The maximum number of keys per pass. Slow implementations use fewer.
     pub keys: usize,
     pub run: Pass<'a>,
 }
 
-/// Looks all keys up and sums what it finds.
+/// Looks up all keys and sums the results, so that the compiler cannot remove the lookups.
 type Pass<'a> = Box<dyn FnMut(&[Key]) -> u64 + 'a>;
 
 pub fn contender<'a>(
@@ -31,14 +31,14 @@ pub fn contender<'a>(
     }
 }
 
-/// ns per key, the median over `passes`, of each contender. All take turns, so that what else
-/// the machine does falls on all alike.
+/// Returns each contender's median nanoseconds per key over `passes`. Contenders take turns, so that
+/// background load affects them equally.
 pub fn race(contenders: &mut [Contender<'_>], keys: &[Key], passes: usize) -> Vec<f64> {
     let mut times = vec![Vec::with_capacity(passes); contenders.len()];
     for pass in 0..=passes {
         for (contender, times) in contenders.iter_mut().zip(&mut times) {
             let keys = &keys[..contender.keys.min(keys.len())];
-            // Once for the caches, which the one before has filled with its own; then for time.
+            // Run once untimed, to refill the CPU caches after the previous contender.
             black_box((contender.run)(black_box(keys)));
             let begun = Instant::now();
             black_box((contender.run)(black_box(keys)));
@@ -52,7 +52,7 @@ pub fn race(contenders: &mut [Contender<'_>], keys: &[Key], passes: usize) -> Ve
     times.into_iter().map(median).collect()
 }
 
-/// What a call answers, and the ms that it took on a core.
+/// Returns the call's result and its CPU time in milliseconds.
 pub fn on_core_ms<T>(call: impl FnOnce() -> T) -> (T, f64) {
     let (begun, on_core) = (Instant::now(), thread_ns());
     let answer = black_box(call());
@@ -63,8 +63,8 @@ pub fn on_core_ms<T>(call: impl FnOnce() -> T) -> (T, f64) {
     )
 }
 
-/// ms of one call on a core: what `passes` and more of them took, divided. The system counts
-/// time on a core in steps of some ms, so they go on for 200 of them.
+/// Returns the mean CPU time per call, in milliseconds. Makes at least `passes` calls and runs for at
+/// least 200 ms, because the kernel counts CPU time in steps of several milliseconds.
 pub fn call_ms<T>(passes: usize, mut call: impl FnMut() -> T) -> f64 {
     black_box(call());
     let mut calls = 0;
@@ -83,8 +83,7 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// ns that this thread has been on a core, which other programs do not stretch. None where the
-/// system does not say.
+/// Returns this thread's CPU time in nanoseconds, or `None` if the OS does not report it.
 pub fn thread_ns() -> Option<f64> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     text.split_whitespace().next()?.parse().ok()

@@ -1,13 +1,13 @@
-//! From a commit to everybody who watches: how long, and what it costs three servers.
+//! The latency from a commit to all watchers, and its cost to three servers.
 //!
-//! Servers are processes of their own on loopback; 1,000 and then 10,000 readers, each with a
-//! connection of its own, share the two cores with them. A reader counts a message's bytes as they come
-//! ([`crate::reader`]); to verify and compile it would be its own machine's work, ten thousand times over, so
-//! that some real clients say in the next push how long the swap takes. Time runs from the operator's answer,
-//! or from the first reader that has the epoch if that is earlier.
+//! The servers are separate processes on loopback. They share the machine with 1,000 or 10,000 watchers,
+//! each with its own connection. These watchers only count bytes ([`crate::reader`]), because real ones
+//! would verify and compile snapshots on their own machines. A few real clients measure that cost in the
+//! next push. Timing starts at the response to the admin request, or at the first arrival if that is
+//! earlier.
 //!
-//! In the same run, with the same readers: the floor ([`crate::floor`]), and etcd with a value of the
-//! same size, where it is installed ([`crate::etcd`]).
+//! The same run measures two baselines: a minimal server ([`crate::floor`]) and, if it is installed, etcd
+//! with a value of the same size ([`crate::etcd`]).
 
 use std::time::{Duration, Instant};
 
@@ -34,15 +34,14 @@ use crate::{
 };
 
 const SERVERS: usize = 3;
-/// So often each push is made, by everybody, and the one in the middle counts: on a machine with others a single
-/// one says little.
+/// Each push is repeated this many times and the median is reported, because shared machines are noisy.
 const ROUNDS: usize = 3;
-/// Real clients, in a push after the readers' own.
+/// The number of real clients, which are timed in a separate push.
 const CLIENTS: usize = 2;
-/// The allowed shares of etcd's time and memory when both use TLS.
+/// The goals for time and memory as fractions of etcd's, when both use TLS.
 const TLS_GOALS: (f64, f64) = (0.7, 0.4);
 
-/// A ring whose snapshot has about so many bytes.
+/// Ring parameters that give a snapshot of about the named size.
 #[derive(Clone, Copy, PartialEq)]
 struct Size {
     name: &'static str,
@@ -98,7 +97,7 @@ fn measure_all(report: &mut Report, quick: bool, secure: bool) {
     }
 }
 
-/// What our servers did, beside etcd's with whole values of that size.
+/// Reports time and memory relative to etcd, which always pushes full values.
 fn compare(
     report: &mut Report,
     (label, ours): (String, Push),
@@ -124,13 +123,13 @@ fn request(whole: bool) -> v1::WatchRequest {
         ring: stand_ins::RING.to_owned(),
         watcher: "bench".to_owned(),
         whole,
-        // Ten thousand that come at once may cost these three their leader for a moment.
+        // A burst of 10,000 connections can briefly cost the cluster its leader, so wait that out.
         patient: true,
         ..v1::WatchRequest::default()
     }
 }
 
-/// What a reader asks for.
+/// Returns the watch call. `whole` requests full snapshots instead of deltas.
 pub fn call(whole: bool) -> Call {
     Call::new("/annulus.v1.Watch/Watch", &request(whole))
 }
@@ -141,7 +140,7 @@ async fn events(channel: Channel, whole: bool) -> Streaming<v1::WatchEvent> {
     answer.expect("a stream").into_inner()
 }
 
-/// The next message with an epoch in it.
+/// Returns the next snapshot or delta, skipping other messages.
 async fn next(events: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
     loop {
         let event = events.message().await.expect("the server lives");
@@ -152,26 +151,26 @@ async fn next(events: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
     }
 }
 
-/// The one in the middle.
+/// Returns the median element by the given key.
 fn middle<T>(mut all: Vec<T>, by: impl Fn(&T) -> f64) -> Option<T> {
     all.sort_by(|one, other| by(one).total_cmp(&by(other)));
     let at = all.len() / 2;
     all.into_iter().nth(at)
 }
 
-/// What one push came to.
+/// The measurements of one push.
 struct Pushed {
     push: Push,
     resting_mib: u64,
-    /// Seconds of the servers' processors.
+    /// The servers' CPU time, in seconds.
     spent: f64,
-    /// Until real clients routed by the next epoch.
+    /// The time until the real clients routed by the next epoch.
     swap: Duration,
-    /// The message before, and the one that was pushed.
+    /// The previous message and the pushed one.
     messages: [v1::WatchEvent; 2],
 }
 
-/// Pushes, each beside the floor's of the same messages, in a row of the report for each figure.
+/// Repeats a push, alternating with the minimal server's push of the same messages, and reports medians.
 async fn pushes(
     report: &mut Report,
     readers: usize,
@@ -182,7 +181,7 @@ async fn pushes(
     let (mut ours, mut floors) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         let pushed = push(readers, size, whole, secure).await;
-        // The floor has no TLS.
+        // The minimal server does not support TLS.
         if !secure {
             floors.push(floor::push(SERVERS, readers, pushed.messages.clone()).await);
         }
@@ -223,14 +222,14 @@ async fn pushes(
     (label, push)
 }
 
-/// A node joins a ring: one epoch, as whole snapshots or as deltas.
+/// Measures the push of one epoch, caused by a join, as a full snapshot or as a delta.
 async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     let names = tempfile::tempdir().expect("a directory");
     let binary = names.path().join(ANNULUS);
     let this = crate::moving::measured_binary();
     std::os::unix::fs::symlink(this, &binary).expect("another name for it");
     let setup = Setup {
-        // The next step of the join is another measurement's.
+        // Delay the join's next step, so that it does not overlap this measurement.
         config: "[limits]\nepoch_interval_ms = 5000\n".to_owned(),
         // Stand-in nodes and the operator use plaintext. TLS callers are checked as in `Require`.
         tls: secure.then_some(Mode::Prefer),
@@ -265,7 +264,7 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
 
     let tls = secure.then(|| cluster.pki().tls(pki::CLIENT));
     let kind = if whole { Kind::Whole } else { Kind::Deltas };
-    // Each server has made by then what all its streams share.
+    // Connect one watcher per server first, so that the memory baseline includes state shared by streams.
     let _first = Crowd::gather(kind, &cluster.endpoints, SERVERS, tls.as_ref()).await;
     let mut witness = events(channel(&cluster.endpoints[0]), whole).await;
     let before = next(&mut witness).await;
@@ -275,7 +274,7 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     let plan = plan.expect("a plan").into_inner().plan_id;
     tokio::time::sleep(REST).await;
     memory.rests();
-    // Data nodes get more than watchers do, and are not what is measured, nor is their going away.
+    // Disconnect the agents well before the push, because their larger updates would distort it.
     agents.clear();
     tokio::time::sleep(REST).await;
     let cpu = cpu(&cluster.servers);
@@ -290,7 +289,7 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
         peak: memory.peak(),
     };
     let messages = [before, next(&mut witness).await];
-    // In a push of their own: they verify and compile what they get, on the same two cores.
+    // Time real clients in a separate push, because verifying and compiling would compete for CPU.
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(cluster.client(stand_ins::RING).await);
@@ -308,7 +307,7 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     }
 }
 
-/// When the last of them routes by `epoch`.
+/// Returns the time at which all clients route by `epoch`.
 async fn swapped(clients: Vec<Client>, epoch: u64) -> Instant {
     for client in clients {
         let mut epochs = client.epochs();

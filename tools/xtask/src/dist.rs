@@ -99,7 +99,7 @@ fn npm(stage: &Path, out: &Path) -> Result<()> {
         .run()
 }
 
-/// Also covers this version's packages from earlier runs.
+/// Writes `SHA256SUMS` for all of this version's packages, including those from earlier runs.
 fn checksums(out: &Path) -> Result<()> {
     let script = format!("sha256sum annulus[-_]{VERSION}[-_.]* > SHA256SUMS");
     tool("sh").args(["-c", &script]).dir(out).run()

@@ -1,4 +1,4 @@
-//! `cargo x`: what a contributor runs, with no tool to install. CI runs the same.
+//! `cargo x`: development tasks for contributors and CI, with no extra tools to install.
 
 mod dist;
 mod mutants;
@@ -106,8 +106,8 @@ fn check() -> Result<()> {
     step("only control-plane uses sled", only_control_plane_uses_sled)
 }
 
-/// The ban of deny.toml once more, for machines without cargo-deny: whoever calls sled without
-/// going through `control-plane/src/raft` loses its real sync, and so acknowledged entries.
+/// Repeats the ban in `deny.toml` for machines without cargo-deny. Code that uses sled without going
+/// through `control-plane/src/raft` gets no durable sync, and could lose acknowledged entries.
 fn only_control_plane_uses_sled() -> Result<()> {
     let args = [
         "tree",
@@ -156,7 +156,7 @@ fn sim(seed: u64) -> Result<()> {
     })
 }
 
-/// Of the whole workspace, whose tests are built already.
+/// Builds the simulation test command. `--workspace` reuses the test binaries that are already built.
 fn simulation() -> Cargo {
     let test = ["test", "--workspace", "--tests", "every_promise_holds"];
     Cargo::new(test).args(["--", "--exact", "--nocapture"])
@@ -193,7 +193,7 @@ fn shuffle(seed: u64) -> Result<()> {
     })
 }
 
-/// A depth that takes two cores less than two minutes.
+/// The default step count, which takes under two minutes on two cores.
 const MODEL_STEPS: u64 = 5_000_000;
 
 fn model(steps: u64, seed: u64) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Cargo as a child process, and steps with their time.
+//! Runs cargo and other programs as child processes, and times build steps.
 
 use std::{
     ffi::OsString,
@@ -9,15 +9,15 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-/// One call of the cargo that runs this.
+/// A command line for cargo or another program.
 pub struct Cargo {
     command: Command,
     shown: Vec<String>,
 }
 
-/// What a captured call gave.
+/// The captured result of a command.
 pub struct Output {
-    /// It ended with exit code 0.
+    /// Whether the exit code was 0.
     pub success: bool,
     /// Standard output.
     pub stdout: String,
@@ -26,7 +26,7 @@ pub struct Output {
 }
 
 impl Cargo {
-    /// `cargo ARGS..`.
+    /// Creates a command for the same cargo that launched this program.
     pub fn new<const N: usize>(args: [&str; N]) -> Self {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
         Self {
@@ -36,7 +36,7 @@ impl Cargo {
         .args(args)
     }
 
-    /// Another program, by its path.
+    /// Creates a command for another program.
     pub fn program(path: &Path) -> Self {
         Self {
             command: Command::new(path),
@@ -44,39 +44,39 @@ impl Cargo {
         }
     }
 
-    /// One more argument.
+    /// Adds an argument.
     pub fn arg(mut self, arg: &str) -> Self {
         self.command.arg(arg);
         self.shown.push(arg.to_owned());
         self
     }
 
-    /// One more argument that is a path.
+    /// Adds a path argument.
     pub fn path(mut self, path: &Path) -> Self {
         self.command.arg(path);
         self.shown.push(path.display().to_string());
         self
     }
 
-    /// More arguments.
+    /// Adds several arguments.
     pub fn args<const N: usize>(self, args: [&str; N]) -> Self {
         args.into_iter().fold(self, Self::arg)
     }
 
-    /// The working directory.
+    /// Sets the working directory.
     pub fn dir(mut self, dir: &Path) -> Self {
         self.command.current_dir(dir);
         self
     }
 
-    /// One environment variable.
+    /// Sets an environment variable.
     pub fn env(mut self, name: &str, value: &str) -> Self {
         self.command.env(name, value);
         self.shown.insert(0, format!("{name}={value}"));
         self
     }
 
-    /// Runs it in the open; an exit code other than 0 is an error.
+    /// Runs the command without capturing its output. A nonzero exit code is an error.
     pub fn run(mut self) -> Result<()> {
         let shown = self.shown.join(" ");
         eprintln!("   {shown}");
@@ -88,7 +88,7 @@ impl Cargo {
         Ok(())
     }
 
-    /// Runs it and returns its standard output; an exit code other than 0 is an error.
+    /// Runs the command and returns its standard output. A nonzero exit code is an error.
     pub fn read(self) -> Result<String> {
         let shown = self.shown.join(" ");
         let output = self.output()?;
@@ -96,7 +96,7 @@ impl Cargo {
         Ok(output.stdout)
     }
 
-    /// Runs it and keeps what it printed.
+    /// Runs the command and captures its output and status.
     pub fn output(mut self) -> Result<Output> {
         let shown = self.shown.join(" ");
         let output = self
@@ -111,15 +111,15 @@ impl Cargo {
     }
 }
 
-/// A program of the tests' own. It is built with them, as `cargo run` alone would build all that it is
-/// made of once more, with other features.
+/// Builds a helper binary of the test suite and returns its path. It is built with the tests, because
+/// `cargo run` would recompile its dependencies with different features.
 pub fn built(name: &str) -> Result<PathBuf> {
     Cargo::new(["test", "--workspace", "--test", "it", "--no-run"]).run()?;
     let this = std::env::current_exe().context("where is this program?")?;
     Ok(this.with_file_name(name))
 }
 
-/// Runs a step and says how long it took.
+/// Runs a step and prints its result and duration.
 pub fn step(name: &str, run: impl FnOnce() -> Result<()>) -> Result<()> {
     let start = Instant::now();
     eprintln!("== {name}");

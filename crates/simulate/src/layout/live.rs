@@ -20,7 +20,7 @@ pub struct LiveRing {
     pub table: SlotTable,
     settings: Settings,
     nodes: Nodes,
-    /// Each node's handle in a cluster, by its handle in the simulation.
+    /// Maps a node's simulation handle to the handle that a real cluster would assign.
     handles: BTreeMap<Handle, Handle>,
 }
 
@@ -39,7 +39,7 @@ impl LiveRing {
         }
         let handles = cluster_handles(nodes, previous);
         let table = if strategy.is_slots() {
-            // This strategy starts from the ring's history, and rebalances the owners afterwards.
+            // The slots strategy starts from the previous table and then rebalances owners.
             let current = match previous {
                 Some(ring) => renumbered(&ring.table, &ring.handles),
                 None => SlotTable::empty(bits, settings.rf),

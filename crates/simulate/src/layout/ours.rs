@@ -1,4 +1,4 @@
-//! Layouts of `annulus-ring` laid out for the one thing that is asked here: whose is this key?
+//! Adapts the layouts of `annulus-ring` for fast key lookups in simulations.
 
 use std::{collections::BTreeMap, num::NonZeroU32};
 
@@ -11,15 +11,15 @@ use annulus_ring::{
 
 use crate::{cluster::Node, hash::Hash};
 
-/// The classic ring with a bucket index instead of a search.
+/// A token ring that looks keys up through a bucket index instead of a binary search.
 #[derive(Debug)]
 pub struct Ring {
     hash: Hash,
     seed: u64,
     table: TokenTable,
-    /// Bits of the bucket number.
+    /// The number of top hash bits that select a bucket.
     bits: u32,
-    /// Per bucket the first token at or after its start.
+    /// For each bucket, the index of the first token at or after the bucket's start.
     buckets: Vec<u32>,
 }
 
@@ -36,7 +36,8 @@ impl Ring {
                 Hash::Named(name) => {
                     tokens::tokens(name, seed, &node.name, per_weight, node.weight)?
                 }
-                // A hash that no layout may name, over the text that everybody uses.
+                // `annulus-ring` does not support FNV-1a, so hash the conventional `name-index` strings
+                // here.
                 Hash::Fnv1a => {
                     let count = u64::from(per_weight.get()) * u64::from(node.weight.get());
                     let point = |i| Token(hash.hash(seed, format!("{}-{i}", node.name).as_bytes()));
@@ -54,7 +55,7 @@ impl Ring {
         let nodes: Vec<TokenNode> = nodes.iter().map(one).collect::<Result<_, _>>()?;
         let table = TokenTable::place(rf, &nodes)?;
         let points = table.ranges().tokens();
-        // About one token a bucket.
+        // Size the index for about one token per bucket.
         let bits = points.len().next_power_of_two().trailing_zeros().max(1);
         let mut buckets = Vec::with_capacity(1 << bits);
         let mut at = 0_u32;
@@ -74,13 +75,13 @@ impl Ring {
         })
     }
 
-    /// Tokens of all nodes.
+    /// Returns the total number of tokens.
     #[must_use]
     pub fn token_count(&self) -> usize {
         self.table.points().len()
     }
 
-    /// The list of `key`, owner first.
+    /// Returns the replicas of `key`, owner first.
     #[must_use]
     #[inline]
     pub fn list(&self, key: &[u8]) -> &[Handle] {
@@ -95,7 +96,7 @@ impl Ring {
             .list(if at == points.len() { 0 } else { at })
     }
 
-    /// Share of the circle that each node owns, by its place among `nodes`: exact, without keys.
+    /// Returns the exact fraction of the hash space that each node owns, in the order of `nodes`.
     #[must_use]
     pub fn shares(&self, nodes: &[Node]) -> Vec<f64> {
         let place: BTreeMap<_, _> = nodes.iter().map(|node| node.handle).zip(0..).collect();

@@ -11,38 +11,38 @@ use crate::{keys::Totals, measure::Balance, scenario::Cache};
 
 pub use run::simulate;
 
-/// Moments after a change at which the store's load is told, in seconds.
+/// The times after a change, in seconds, at which the backing store's load is reported.
 pub const MOMENTS: [f64; 9] = [
     0.0, 1.0, 10.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 14_400.0,
 ];
 
-/// What is measured beside the events.
+/// Optional measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extras {
-    /// More and fewer slots and tokens.
+    /// Whether to also measure a range of slot and token counts.
     pub sweep: bool,
-    /// Lookup times, the one thing that differs from run to run.
+    /// Whether to time lookups. Timings are the only nondeterministic output.
     pub timing: bool,
 }
 
-/// What came of a plan.
+/// The result of simulating a plan.
 #[derive(Clone, Debug, Serialize)]
 pub struct Simulation {
-    /// What was asked.
+    /// The simulation's parameters.
     pub run: Run,
     /// Balance before the first event and after the last.
     pub balance: Vec<Evenness>,
     /// What each event moved.
     pub events: Vec<Moved>,
-    /// The losses of nodes and zones, before the first event.
+    /// The impact of losing each node or zone, before the first event.
     pub losses: Vec<Lost>,
-    /// What a cache's store feels, per event.
+    /// The load that each event puts on the cache's backing store.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cache: Vec<Felt>,
-    /// More and fewer slots and tokens.
+    /// The balance at different slot and token counts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sweep: Vec<Swept>,
-    /// The key that is asked for most.
+    /// The most requested key.
     pub hot_key: Hot,
     /// Shares by node, before the first event and after the last.
     pub nodes: Vec<Share>,
@@ -50,50 +50,50 @@ pub struct Simulation {
     pub zones: Vec<ZoneShare>,
 }
 
-/// What was asked.
+/// The parameters and totals of a simulation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// The layout with its size.
+    /// The layout's name, with its slot or token count.
     pub layout: String,
-    /// Whether it models a running ring.
+    /// Whether the simulation models a running ring.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub live: bool,
-    /// Hash of keys.
+    /// The name of the key hash.
     pub hash: String,
-    /// Replicas of a key.
+    /// The replication factor.
     pub rf: u8,
-    /// Nodes at first.
+    /// The initial node count.
     pub nodes: usize,
-    /// Zones at first.
+    /// The initial zone count.
     pub zones: usize,
-    /// Where keys come from.
+    /// A description of the key source.
     pub source: String,
-    /// What that held.
+    /// The key, byte and request totals of the source.
     pub totals: Totals,
-    /// The cache.
+    /// The cache workload, if one is modeled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache: Option<Cache>,
-    /// Bytes of a snapshot, estimated from the layout.
+    /// The estimated snapshot size, in bytes.
     pub snapshot_bytes_estimate: u64,
-    /// ns per lookup with its hash.
+    /// Nanoseconds per lookup, including hashing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_ns: Option<f64>,
-    /// Lists that reach fewer zones than they could, in keys per million of the sample.
+    /// Sampled keys per million whose replicas span fewer zones than possible.
     pub unspread_keys: u64,
 }
 
-/// How even it is.
+/// The load balance at one point of the simulation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Evenness {
     /// "before" or "after".
     pub name: String,
-    /// Owners, by keys.
+    /// The balance of owned keys across nodes.
     pub owned_keys: Balance,
-    /// Owners, by bytes.
+    /// The balance of owned bytes across nodes.
     pub owned_bytes: Balance,
-    /// Owners, by requests.
+    /// The balance of requests across nodes.
     pub requests: Balance,
-    /// All replicas, by keys, against a node's fair share within its zone.
+    /// The balance of keys over all replicas, relative to each node's fair share within its zone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_keys: Option<Balance>,
 }
@@ -101,153 +101,153 @@ pub struct Evenness {
 /// What an event moved.
 #[derive(Clone, Debug, Serialize)]
 pub struct Moved {
-    /// The event as written.
+    /// The event as the user wrote it.
     pub name: String,
-    /// Nodes afterwards.
+    /// The node count after the event.
     pub nodes: usize,
-    /// Keys with another owner, as a part of all.
+    /// The fraction of keys that change owner.
     pub keys: f64,
-    /// The least that fair shares need.
+    /// The minimum fraction of keys that must change owner to reach fair shares.
     pub least: f64,
-    /// The one over the other, where anything had to move.
+    /// `keys` divided by `least`, or `None` if nothing had to move.
     pub over_least: Option<f64>,
-    /// Bytes with another owner.
+    /// The bytes that change owner.
     #[serde(serialize_with = "wide")]
     pub bytes: u64,
-    /// New (key, replica) pairs per key: what is copied.
+    /// The average number of new replicas per key, each of which must be copied.
     pub copies: f64,
-    /// The least that fair shares need.
+    /// The minimum value of `copies` needed to reach fair shares.
     pub least_copies: f64,
-    /// The one over the other.
+    /// `copies` divided by `least_copies`, or `None` if nothing had to be copied.
     pub copies_over_least: Option<f64>,
     /// Bytes copied.
     #[serde(serialize_with = "wide")]
     pub copied_bytes: u64,
-    /// Bytes that tell a client, estimated from the layout.
+    /// The estimated size of the update sent to clients, in bytes.
     pub delta_bytes_estimate: u64,
-    /// Fullest owner over its fair share afterwards, by keys.
+    /// After the event, the most loaded owner's keys relative to its fair share.
     pub max_over_mean: f64,
 }
 
-/// What is lost with a node or a zone.
+/// The impact of losing a node or a zone.
 #[derive(Clone, Debug, Serialize)]
 pub struct Lost {
     /// "node n1" or "zone z1".
     pub name: String,
-    /// Part of the requests whose owner is lost.
+    /// The fraction of requests whose owner is lost.
     pub requests: f64,
-    /// Part of the keys without a copy left.
+    /// The fraction of keys with no replica left.
     pub gone_keys: f64,
-    /// Bytes without a copy left.
+    /// The bytes with no replica left.
     pub gone_bytes: u64,
-    /// Part of the keys with fewer copies left than a majority of rf.
+    /// The fraction of keys left without a majority of their replicas.
     pub unwritable_keys: f64,
-    /// The busiest survivor's requests over its fair share, when the next of each list serves.
+    /// The busiest node's requests relative to its fair share, after failover to the second replicas.
     pub busiest_survivor: Option<f64>,
 }
 
-/// What the store behind a cache feels.
+/// The extra load that an event puts on a cache's backing store.
 #[derive(Clone, Debug, Serialize)]
 pub struct Felt {
-    /// The event.
+    /// The event as the user wrote it.
     pub name: String,
-    /// Part of the reads that find their key cold at first.
+    /// The fraction of reads for keys that their new owner has not cached yet.
     pub cold_reads: f64,
-    /// Extra misses per second right after it.
+    /// Extra cache misses per second immediately after the event.
     pub extra_misses_per_second: f64,
-    /// All the store's reads over those before.
+    /// Backing store reads immediately after the event, as a multiple of the baseline.
     pub factor: f64,
-    /// Keys loaded again, if each is asked for.
+    /// The number of keys that must be reloaded if all are requested.
     pub cold_keys: u64,
-    /// The factor later on.
+    /// The value of `factor` at each of [`MOMENTS`].
     pub later: Vec<Later>,
 }
 
-/// The store's load at a moment.
+/// The backing store's load at some time after an event.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Later {
-    /// After the change.
+    /// Seconds since the event.
     pub seconds: f64,
-    /// All the store's reads over those before.
+    /// Backing store reads as a multiple of the baseline.
     pub factor: f64,
 }
 
-/// What more or fewer pieces bring.
+/// The balance and snapshot size at one slot or token count.
 #[derive(Clone, Debug, Serialize)]
 pub struct Swept {
     /// "slots" or "tokens".
     pub name: String,
-    /// 2^k, or tokens per unit of weight (at weight 100 in a running ring).
+    /// The slot count, or tokens per unit of weight (per node of weight 100 in a running ring).
     pub pieces: u64,
-    /// Pieces per node.
+    /// The average number of slots or tokens per node.
     pub per_node: f64,
-    /// Owners by keys.
+    /// The balance of owned keys across nodes.
     pub keys: Balance,
-    /// Fullest owner by requests.
+    /// The busiest owner's requests relative to its fair share.
     pub requests_max_over_mean: f64,
-    /// Bytes of a snapshot, estimated.
+    /// The estimated snapshot size, in bytes.
     pub snapshot_bytes_estimate: u64,
 }
 
 /// The hottest key.
 #[derive(Clone, Debug, Serialize)]
 pub struct Hot {
-    /// It, as text where it is text.
+    /// The key, as text if printable and otherwise in hexadecimal.
     pub key: String,
-    /// Its part of all requests.
+    /// The key's fraction of all requests.
     pub share: f64,
-    /// Its requests over a node's fair share: no layout gets the busiest owner below it.
+    /// The key's requests relative to a node's fair share: a lower bound on `busiest` for any layout.
     pub floor: f64,
-    /// Who owns it at first.
+    /// The key's initial owner.
     pub owner: String,
-    /// The busiest owner's requests over its fair share.
+    /// The busiest owner's requests relative to its fair share.
     pub busiest: f64,
-    /// Nodes that the key alone would keep busy, at a fair share each.
+    /// How many nodes must share this key's requests for each to stay within its fair share.
     pub nodes_needed: u64,
 }
 
-/// Sums over events or replicas may exceed 2^53, which JSON readers bend: a string.
+/// Serializes a sum as a string, because it may exceed 2^53, where JSON readers lose precision.
 fn wide<S: serde::Serializer>(value: &u64, to: S) -> Result<S::Ok, S::Error> {
     to.collect_str(value)
 }
 
-/// A node's share.
+/// One node's share of the load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Share {
-    /// The node.
+    /// The node's name.
     pub name: String,
-    /// Its zone.
+    /// The node's zone.
     pub zone: String,
-    /// Its weight at first.
+    /// The node's initial weight.
     pub weight: u32,
-    /// Owned keys over the fair share, at first; nothing if it was not there.
+    /// Initially owned keys relative to the fair share, or `None` if the node had no share.
     pub before: Option<f64>,
-    /// The same after the last event.
+    /// Owned keys relative to the fair share after the last event.
     pub after: Option<f64>,
-    /// Part of the keys owned at first.
+    /// The fraction of keys that the node initially owns.
     pub owned_keys: f64,
-    /// Bytes owned at first.
+    /// The bytes that the node initially owns.
     pub owned_bytes: u64,
-    /// Part of the requests at first.
+    /// The fraction of requests that the node initially serves.
     pub requests: f64,
-    /// Bytes held at first, as owner or not.
+    /// The bytes that the node initially stores, as owner or as another replica.
     #[serde(serialize_with = "wide")]
     pub held_bytes: u64,
 }
 
-/// A zone's share.
+/// One zone's share of the load.
 #[derive(Clone, Debug, Serialize)]
 pub struct ZoneShare {
-    /// The zone.
+    /// The zone's name.
     pub name: String,
-    /// Its nodes.
+    /// The number of nodes in the zone.
     pub nodes: usize,
-    /// Part of the keys owned.
+    /// The fraction of keys that the zone's nodes own.
     pub owned_keys: f64,
-    /// Part of the requests.
+    /// The fraction of requests that the zone's nodes serve.
     pub requests: f64,
-    /// Replicas per key.
+    /// The average number of replicas per key in this zone.
     pub held: f64,
-    /// Replicas per key that zones and weights ask for.
+    /// The ideal value of `held`, given the zones and weights.
     pub fair: f64,
 }

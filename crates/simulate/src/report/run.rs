@@ -14,15 +14,15 @@ use crate::{
     scenario::Plan,
 };
 
-/// Tokens per unit of weight that are tried.
+/// The tokens per unit of weight that a sweep tries.
 const SWEEP_TOKENS: [u32; 9] = [1, 4, 16, 64, 100, 160, 256, 512, 1_024];
-/// k that are tried, as far as nodes need and slots suffice.
+/// The slot bits that a sweep tries. Values that give fewer slots than nodes are skipped.
 const SWEEP_BITS: [u8; 7] = [6, 8, 10, 12, 14, 15, 16];
 
-/// Carries a plan out.
+/// Simulates a plan.
 ///
 /// # Errors
-/// [`InputError`]: an event that cannot happen, a layout that cannot do it, or a bad line.
+/// [`InputError`] for an impossible event, an unsupported layout setting or an invalid input line.
 pub fn simulate(
     plan: &Plan,
     extras: Extras,
@@ -61,7 +61,7 @@ pub fn simulate(
     })
 }
 
-/// The maps in time, and for each event the first and last step (from before to after).
+/// Builds the map for every step, and returns each event's starting and ending stage index.
 fn stages(plan: &Plan, progress: &dyn Progress) -> Result<(Vec<Stage>, Vec<Span>), InputError> {
     progress.start("maps", Some(plan.events.len() as u64 + 1));
     let map = Map::build(plan.settings, &plan.nodes, None)?;
@@ -90,7 +90,7 @@ fn stages(plan: &Plan, progress: &dyn Progress) -> Result<(Vec<Stage>, Vec<Span>
     Ok((stages, spans))
 }
 
-/// Maps with more and fewer pieces over the first nodes.
+/// Builds maps of the initial nodes with a range of slot and token counts.
 fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, InputError> {
     let weights: u64 = plan
         .nodes
@@ -101,7 +101,7 @@ fn sweep(plan: &Plan, progress: &dyn Progress) -> Result<Vec<(Layout, Stage)>, I
         .into_iter()
         .filter(|bits| 1 << bits >= plan.nodes.len())
         .map(|bits| Layout::Slots { bits });
-    // A sweep is a side show: it may not need more tokens than the ring that is asked about.
+    // Keep the sweep cheap by skipping rings with more than 2^20 tokens.
     let tokens = SWEEP_TOKENS
         .into_iter()
         .filter(|tokens| weights * u64::from(*tokens) <= 1 << 20)

@@ -10,10 +10,10 @@ use crate::{
     scenario::{Cache, Plan},
 };
 
-/// The first and the last step of an event.
+/// The indexes of the stages before and after an event.
 pub(super) type Span = (usize, usize);
 
-/// All that is known when a report is written.
+/// The plan, maps and measurements from which a report is computed.
 pub(super) struct World<'a> {
     pub plan: &'a Plan,
     pub stages: &'a [Stage],
@@ -52,7 +52,7 @@ impl World<'_> {
         }
     }
 
-    /// Keys of the sample whose lists reach fewer zones than possible, per million.
+    /// Returns the sampled keys per million whose replicas span fewer zones than possible.
     fn unspread(&self) -> u64 {
         let Stage { nodes, map } = &self.stages[0];
         let eligible: Vec<&Node> = nodes.iter().filter(|node| node.weight.get() > 0).collect();
@@ -195,7 +195,7 @@ impl World<'_> {
             return Vec::new();
         };
         let events = self.plan.events.iter().zip(spans);
-        // A flap is told by its first leaving: what follows hits a cache that is not warm yet.
+        // Report only a flap's first departure, because its later steps hit a cache that is not yet warm.
         events
             .map(|(event, (first, _))| {
                 self.felt(cache, event.to_string(), &self.measured.movements[*first])
@@ -280,7 +280,7 @@ impl World<'_> {
         Hot {
             key: show_key(&hottest.key),
             share,
-            // On the heaviest node at best.
+            // The best case is that the node with the highest weight owns the key.
             floor: share / fullest,
             owner: at.map_or_else(String::new, |at| nodes[at].name.to_string()),
             busiest: Balance::of(&load.requests, nodes, &owners).max_over_mean,
@@ -366,7 +366,7 @@ fn zone_names(nodes: &[Node]) -> Vec<String> {
     names
 }
 
-/// A key for people: as text if it is printable, else in hexadecimal; cut if it is long.
+/// Formats a key as text if it is printable, otherwise in hexadecimal. Long keys are truncated.
 fn show_key(key: &[u8]) -> String {
     let text = match std::str::from_utf8(key) {
         Ok(text) if text.chars().all(|c| !c.is_control()) => text.to_owned(),

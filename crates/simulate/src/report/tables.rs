@@ -10,7 +10,7 @@ use crate::{
     text::{bytes, grouped, percent, ratio},
 };
 
-/// Shares of so many nodes are printed; JSON and CSV have all.
+/// The maximum number of nodes in the text table. JSON and CSV list all nodes.
 const SHOWN_NODES: usize = 24;
 
 impl Report for Simulation {
@@ -347,7 +347,7 @@ impl Simulation {
         let mut shown: Vec<&Share> = self.nodes.iter().collect();
         let hidden = shown.len().saturating_sub(SHOWN_NODES);
         if hidden > 0 {
-            // The fullest and the emptiest say more than the first by name.
+            // Show the most and least loaded nodes, which are more informative than the first by name.
             shown.sort_by(|a, b| b.before.unwrap_or(0.0).total_cmp(&a.before.unwrap_or(0.0)));
             let tail = shown.split_off(shown.len() - SHOWN_NODES / 2);
             shown.truncate(SHOWN_NODES / 2);

@@ -186,7 +186,7 @@ fn an_absent_owner_needs_confirmation_and_returns_after_adoption() {
         let node = cluster.world.nodes.remove(index.unwrap());
         node.disk.cut(&mut cluster.random);
         cluster.world.crash(&name);
-        // The others catch up, because a node that alone holds the newest view may not return.
+        // Let the others catch up first, because the newest view must not exist only on the absent node.
         cluster.heal_for(Duration::from_secs(3));
         restore(cluster, &backup, 10, Wrong::default());
 

@@ -91,7 +91,7 @@ fn the_cluster_grows_to_five_and_shrinks_to_one_by_removing_leaders() {
             change(cluster, "remove", &host, async move |admin| {
                 admin.remove_server(id).await
             });
-            // Its process keeps running and must not disrupt the others.
+            // The removed server keeps running and must not disrupt the others.
             cluster.world.servers.retain(|server| server.id != id);
         }
     });

@@ -87,7 +87,7 @@ struct Agent {
     view: Option<Arc<View>>,
     directive: v1::Directive,
     retained: Vec<v1::SlotSet>,
-    /// (session, slot) of the retained replicas that had a permit.
+    /// The (session, slot) pairs of retained replicas whose deletion was permitted.
     deleted: BTreeSet<(u64, u32)>,
 }
 

@@ -13,7 +13,7 @@ use annulus_proto::{
 use annulus_ring::{Handle, RingName, Slot, Snapshot, Step};
 use bytes::Bytes;
 
-/// By checksum.
+/// Decoded views, keyed by snapshot checksum.
 #[derive(Default)]
 pub struct Views(Mutex<HashMap<Bytes, Arc<View>>>);
 
