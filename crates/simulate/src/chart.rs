@@ -25,7 +25,7 @@ const COLOURS: [RGBColor; 4] = [
 ];
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type Drawn = Result<(), String>;
+type DrawResult = Result<(), String>;
 
 /// One data series, drawn in one color.
 struct Series {
@@ -34,13 +34,13 @@ struct Series {
 }
 
 /// A labeled reference line across the chart.
-struct Mark {
+struct ReferenceLine {
     at: f64,
     label: String,
 }
 
-fn mark(at: f64, label: impl Into<String>) -> Mark {
-    Mark {
+fn mark(at: f64, label: impl Into<String>) -> ReferenceLine {
+    ReferenceLine {
         at,
         label: label.into(),
     }
@@ -60,20 +60,20 @@ fn write(
     size: u32,
     anchor: HPos,
     colour: RGBColor,
-) -> Drawn {
+) -> DrawResult {
     let style = TextStyle::from(("sans-serif", size).into_font())
         .color(&colour)
         .pos(Pos::new(anchor, VPos::Center));
     area.draw(&Text::new(text.to_owned(), at, style))
-        .map_err(said)
+        .map_err(error_text)
 }
 
-fn line(area: &Area<'_>, points: Vec<(i32, i32)>, colour: RGBColor, width: u32) -> Drawn {
+fn line(area: &Area<'_>, points: Vec<(i32, i32)>, colour: RGBColor, width: u32) -> DrawResult {
     area.draw(&PathElement::new(points, colour.stroke_width(width)))
-        .map_err(said)
+        .map_err(error_text)
 }
 
-fn said(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
@@ -109,12 +109,12 @@ struct Bars<'a> {
     unit: &'a str,
     rows: Vec<String>,
     series: Vec<Series>,
-    marks: Vec<Mark>,
+    marks: Vec<ReferenceLine>,
     /// The axis maximum. Longer bars are clipped, and their label shows the true value.
     most: f64,
 }
 
-fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
+fn bars(path: &Path, chart: &Bars<'_>) -> DrawResult {
     let count = chart.series.len() as i32;
     let (bar, gap, top) = (14, 12, 92);
     let row_height = bar * count + gap;
@@ -131,7 +131,7 @@ fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
     let bottom = height - 44;
 
     let area = SVGBackend::new(path, (WIDTH, height as u32)).into_drawing_area();
-    area.fill(&WHITE).map_err(said)?;
+    area.fill(&WHITE).map_err(error_text)?;
     write(&area, chart.title, (16, 22), 19, HPos::Left, INK)?;
     legend(&area, &chart.series, 50)?;
     for tick in ticks(chart.most) {
@@ -184,12 +184,12 @@ fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
                 [(left, from), (x(value).max(left + 1), to)],
                 colour.filled(),
             );
-            area.draw(&body).map_err(said)?;
+            area.draw(&body).map_err(error_text)?;
             let beyond = if value > chart.most { " (clipped)" } else { "" };
             let label = format!("{}{beyond}", figure(value));
             let room = x(value) + 7 + 7 * label.len() as i32;
             let ground = Rectangle::new([(x(value) + 3, from), (room, to)], WHITE.filled());
-            area.draw(&ground).map_err(said)?;
+            area.draw(&ground).map_err(error_text)?;
             write(
                 &area,
                 &label,
@@ -200,7 +200,7 @@ fn bars(path: &Path, chart: &Bars<'_>) -> Drawn {
             )?;
         }
     }
-    area.present().map_err(said)
+    area.present().map_err(error_text)
 }
 
 fn figure(value: f64) -> String {
@@ -211,11 +211,11 @@ fn figure(value: f64) -> String {
     }
 }
 
-fn legend(area: &Area<'_>, series: &[Series], y: i32) -> Drawn {
+fn legend(area: &Area<'_>, series: &[Series], y: i32) -> DrawResult {
     let mut at = 16;
     for (series, colour) in series.iter().zip(COLOURS.iter().cycle()) {
         let patch = Rectangle::new([(at, y - 6), (at + 12, y + 6)], colour.filled());
-        area.draw(&patch).map_err(said)?;
+        area.draw(&patch).map_err(error_text)?;
         write(area, &series.label, (at + 18, y), 14, HPos::Left, INK)?;
         at += 18 + series.label.chars().count() as i32 * 8 + 24;
     }
@@ -229,12 +229,12 @@ struct Curves<'a> {
     unit: &'a str,
     steps: Vec<String>,
     series: Vec<Series>,
-    marks: Vec<Mark>,
+    marks: Vec<ReferenceLine>,
     least: f64,
     most: f64,
 }
 
-fn curves(path: &Path, chart: &Curves<'_>) -> Drawn {
+fn curves(path: &Path, chart: &Curves<'_>) -> DrawResult {
     let (height, left, top) = (460, 74, 92);
     let (right, bottom) = (WIDTH as i32 - 150, height - 70);
     let steps = chart.steps.len().max(2) as f64 - 1.0;
@@ -244,7 +244,7 @@ fn curves(path: &Path, chart: &Curves<'_>) -> Drawn {
         bottom - (part * f64::from(bottom - top)) as i32
     };
     let area = SVGBackend::new(path, (WIDTH, height as u32)).into_drawing_area();
-    area.fill(&WHITE).map_err(said)?;
+    area.fill(&WHITE).map_err(error_text)?;
     write(&area, chart.title, (16, 22), 19, HPos::Left, INK)?;
     legend(&area, &chart.series, 50)?;
     write(&area, chart.unit, (16, 74), 13, HPos::Left, INK)?;
@@ -317,20 +317,20 @@ fn curves(path: &Path, chart: &Curves<'_>) -> Drawn {
         if points.len() <= 40 {
             for point in points {
                 area.draw(&Circle::new(point, 4, colour.filled()))
-                    .map_err(said)?;
+                    .map_err(error_text)?;
             }
         }
     }
-    area.present().map_err(said)
+    area.present().map_err(error_text)
 }
 
 /// Writes charts into a directory and collects their paths.
-struct Sheaf<'a> {
+struct ChartWriter<'a> {
     directory: &'a Path,
     names: Vec<String>,
 }
 
-impl<'a> Sheaf<'a> {
+impl<'a> ChartWriter<'a> {
     fn new(directory: &'a Path) -> Result<Self, InputError> {
         std::fs::create_dir_all(directory).map_err(|source| InputError::File {
             path: directory.display().to_string(),
@@ -342,7 +342,11 @@ impl<'a> Sheaf<'a> {
         })
     }
 
-    fn draw(&mut self, name: &str, draw: impl FnOnce(&Path) -> Drawn) -> Result<(), InputError> {
+    fn draw(
+        &mut self,
+        name: &str,
+        draw: impl FnOnce(&Path) -> DrawResult,
+    ) -> Result<(), InputError> {
         let path = self.directory.join(name);
         let shown = path.display().to_string();
         draw(&path).map_err(|error| InputError::File {
@@ -359,10 +363,10 @@ fn most(values: impl Iterator<Item = f64>, at_least: f64) -> f64 {
 }
 
 pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<String>, InputError> {
-    let mut sheaf = Sheaf::new(directory)?;
-    sheaf.draw("shares.svg", |path| shares(report, path))?;
+    let mut writer = ChartWriter::new(directory)?;
+    writer.draw("shares.svg", |path| shares(report, path))?;
     if !report.events.is_empty() {
-        sheaf.draw("movement.svg", |path| {
+        writer.draw("movement.svg", |path| {
             let events = || report.events.iter();
             let percent = |part: f64| Some(part * 100.0);
             let most = most(
@@ -395,7 +399,7 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
             if swept.len() < 2 {
                 continue;
             }
-            sheaf.draw(&format!("sweep-{name}.svg"), |path| {
+            writer.draw(&format!("sweep-{name}.svg"), |path| {
                 let keys = || swept.iter().map(|swept| swept.keys.max_over_mean);
                 let requests = || swept.iter().map(|swept| swept.requests_max_over_mean);
                 let title = if name == "slots" {
@@ -436,13 +440,13 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
         }
     }
     if !report.cache.is_empty() {
-        sheaf.draw("store-load.svg", |path| {
-            let moments = &crate::report::MOMENTS;
+        writer.draw("store-load.svg", |path| {
+            let moments = &crate::report::STORE_LOAD_TIMES;
             // Plot the four events that raise the backing store's load the most.
-            let mut felt: Vec<_> = report.cache.iter().collect();
-            felt.sort_by(|a, b| b.factor.total_cmp(&a.factor));
-            felt.truncate(COLOURS.len());
-            let top = most(felt.iter().map(|felt| felt.factor), 1.2);
+            let mut loads: Vec<_> = report.cache.iter().collect();
+            loads.sort_by(|a, b| b.factor.total_cmp(&a.factor));
+            loads.truncate(COLOURS.len());
+            let top = most(loads.iter().map(|load| load.factor), 1.2);
             curves(
                 path,
                 &Curves {
@@ -450,12 +454,12 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
                     across: "time after the change (steps are not to scale)",
                     unit: "multiple of baseline store reads",
                     steps: moments.iter().map(|moment| span(*moment)).collect(),
-                    series: felt
+                    series: loads
                         .iter()
-                        .map(|felt| {
+                        .map(|load| {
                             series(
-                                &felt.name,
-                                felt.later.iter().map(|later| Some(later.factor)),
+                                &load.name,
+                                load.later.iter().map(|later| Some(later.factor)),
                             )
                         })
                         .collect(),
@@ -466,7 +470,7 @@ pub(crate) fn simulation(report: &Simulation, directory: &Path) -> Result<Vec<St
             )
         })?;
     }
-    Ok(sheaf.names)
+    Ok(writer.names)
 }
 
 fn span(seconds: f64) -> String {
@@ -477,7 +481,7 @@ fn span(seconds: f64) -> String {
     }
 }
 
-fn shares(report: &Simulation, path: &Path) -> Drawn {
+fn shares(report: &Simulation, path: &Path) -> DrawResult {
     let nodes = &report.nodes;
     let all = nodes
         .iter()
@@ -525,7 +529,7 @@ fn shares(report: &Simulation, path: &Path) -> Drawn {
 }
 
 pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<String>, InputError> {
-    let mut sheaf = Sheaf::new(directory)?;
+    let mut writer = ChartWriter::new(directory)?;
     let rows = || {
         report
             .layouts
@@ -534,7 +538,7 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
             .collect()
     };
     let layouts = || report.layouts.iter();
-    sheaf.draw("balance.svg", |path| {
+    writer.draw("balance.svg", |path| {
         bars(
             path,
             &Bars {
@@ -559,7 +563,7 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
             },
         )
     })?;
-    sheaf.draw("movement.svg", |path| {
+    writer.draw("movement.svg", |path| {
         let least = report.least_join.max(report.least_leave) * 100.0;
         bars(
             path,
@@ -582,12 +586,12 @@ pub(crate) fn comparison(report: &Comparison, directory: &Path) -> Result<Vec<St
             },
         )
     })?;
-    Ok(sheaf.names)
+    Ok(writer.names)
 }
 
 pub(crate) fn hashes(report: &HashComparison, directory: &Path) -> Result<Vec<String>, InputError> {
-    let mut sheaf = Sheaf::new(directory)?;
-    sheaf.draw("hashes.svg", |path| {
+    let mut writer = ChartWriter::new(directory)?;
+    writer.draw("hashes.svg", |path| {
         let hashes = || report.hashes.iter();
         let top = most(hashes().map(|hash| hash.ring_worst), 1.5);
         bars(
@@ -608,5 +612,5 @@ pub(crate) fn hashes(report: &HashComparison, directory: &Path) -> Result<Vec<St
             },
         )
     })?;
-    Ok(sheaf.names)
+    Ok(writer.names)
 }

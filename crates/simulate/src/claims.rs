@@ -13,7 +13,7 @@ use crate::{
     cluster::{Nodes, regular},
     fair,
     hash::Hash,
-    hashes::{Drawn, draw},
+    hashes::{RingSample, draw},
     keys::{Popularity, Sizes, Source, Synthetic},
     layout::{Layout, Settings},
     measure::{Balance, Stage, measure},
@@ -288,13 +288,13 @@ impl Checker<'_> {
     fn many_points(&mut self) -> Result<(), InputError> {
         let nodes = regular(8, 1, &[1])?;
         let rings = self.rings.min(200);
-        let deviation = |drawn: &Drawn| {
+        let deviation = |drawn: &RingSample| {
             drawn.mean(|balance| (balance.max_over_mean - 1.0).max(1.0 - balance.min_over_mean))
         };
         let good = draw(&nodes, XXH3, 160, rings)?;
         let bad = draw(&nodes, Hash::Fnv1a, 160, rings)?;
         let (far, worse) = (deviation(&good), deviation(&bad));
-        let cv = |drawn: &Drawn| drawn.mean(|balance| balance.cv);
+        let cv = |drawn: &RingSample| drawn.mean(|balance| balance.cv);
         let text = format!(
             "maximum {}, CV {}, on average",
             percent(far),

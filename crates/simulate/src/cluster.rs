@@ -71,7 +71,7 @@ pub(crate) fn checked(weight: u32) -> Result<Weight, InputError> {
 
 /// A membership change that affects one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Happening {
+pub enum NodeChange {
     /// A new node joins.
     Join {
         /// The node's name. By default, the next unused name of the form `n12`.
@@ -97,7 +97,7 @@ pub struct Event {
     /// The event as the user wrote it.
     pub text: String,
     /// The changes to individual nodes.
-    pub happenings: Vec<Happening>,
+    pub changes: Vec<NodeChange>,
 }
 
 impl fmt::Display for Event {
@@ -114,7 +114,7 @@ impl std::str::FromStr for Event {
             text: text.to_owned(),
             problem,
         };
-        let mut happenings = Vec::new();
+        let mut changes = Vec::new();
         for part in text.split(',') {
             let words: Vec<&str> = part.split_whitespace().collect();
             let node = |at: usize| -> Result<NodeId, InputError> {
@@ -144,12 +144,12 @@ impl std::str::FromStr for Event {
                             .ok_or_else(|| {
                                 refused(format!("invalid count +{count}, expected +1 to +10000"))
                             })?;
-                        let one = Happening::Join {
+                        let one = NodeChange::Join {
                             name: None,
                             zone: None,
                             weight: None,
                         };
-                        happenings.extend(std::iter::repeat_n(one, count));
+                        changes.extend(std::iter::repeat_n(one, count));
                         continue;
                     }
                     let (mut zone, mut heavy) = (None, None);
@@ -171,7 +171,7 @@ impl std::str::FromStr for Event {
                         }
                     }
                     let name = Some(node(1)?);
-                    happenings.push(Happening::Join {
+                    changes.push(NodeChange::Join {
                         name,
                         zone,
                         weight: heavy,
@@ -179,16 +179,16 @@ impl std::str::FromStr for Event {
                 }
                 "drain" => {
                     only(2)?;
-                    happenings.push(Happening::Drain(node(1)?));
+                    changes.push(NodeChange::Drain(node(1)?));
                 }
                 "fail" => {
                     only(2)?;
-                    happenings.push(Happening::Fail(node(1)?));
+                    changes.push(NodeChange::Fail(node(1)?));
                 }
                 "weight" => {
                     only(3)?;
                     let value = weight(number(2, "the weight")?)?;
-                    happenings.push(Happening::Reweigh(node(1)?, value));
+                    changes.push(NodeChange::Reweigh(node(1)?, value));
                 }
                 "flap" => {
                     only(3)?;
@@ -198,22 +198,22 @@ impl std::str::FromStr for Event {
                             "the repeat count is {times}, expected 1 to 50"
                         )));
                     }
-                    happenings.push(Happening::Flap(node(1)?, times));
+                    changes.push(NodeChange::Flap(node(1)?, times));
                 }
                 word => return Err(refused(format!("unknown event {word:?}"))),
             }
         }
-        let flaps = happenings
+        let flaps = changes
             .iter()
-            .any(|happening| matches!(happening, Happening::Flap(..)));
-        if flaps && happenings.len() > 1 {
+            .any(|change| matches!(change, NodeChange::Flap(..)));
+        if flaps && changes.len() > 1 {
             return Err(refused(
                 "a flap cannot be combined with other events".into(),
             ));
         }
         Ok(Self {
             text: text.trim().to_owned(),
-            happenings,
+            changes,
         })
     }
 }
@@ -239,9 +239,9 @@ pub fn after(
     };
     let mut current = nodes.clone();
     let mut steps = Vec::new();
-    for happening in &event.happenings {
-        match happening {
-            Happening::Join { name, zone, weight } => {
+    for change in &event.changes {
+        match change {
+            NodeChange::Join { name, zone, weight } => {
                 let node = Node {
                     handle: Handle(*next_handle),
                     name: name
@@ -259,15 +259,15 @@ pub fn after(
                 }
                 current.push(node);
             }
-            Happening::Drain(name) | Happening::Fail(name) => {
+            NodeChange::Drain(name) | NodeChange::Fail(name) => {
                 let at = find(&current, name)?;
                 current.remove(at);
             }
-            Happening::Reweigh(name, weight) => {
+            NodeChange::Reweigh(name, weight) => {
                 let at = find(&current, name)?;
                 current[at].weight = *weight;
             }
-            Happening::Flap(name, times) => {
+            NodeChange::Flap(name, times) => {
                 let at = find(&current, name)?;
                 let mut without = current.clone();
                 without.remove(at);

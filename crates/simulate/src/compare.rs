@@ -54,14 +54,14 @@ pub struct Comparison {
     /// The name of the node that leaves.
     pub leaves: String,
     /// The result for each layout, with `slots` last.
-    pub layouts: Vec<Compared>,
+    pub layouts: Vec<LayoutResult>,
     /// The layouts that cannot handle these nodes, each with the reason.
     pub left_out: Vec<String>,
 }
 
 /// The measurements of one layout.
 #[derive(Clone, Debug, Serialize)]
-pub struct Compared {
+pub struct LayoutResult {
     /// The layout's name.
     pub name: String,
     /// The balance of owned keys across nodes.
@@ -203,7 +203,7 @@ fn run(
         let moved = |movement: &Movement| movement.keys as f64 / totals.keys as f64;
         let (join, leave) = (moved(&trial.movements[0]), moved(&trial.movements[1]));
         let map = &trial.stages[1].map;
-        Compared {
+        LayoutResult {
             name: trial.layout.to_string(),
             keys: Balance::of(&load.keys, nodes, &owners),
             bytes: Balance::of(&load.bytes, nodes, &owners),

@@ -49,13 +49,13 @@ pub fn replicas(nodes: &[Node], rf: usize, spread: bool) -> Vec<f64> {
         let free: f64 = zone.iter().map(|at| share(*at, height)).sum();
         free.clamp(least, most)
     };
-    let height = rise(length as f64, |height| {
+    let height = bisect(length as f64, |height| {
         zones.iter().map(|zone| zone_share(zone, height)).sum()
     });
     let mut shares = vec![0.0; nodes.len()];
     for zone in &zones {
         let total = zone_share(zone, height);
-        let inner = rise(total, |height| {
+        let inner = bisect(total, |height| {
             zone.iter().map(|at| share(*at, height)).sum()
         });
         for at in zone {
@@ -66,7 +66,7 @@ pub fn replicas(nodes: &[Node], rf: usize, spread: bool) -> Vec<f64> {
 }
 
 /// Bisects for the argument at which the increasing function `held` reaches `total`.
-fn rise(total: f64, held: impl Fn(f64) -> f64) -> f64 {
+fn bisect(total: f64, held: impl Fn(f64) -> f64) -> f64 {
     let (mut low, mut high) = (0.0, 2.0);
     for _ in 0..200 {
         let middle = (low + high) / 2.0;
@@ -109,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn owners_share_by_weight() {
+    fn fair_owner_shares_are_proportional_to_weight() {
         let nodes = regular(4, 1, &[4, 4, 1, 1]).expect("fine");
         near(&owners(&nodes), &[0.4, 0.4, 0.1, 0.1]);
     }
 
     #[test]
-    fn with_as_many_replicas_as_zones_a_share_is_within_the_zone() {
+    fn each_zone_holds_one_replica_when_rf_equals_the_zone_count() {
         // The zones have 2, 1 and 1 nodes. Zone z1 contains n1 and n4.
         let nodes = regular(4, 3, &[1]).expect("fine");
         near(&replicas(&nodes, 3, true), &[0.5, 1.0, 1.0, 0.5]);
@@ -123,14 +123,14 @@ mod tests {
     }
 
     #[test]
-    fn nobody_holds_a_key_twice() {
+    fn a_fair_share_never_exceeds_one_replica_per_key() {
         let nodes = regular(3, 1, &[100, 1, 1]).expect("fine");
         near(&replicas(&nodes, 2, true), &[1.0, 0.5, 0.5]);
         near(&replicas(&nodes, 7, true), &[1.0, 1.0, 1.0]);
     }
 
     #[test]
-    fn the_least_is_what_the_newcomer_gets() {
+    fn minimum_movement_for_a_join_is_the_new_nodes_share() {
         let all = regular(4, 1, &[1]).expect("fine");
         let three = &all[..3];
         let least = least((three, &owners(three)), (&all, &owners(&all)));

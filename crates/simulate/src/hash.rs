@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_lead_back_to_their_hashes() {
+    fn every_hash_name_parses_back_to_its_hash() {
         for hash in Hash::all() {
             let name = hash.as_str().trim_end_matches(" (bare)");
             assert_eq!(Hash::parse(name).expect("known"), hash);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_goes_before_the_key() {
+    fn fnv1a_matches_the_reference_vector_and_depends_on_the_seed() {
         // From the reference vectors of draft-eastlake-fnv.
         assert_eq!(Hash::Fnv1a.hash(0, b"foobar"), 0x8594_4171_f739_67e8);
         assert_ne!(

@@ -34,12 +34,12 @@ pub struct HashComparison {
     /// The key, byte and request totals of the source.
     pub totals: Totals,
     /// The result for each hash.
-    pub hashes: Vec<Hashed>,
+    pub hashes: Vec<HashResult>,
 }
 
 /// The measurements of one hash function.
 #[derive(Clone, Debug, Serialize)]
-pub struct Hashed {
+pub struct HashResult {
     /// The hash's name.
     pub name: String,
     /// Whether rings support this hash.
@@ -89,7 +89,7 @@ pub fn compare(
     progress.start("rings", Some(all.len() as u64));
     for (done, (hash, slots)) in (1..).zip(all.iter().zip(&slots)) {
         let drawn = draw(nodes, *hash, POINTS, rings)?;
-        hashes.push(Hashed {
+        hashes.push(HashResult {
             name: hash.to_string(),
             offered: matches!(hash, Hash::Named(_)),
             ring_max_over_mean: drawn.mean(|balance| balance.max_over_mean),
@@ -113,14 +113,14 @@ pub fn compare(
 
 /// The balance of token rings that differ only in their seed, computed exactly from token ranges.
 #[derive(Clone, Debug)]
-pub struct Drawn {
+pub struct RingSample {
     /// The balance of each ring.
     pub balances: Vec<Balance>,
     /// For each ring, the nodes' shares of the hash space.
     pub shares: Vec<Vec<f64>>,
 }
 
-impl Drawn {
+impl RingSample {
     /// Returns the mean of a metric over all rings.
     pub fn mean(&self, of: impl Fn(&Balance) -> f64) -> f64 {
         self.balances.iter().map(of).sum::<f64>() / self.balances.len() as f64
@@ -146,9 +146,9 @@ impl Drawn {
 ///
 /// # Errors
 /// [`InputError::Layout`] if a ring would exceed the token limit.
-pub fn draw(nodes: &Nodes, hash: Hash, points: u32, rings: u32) -> Result<Drawn, InputError> {
+pub fn draw(nodes: &Nodes, hash: Hash, points: u32, rings: u32) -> Result<RingSample, InputError> {
     let owners = fair::owners(nodes);
-    let mut drawn = Drawn {
+    let mut drawn = RingSample {
         balances: Vec::new(),
         shares: Vec::new(),
     };

@@ -29,7 +29,7 @@ pub const MAX_SUM: u64 = 1 << 53;
 /// The maximum number of synthetic keys.
 pub const MAX_SYNTHETIC: u64 = 1_000_000_000;
 /// The number of keys between progress updates.
-const TELL_EVERY: u64 = 1 << 16;
+const PROGRESS_INTERVAL: u64 = 1 << 16;
 
 /// A key with its value size and request count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,7 +247,7 @@ impl Synthetic {
             totals.bytes += record.bytes;
             totals.requests += record.requests;
             each(record)?;
-            if index.is_multiple_of(TELL_EVERY) {
+            if index.is_multiple_of(PROGRESS_INTERVAL) {
                 progress.at(index);
             }
         }

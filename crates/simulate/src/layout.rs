@@ -22,11 +22,11 @@ use crate::{
     hash::Hash,
 };
 
+mod adapters;
 mod live;
-mod ours;
 
+pub use adapters::Ring;
 pub use live::LiveRing;
-pub use ours::Ring;
 
 /// The maximum number of modulo buckets, after expanding weights into repeated buckets.
 const MAX_BUCKETS: u64 = 1 << 22;
@@ -289,11 +289,11 @@ impl Map {
                 let Hash::Named(name) = hash else {
                     return Err(refused(format!("does not support the hash {hash}")));
                 };
-                let rendezvous = ours::rendezvous(nodes, name, seed, rf);
+                let rendezvous = adapters::rendezvous(nodes, name, seed, rf);
                 Self::Rendezvous(rendezvous.map_err(|error| refused(error.to_string()))?)
             }
             Layout::Ketama => {
-                let ketama = ours::ketama(nodes);
+                let ketama = adapters::ketama(nodes);
                 Self::Ketama(ketama.map_err(|error| refused(error.to_string()))?)
             }
             Layout::Jump => {

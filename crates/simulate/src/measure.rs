@@ -85,7 +85,7 @@ pub struct Movement {
     /// The requests for cold keys, which are keys whose new owner was not a replica before.
     pub cold_requests: u64,
     /// The cold keys, grouped by request count.
-    pub warmth: Warmth,
+    pub warmth: RequestHistogram,
 }
 
 impl Movement {
@@ -115,12 +115,12 @@ impl Movement {
 
 /// A histogram of keys by request count, with 32 buckets per doubling, so its size is bounded.
 #[derive(Clone, Debug, Default)]
-pub struct Warmth {
+pub struct RequestHistogram {
     /// The key count and request total of each bucket.
     steps: BTreeMap<u32, (u64, u64)>,
 }
 
-impl Warmth {
+impl RequestHistogram {
     fn add(&mut self, requests: u64) {
         let bits = u64::BITS - requests.leading_zeros();
         // Counts below 64 get their own bucket. Larger ones are bucketed by their top six bits.
@@ -221,7 +221,7 @@ pub fn measure(
         .map(|_| Load::new(handles))
         .collect();
     let mut movements = vec![Movement::default(); stages.len().saturating_sub(1)];
-    let mut losses = Watch::new(
+    let mut losses = LossCounter::new(
         stages.first().map_or(&[][..], |stage| &stage.nodes),
         rf,
         handles,
@@ -266,14 +266,14 @@ pub fn measure(
 }
 
 /// Accumulates [`Losses`] for the initial map, one key at a time.
-struct Watch {
+struct LossCounter {
     zone_of: Vec<usize>,
     losses: Losses,
     majority: usize,
     handles: usize,
 }
 
-impl Watch {
+impl LossCounter {
     fn new(nodes: &[Node], rf: u8, handles: usize) -> Self {
         let mut names: Vec<_> = nodes.iter().map(|node| &node.zone).collect();
         names.sort_unstable();
@@ -408,7 +408,7 @@ mod tests {
     use crate::cluster::regular;
 
     #[test]
-    fn balance_of_hand_made_counts() {
+    fn balance_compares_each_count_with_its_weighted_fair_share() {
         let nodes = regular(4, 1, &[1]).expect("fine");
         let balance = Balance::of(&[10, 10, 20, 0], &nodes, &[0.25; 4]);
         assert_eq!(balance.max_over_mean, 2.0);
@@ -421,8 +421,8 @@ mod tests {
     }
 
     #[test]
-    fn cold_keys_warm_up_as_they_are_asked_for() {
-        let mut warmth = Warmth::default();
+    fn cold_key_misses_decay_with_the_request_rate() {
+        let mut warmth = RequestHistogram::default();
         warmth.add(50);
         warmth.add(50);
         // The trace has 100 requests, replayed at 10 per second, so each key gets 5 per second.
@@ -432,8 +432,8 @@ mod tests {
     }
 
     #[test]
-    fn warmth_keeps_few_steps_and_all_requests() {
-        let mut warmth = Warmth::default();
+    fn request_histogram_stays_small_and_preserves_the_total() {
+        let mut warmth = RequestHistogram::default();
         let mut sum = 0;
         for at in 0..10_000_u64 {
             let requests = at * at * at;

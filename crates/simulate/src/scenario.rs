@@ -208,7 +208,7 @@ impl Options {
                 .iter()
                 .map(|text| text.parse())
                 .collect::<Result<_, _>>()?,
-            None => self.usual_events(&nodes, layout),
+            None => self.default_events(&nodes, layout),
         };
         Ok(Plan {
             nodes,
@@ -228,10 +228,10 @@ impl Options {
     }
 
     /// Returns one event of each kind that the layout supports.
-    fn usual_events(&self, nodes: &Nodes, layout: Layout) -> Vec<Event> {
+    fn default_events(&self, nodes: &Nodes, layout: Layout) -> Vec<Event> {
         let exists = |event: &Event| {
-            use cluster::Happening::{Drain, Fail, Flap, Join, Reweigh};
-            event.happenings.iter().all(|happening| match happening {
+            use cluster::NodeChange::{Drain, Fail, Flap, Join, Reweigh};
+            event.changes.iter().all(|change| match change {
                 Join { .. } => true,
                 Reweigh(..) if !layout.weighs() => false,
                 Drain(name) | Fail(name) | Flap(name, _) | Reweigh(name, _) => {

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_add_up_and_follow_the_law() {
+    fn request_counts_sum_to_the_total_and_follow_zipfs_law() {
         assert_eq!(parts(Popularity::Uniform, 4, 10), [2, 3, 2, 3]);
         // 1 + 1/2 + 1/3 + 1/4 = 25/12; of 25 requests: 12, 6, 4, 3.
         assert_eq!(parts(Popularity::Zipf(1.0), 4, 25), [12, 6, 4, 3]);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn mixing_gives_no_number_twice() {
+    fn mixing_maps_distinct_indexes_to_distinct_numbers() {
         let all: std::collections::HashSet<u64> = (0..10_000).map(|at| mix(7, at)).collect();
         assert_eq!(all.len(), 10_000);
         assert_ne!(mix(1, 0), mix(2, 0));

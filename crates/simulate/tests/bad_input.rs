@@ -39,7 +39,7 @@ fn trace(text: &str) -> String {
 }
 
 #[test]
-fn a_bad_line_of_a_trace_is_named() {
+fn an_invalid_trace_line_is_reported_with_its_line_number() {
     for (text, expected) in [
         (
             "a,1,1\nb,1\n",
@@ -83,7 +83,7 @@ fn a_bad_line_of_a_trace_is_named() {
 }
 
 #[test]
-fn a_line_without_end_is_not_read_into_memory() {
+fn a_line_above_the_length_limit_is_rejected() {
     let long = vec![b'x'; 70_000];
     let error = with_file(&long, |path| Options {
         keys: Some(path.to_owned()),
@@ -93,7 +93,7 @@ fn a_line_without_end_is_not_read_into_memory() {
 }
 
 #[test]
-fn a_torn_gzip_says_how_far_it_got() {
+fn a_truncated_gzip_file_reports_the_last_complete_line() {
     let mut bytes = Vec::new();
     let mut encoder = flate2::write::GzEncoder::new(&mut bytes, flate2::Compression::none());
     for line in 0..10_000 {
@@ -110,7 +110,7 @@ fn a_torn_gzip_says_how_far_it_got() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn the_error_for_a_missing_file_includes_its_path() {
     let error = refused(&Options {
         keys: Some("/nonexistent/keys".into()),
         ..Options::default()
@@ -229,7 +229,7 @@ fn settings_out_of_bounds_are_refused() {
 }
 
 #[test]
-fn events_that_make_no_sense_are_refused() {
+fn invalid_events_are_rejected_with_the_reason() {
     for (event, expected) in [
         ("jion n9", "event \"jion n9\": unknown event \"jion\""),
         ("drain", "event \"drain\": missing node name"),

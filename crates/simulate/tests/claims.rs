@@ -17,7 +17,7 @@ fn claim(claims: &Claims, name: &str, value: f64, within: f64, verdict: Verdict)
 }
 
 #[test]
-fn the_figures_worth_knowing_are_reproduced() {
+fn claims_report_gives_the_expected_values_and_verdicts() {
     let claims = check(100_000, 100, &Silent).expect("claims");
     let at = |name: &str, value, within, verdict| claim(&claims, name, value, within, verdict);
     use Verdict::{Holds, OneDraw, Wrong};

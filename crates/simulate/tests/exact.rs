@@ -40,7 +40,7 @@ fn near(found: f64, expected: f64) {
 /// n1 holds slots 0 to 8191 and n2 the rest: bar and foo{hello} are n1's. A third node takes the
 /// first 2,730 slots of n1 (foo{hello} among them) and 8192 to 10922 of n2 (none of the four).
 #[test]
-fn four_keys_on_redis_slots_come_out_as_by_hand() {
+fn a_four_key_report_on_redis_slots_matches_a_manual_calculation() {
     let (_directory, trace) = file("trace.csv", TRACE);
     let report = run(&Options {
         nodes: Some(2),
@@ -86,7 +86,7 @@ fn four_keys_on_redis_slots_come_out_as_by_hand() {
 }
 
 #[test]
-fn a_trace_may_be_tabs_a_header_in_any_order_gzip_and_repeat_keys() {
+fn traces_may_use_tabs_reordered_columns_gzip_and_repeated_keys() {
     let (_a, plain) = file("trace.csv", TRACE);
     let tabs = TRACE.replace(',', "\t");
     let (_b, tabs) = file("trace.tsv", &tabs);
@@ -179,7 +179,7 @@ fn the_loss_of_a_zone_leaves_two_of_three_copies() {
 }
 
 #[test]
-fn flapping_with_names_alone_comes_back_to_where_it_was() {
+fn stateless_layouts_restore_a_nodes_share_after_it_flaps() {
     let report = |layout: &str| {
         run(&Options {
             nodes: Some(8),

@@ -26,7 +26,7 @@ fn options() -> Options {
 }
 
 #[test]
-fn a_simulation_as_tables() {
+fn simulation_output_matches_the_golden_files() {
     let extras = Extras {
         sweep: true,
         timing: false,
@@ -53,7 +53,7 @@ fn a_simulation_as_tables() {
 }
 
 #[test]
-fn a_comparison_as_tables() {
+fn comparison_output_matches_the_golden_file() {
     let plan = options().plan().expect("a plan");
     let contest = Contest {
         nodes: plan.nodes,

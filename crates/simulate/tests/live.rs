@@ -24,7 +24,7 @@ fn run(layout: &str, more: &str, sweep: bool) -> Result<Simulation, InputError> 
 }
 
 #[test]
-fn keys_go_where_a_running_ring_puts_them() {
+fn live_mode_places_keys_exactly_as_a_running_ring_does() {
     let nodes = Vec::from_iter((0..6).map(|at| Node {
         node_id: NodeId::new(format!("n{}", at + 1)).expect("a name"),
         handle: Handle(at),
@@ -76,7 +76,7 @@ fn default_events_suit_every_layout() {
 }
 
 #[test]
-fn the_sweep_includes_the_simulated_ring() {
+fn the_slot_and_token_count_sweep_includes_the_simulated_configuration() {
     for layout in ["tokens", "jump"] {
         let report = run(layout, "events = []", true).expect("a report");
         let row = report.sweep.iter().find(|row| row.pieces == 256);
@@ -88,7 +88,7 @@ fn the_sweep_includes_the_simulated_ring() {
 }
 
 #[test]
-fn what_a_running_ring_cannot_do_is_refused() {
+fn live_mode_rejects_settings_that_running_rings_do_not_support() {
     for (layout, more, reason) in [
         ("ketama", "", "for a running ring"),
         ("slots", "hash = 'fnv1a'", "running rings support"),

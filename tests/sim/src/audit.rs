@@ -51,7 +51,7 @@ impl Audit {
         }
         let placed = kv.ring().placement()?.ok_or("the client has no snapshot")?;
         check_replica_sets(placed.table.snapshot(), &placed.placement)?;
-        let snapshots = self.shelves().await?;
+        let snapshots = self.stored_snapshots().await?;
         let mut meanings = Meanings::default();
         for snapshot in &snapshots {
             self.seen.note(meanings.next(snapshot));
@@ -59,7 +59,7 @@ impl Audit {
         Ok(())
     }
 
-    async fn shelves(&self) -> Result<Vec<Snapshot>, Box<dyn std::error::Error>> {
+    async fn stored_snapshots(&self) -> Result<Vec<Snapshot>, Box<dyn std::error::Error>> {
         let mut snapshots = Vec::new();
         for server in &self.admin.endpoints {
             let admin = AdminClient::start(AdminConfig {

@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// One host's wall clock. Clones share the same clock.
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Arc<Mutex<Wrong>>);
+pub struct Clock(Arc<Mutex<Skew>>);
 
 /// A clock's offset and drift.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wrong {
+pub struct Skew {
     /// The offset in milliseconds. Negative if the clock is behind.
     pub ahead_ms: i64,
     /// The drift in percent. Negative if the clock runs slow.
@@ -18,12 +18,12 @@ pub struct Wrong {
 }
 
 impl Clock {
-    fn wrong(&self) -> MutexGuard<'_, Wrong> {
+    fn wrong(&self) -> MutexGuard<'_, Skew> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the clock's offset and drift.
-    pub fn set(&self, wrong: Wrong) {
+    pub fn set(&self, wrong: Skew) {
         *self.wrong() = wrong;
     }
 

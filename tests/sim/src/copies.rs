@@ -13,7 +13,7 @@ use annulus_ring::{Epoch, NodeId, Position, Slot};
 
 use crate::judge::{Copied, CopyState, Moment, Observation, Recorder};
 
-const EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The replicas last observed on one node. This state survives restarts of the node.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ impl Copies {
         self.floors().len()
     }
 
-    fn tell(&self, slot: Slot, copy: CopyState, at: Moment, epoch: Epoch) {
+    fn record(&self, slot: Slot, copy: CopyState, at: Moment, epoch: Epoch) {
         self.seen.note(Observation::Copied(Copied {
             node: self.node.clone(),
             slot,
@@ -66,7 +66,7 @@ impl Copies {
         // A deletion is dated to the previous poll, the last time that the replica was known to exist.
         let mut last = self.seen.now();
         loop {
-            let looked = self.seen.now();
+            let polled_at = self.seen.now();
             let Ok(holdings) = server.store().holdings() else {
                 return;
             };
@@ -86,8 +86,8 @@ impl Copies {
                 }
             }
             self.compare(held, epoch, last);
-            last = looked;
-            tokio::time::sleep(EVERY).await;
+            last = polled_at;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -97,7 +97,7 @@ impl Copies {
         known.retain(|slot, _| {
             let gone = !held.contains_key(slot);
             if gone {
-                self.tell(*slot, CopyState::Gone, last, epoch);
+                self.record(*slot, CopyState::Gone, last, epoch);
             }
             !gone
         });
@@ -106,7 +106,7 @@ impl Copies {
             if let Some(state) = state
                 && known.insert(slot, state) != Some(state)
             {
-                self.tell(slot, state, now, epoch);
+                self.record(slot, state, now, epoch);
             }
         }
     }
@@ -115,7 +115,7 @@ impl Copies {
     pub fn lost(&self) {
         let now = self.seen.now();
         for slot in std::mem::take(&mut *self.known()).into_keys() {
-            self.tell(slot, CopyState::Lost, now, Epoch(0));
+            self.record(slot, CopyState::Lost, now, Epoch(0));
         }
     }
 }

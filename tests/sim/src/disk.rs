@@ -13,10 +13,10 @@ const SECTOR: usize = 512;
 
 /// One node's disk. Clones share the same disk, so a clone can be used to restart the node.
 #[derive(Clone, Debug, Default)]
-pub struct Disk(Arc<Mutex<Platter>>);
+pub struct Disk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default)]
-struct Platter {
+struct DiskState {
     /// The contents that the running process sees, including unsynced writes.
     seen: Vec<u8>,
     /// The contents as of the last sync.
@@ -26,7 +26,7 @@ struct Platter {
     /// How often the disk was opened. Handles from earlier opens are invalid.
     opened: u64,
     /// The number of writes and syncs that will succeed before the disk fails.
-    fuse: Option<u32>,
+    operations_until_failure: Option<u32>,
     dead: bool,
     sync_takes: Duration,
     /// No sync ends before this simulated time.
@@ -37,10 +37,10 @@ struct Platter {
 }
 
 /// A lying disk persists only every n-th sync.
-const FORGOTTEN: u32 = 10;
+const LYING_SYNC_INTERVAL: u32 = 10;
 
 impl Disk {
-    fn platter(&self) -> MutexGuard<'_, Platter> {
+    fn platter(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -50,7 +50,7 @@ impl Disk {
         let mut platter = self.platter();
         platter.opened += 1;
         platter.dead = false;
-        platter.fuse = None;
+        platter.operations_until_failure = None;
         Handle {
             disk: self.clone(),
             opened: platter.opened,
@@ -79,7 +79,7 @@ impl Disk {
 
     /// Makes every write and sync fail after this many more have succeeded.
     pub fn fail_after(&self, operations: u32) {
-        self.platter().fuse = Some(operations);
+        self.platter().operations_until_failure = Some(operations);
     }
 
     /// Makes the disk acknowledge syncs before the data is durable.
@@ -122,11 +122,11 @@ impl Disk {
     /// Erases the disk.
     pub fn wipe(&self) {
         let mut platter = self.platter();
-        *platter = Platter {
+        *platter = DiskState {
             opened: platter.opened,
             sync_takes: platter.sync_takes,
             old: platter.old.as_ref().map(|_| Vec::new()),
-            ..Platter::default()
+            ..DiskState::default()
         };
     }
 }
@@ -148,7 +148,7 @@ pub struct Handle {
 
 impl Handle {
     /// Locks the disk, or fails if it has lost power or was reopened by a newer process.
-    fn reach(&self) -> io::Result<MutexGuard<'_, Platter>> {
+    fn reach(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let platter = self.disk.platter();
         if platter.dead || platter.opened != self.opened {
             return Err(io::Error::other("the disk is gone"));
@@ -156,9 +156,9 @@ impl Handle {
         Ok(platter)
     }
 
-    fn change(&self) -> io::Result<MutexGuard<'_, Platter>> {
+    fn change(&self) -> io::Result<MutexGuard<'_, DiskState>> {
         let mut platter = self.reach()?;
-        match &mut platter.fuse {
+        match &mut platter.operations_until_failure {
             Some(0) => return Err(io::Error::other("the disk failed")),
             Some(left) => *left -= 1,
             None => {}
@@ -190,7 +190,7 @@ impl StorageBackend for Handle {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut platter = self.change()?;
-        let Platter {
+        let DiskState {
             seen,
             synced,
             pending,
@@ -206,7 +206,7 @@ impl StorageBackend for Handle {
             }
         }
         *syncs += 1;
-        if let Some(old) = old.as_mut().filter(|_| *syncs % FORGOTTEN == 0) {
+        if let Some(old) = old.as_mut().filter(|_| *syncs % LYING_SYNC_INTERVAL == 0) {
             old.clone_from(synced);
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
-use crate::{clock::Wrong, world::World};
+use crate::{clock::Skew, world::World};
 
 /// A temporary fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum Fault {
     /// A server's disk is full, and the server restarts while it is still full.
     FullDisk(String),
     /// A server's wall clock jumps and drifts.
-    Clock(String, Wrong),
+    Clock(String, Skew),
     /// A server is removed from the Raft voters.
     VotedOut(String),
     /// A watcher's machine disappears in mid-stream without closing its connection.
@@ -147,13 +147,14 @@ impl fmt::Display for Fault {
 }
 
 /// The maximum number of concurrent faults.
-const AT_ONCE: usize = 3;
+const MAX_CONCURRENT_FAULTS: usize = 3;
 /// The mean interval between faults while data moves, and at other times.
-const BETWEEN: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(1_500));
+const MEAN_FAULT_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(150), Duration::from_millis(1_500));
 /// The range of fault durations.
-const LASTS_MS: std::ops::Range<u64> = 150..1_800;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 150..1_800;
 /// Longer than the 10 s after which an unresponsive member is marked down and its slots fail over.
-const AWAY: Duration = Duration::from_millis(14_000);
+const AWAY_DURATION: Duration = Duration::from_millis(14_000);
 /// One in this many seeds includes a [`Fault::Away`].
 const AWAY_ONE_IN: u64 = 6;
 
@@ -214,12 +215,14 @@ impl Schedule {
         let moves = world.place().moves();
         // Each fault makes the next one rarer, because a transition needs quiet periods to progress.
         let between = if moves {
-            BETWEEN.0.mul_f64(1.0 + self.came.len() as f64 / 8.0)
+            MEAN_FAULT_INTERVAL
+                .0
+                .mul_f64(1.0 + self.came.len() as f64 / 8.0)
         } else {
-            BETWEEN.1
+            MEAN_FAULT_INTERVAL.1
         };
         self.budget -= tick.as_secs_f64() / between.as_secs_f64();
-        if self.budget > 0.0 || self.running.len() >= AT_ONCE {
+        if self.budget > 0.0 || self.running.len() >= MAX_CONCURRENT_FAULTS {
             return;
         }
         self.budget = self.random.f64() * 2.0;
@@ -246,8 +249,8 @@ impl Schedule {
     fn begin(&mut self, world: &mut World<'_>, fault: Fault) {
         let (now, moves) = (world.sim.elapsed(), world.place().moves());
         let lasts = match fault {
-            Fault::Away(_) => AWAY,
-            _ => Duration::from_millis(self.random.u64(LASTS_MS)),
+            Fault::Away(_) => AWAY_DURATION,
+            _ => Duration::from_millis(self.random.u64(FAULT_DURATION_MS)),
         };
         world.say(&format!("FAULT {fault} for {lasts:?}"));
         world.begin(&fault, &mut self.random);
@@ -309,7 +312,7 @@ impl Schedule {
                     let step = [3_000, 90_000_000][random.usize(..2)];
                     Fault::Clock(
                         server,
-                        Wrong {
+                        Skew {
                             ahead_ms: if random.bool() { step } else { -step },
                             gains: random.i64(-50..=50),
                             since_ms: world.true_ms(),

@@ -12,7 +12,7 @@ use annulus_ring::{Endpoint, RingName};
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use crate::{net, operator::Desk, record::Record, slots::certain_slot};
+use crate::{net, operator::SharedState, record::Record, slots::certain_slot};
 
 /// The configuration of one simulated client.
 #[derive(Clone, Debug)]
@@ -34,11 +34,11 @@ pub struct ClientPlan {
     /// The run's event log.
     pub record: Record,
     /// State shared with the test driver, where the client publishes its current epoch.
-    pub desk: Desk,
+    pub desk: SharedState,
 }
 
 /// The deadline for one operation, including retries.
-const PATIENCE: Duration = Duration::from_secs(2);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The n-th shared key.
 #[must_use]
@@ -71,7 +71,7 @@ impl ClientPlan {
     /// The settings are invalid, which does not depend on the seed.
     pub fn watch(&self) -> Result<Client, annulus_client::ConfigError> {
         let client = self.builder().connect_lazy()?;
-        tokio::spawn(tell_epochs(client.epochs(), self.clone()));
+        tokio::spawn(record_epochs(client.epochs(), self.clone()));
         Ok(client)
     }
 
@@ -83,7 +83,7 @@ impl ClientPlan {
         let kv = KvClient::with_config(
             self.watch()?,
             KvClientConfig {
-                deadline: PATIENCE,
+                deadline: OPERATION_TIMEOUT,
                 dial: net::client_dial(),
                 ..KvClientConfig::default()
             },
@@ -160,7 +160,7 @@ fn read_back(value: &[u8]) -> Value {
     Value(number.unwrap_or(u64::MAX))
 }
 
-async fn tell_epochs(mut epochs: watch::Receiver<Option<EpochRef>>, plan: ClientPlan) {
+async fn record_epochs(mut epochs: watch::Receiver<Option<EpochRef>>, plan: ClientPlan) {
     let host = plan.host();
     while epochs.changed().await.is_ok() {
         let Some(held) = *epochs.borrow_and_update() else {

@@ -37,16 +37,16 @@ pub struct OperatorPlan {
     /// The run's event log.
     pub record: Record,
     /// State shared with the test driver.
-    pub desk: Desk,
+    pub desk: SharedState,
 }
 
 /// A handle to the state that the operator, the clients and the test driver share.
 #[derive(Clone, Debug, Default)]
-pub struct Desk(std::sync::Arc<std::sync::Mutex<Notes>>);
+pub struct SharedState(std::sync::Arc<std::sync::Mutex<DriverState>>);
 
-/// The shared state behind a [`Desk`].
+/// The shared state behind a [`SharedState`].
 #[derive(Clone, Debug, Default)]
-pub struct Notes {
+pub struct DriverState {
     /// Whether the ring has been bootstrapped.
     pub founded: bool,
     /// Tells the operator to stop requesting changes.
@@ -87,7 +87,7 @@ pub struct Notes {
     pub replica_counts_end: Option<usize>,
 }
 
-impl Notes {
+impl DriverState {
     /// Stops the LAST-COPY check here, because renumbering slots or restoring a backup looks like
     /// deletion.
     pub fn end_replica_counts(&mut self, seen: &Recorder) {
@@ -134,9 +134,9 @@ fn operation(wish: &Wish) -> &'static str {
     }
 }
 
-impl Desk {
+impl SharedState {
     /// Reads or updates the shared state.
-    pub fn with<T>(&self, look: impl FnOnce(&mut Notes) -> T) -> T {
+    pub fn with<T>(&self, look: impl FnOnce(&mut DriverState) -> T) -> T {
         look(
             &mut self
                 .0
@@ -153,9 +153,9 @@ enum Next {
     Renew(String),
 }
 
-const BETWEEN: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// The maximum number of unfinished changes.
-const OPEN: usize = 3;
+const MAX_OPEN_CHANGES: usize = 3;
 const SLOT_BITS: u32 = 4;
 
 struct Operator {
@@ -197,7 +197,7 @@ impl Operator {
                 .plan
                 .desk
                 .with(|notes| notes.light_load && notes.enough);
-            tokio::time::sleep(BETWEEN * if is_idle { 4 } else { 1 }).await;
+            tokio::time::sleep(POLL_INTERVAL * if is_idle { 4 } else { 1 }).await;
             let Some(status) = self.look().await else {
                 continue;
             };
@@ -234,7 +234,7 @@ impl Operator {
                 Err(AdminError::Refused { .. }) => break,
                 Err(error) => self.say(&format!("no cluster yet: {error}")),
             }
-            tokio::time::sleep(BETWEEN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let ring = self.plan.ring.to_string();
         let layouts = self.plan.layouts;
@@ -260,7 +260,7 @@ impl Operator {
         };
         while let Err(error) = self.admin.client.create_ring(create.clone()).await {
             self.say(&format!("no ring yet: {error}"));
-            tokio::time::sleep(BETWEEN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let found = v1::FoundRingRequest {
             request_id: self.admin.client.request_id(),
@@ -271,7 +271,7 @@ impl Operator {
         // The nodes may not be registered yet.
         while let Err(error) = self.admin.client.found_ring(found.clone()).await {
             self.say(&format!("not founded yet: {error}"));
-            tokio::time::sleep(BETWEEN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.say("founded");
     }
@@ -319,7 +319,7 @@ impl Operator {
             return match random.u32(..200) {
                 0..=1 => Some(Next::Ask(Wish::AbortRepartition)),
                 // These are refused, unless the repartition has just ended.
-                2..=3 => self.another(status).map(Next::Ask),
+                2..=3 => self.random_change(status).map(Next::Ask),
                 _ => None,
             };
         }
@@ -334,7 +334,7 @@ impl Operator {
                 0 => Some(Next::Ask(Wish::Abort(open[random.usize(..open.len())]))),
                 1..=2 => Some(Next::Ask(Wish::Settle)),
                 // Request an overlapping change, possibly for the same node.
-                3..=8 if open.len() < OPEN => self.another(status).map(Next::Ask),
+                3..=8 if open.len() < MAX_OPEN_CHANGES => self.random_change(status).map(Next::Ask),
                 // Abort the newest change, which has barely started or is still queued.
                 9..=10 if open.len() > 1 => open.last().map(|last| Next::Ask(Wish::Abort(*last))),
                 _ => None,
@@ -348,11 +348,11 @@ impl Operator {
         {
             return Some(Next::Renew(node.node_id.clone()));
         }
-        self.another(status).map(Next::Ask)
+        self.random_change(status).map(Next::Ask)
     }
 
     /// Picks a random change of membership, weight or layout.
-    fn another(&mut self, status: &v1::RingStatus) -> Option<Wish> {
+    fn random_change(&mut self, status: &v1::RingStatus) -> Option<Wish> {
         let random = &mut self.random;
         if self.plan.layouts.doubles && status.slot_bits == SLOT_BITS && random.u8(..3) == 0 {
             self.plan
@@ -416,7 +416,7 @@ impl Operator {
         self.say(&format!("{node} begins anew"));
         self.plan.desk.with(|notes| notes.renew = Some(node));
         while self.plan.desk.with(|notes| notes.renew.is_some()) {
-            tokio::time::sleep(BETWEEN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

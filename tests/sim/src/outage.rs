@@ -19,9 +19,9 @@ use crate::{
 
 const OUTAGE: Duration = Duration::from_secs(3_600);
 /// The interval at which each client program restarts.
-const RESTARTED: Duration = Duration::from_secs(300);
+const RESTART_INTERVAL: Duration = Duration::from_secs(300);
 const PROGRAMS: usize = 3;
-const LOOKS: Duration = Duration::from_millis(500);
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Counters that the client programs update during the outage.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ async fn program(plan: ClientPlan, dir: PathBuf, seen: Arc<Seen>) -> turmoil::Re
         let found = client.lookup(key(at).as_bytes()).is_ok();
         seen.lookups.fetch_add(1, Ordering::Relaxed);
         seen.failed.fetch_add(u64::from(!found), Ordering::Relaxed);
-        tokio::time::sleep(LOOKS).await;
+        tokio::time::sleep(LOOKUP_INTERVAL).await;
     }
     Ok(())
 }
@@ -91,7 +91,9 @@ pub fn an_hour(seed: u64) -> Arc<Seen> {
         if world.sim.elapsed() >= end {
             break;
         }
-        world.run_for(RESTARTED / PROGRAMS as u32).expect(goes_on);
+        world
+            .run_for(RESTART_INTERVAL / PROGRAMS as u32)
+            .expect(goes_on);
         world.crash(host);
         world.bounce(host);
         seen.restarts.fetch_add(1, Ordering::Relaxed);

@@ -84,7 +84,7 @@ impl ServerPlan {
         let ended = tokio::select! {
             biased;
             ended = server.ended() => ended,
-            () = self.voters.see_to_it(server.node()) => return Ok(()),
+            () = self.voters.reconcile(server.node()) => return Ok(()),
         };
         match ended {
             Ended::Stopped => self.record.say(&self.host(), "stopped"),

@@ -25,28 +25,28 @@ use crate::{
 };
 
 /// The minimum activity for a run to count toward a sweep.
-const ENOUGH: Enough = Enough {
+const MIN_ACTIVITY: Activity = Activity {
     changes: 20,
     transitions: 2,
     faults: 5,
 };
-struct Enough {
+struct Activity {
     changes: u64,
     transitions: usize,
     faults: usize,
 }
 /// The minimum and maximum duration of the random-fault phase.
-const TROUBLE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(40));
+const FAULT_PHASE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(40));
 /// The length of each phase around a blackout.
 const BLACKOUT_PHASE: Duration = Duration::from_secs(5);
 /// The ticks between two opportunities for a backup.
 const BACKUP_TICKS: u32 = 37;
-const FOUNDED_WITHIN: Duration = Duration::from_secs(20);
+const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(20);
 /// Liveness deadlines after all faults end: for a leader, finished changes and up-to-date watchers.
 const LEADER_WITHIN: Duration = Duration::from_secs(3);
 const VOTE_WITHIN: Duration = Duration::from_secs(15);
 /// A change may wait for a node's hold-down, which is 120 s after its third failure.
-const REST_WITHIN: Duration = Duration::from_secs(150);
+const SETTLE_WITHIN: Duration = Duration::from_secs(150);
 const CURRENT_WITHIN: Duration = Duration::from_secs(2);
 const AUDIT_WITHIN: Duration = Duration::from_secs(20);
 
@@ -97,9 +97,9 @@ impl Run {
     /// Whether the run had enough changes, transitions and faults to count toward a sweep.
     #[must_use]
     pub fn counts(&self) -> bool {
-        self.changes >= ENOUGH.changes
-            && self.transitions >= ENOUGH.transitions
-            && self.faults_inside >= ENOUGH.faults
+        self.changes >= MIN_ACTIVITY.changes
+            && self.transitions >= MIN_ACTIVITY.transitions
+            && self.faults_inside >= MIN_ACTIVITY.faults
     }
 
     fn converted(&self, layout: &str) -> bool {
@@ -214,13 +214,13 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
     let mut schedule = Schedule::new(seed);
     let mut finished = BTreeSet::new();
     // Report a panic in production code like any other failure, so that the event log is kept.
-    let lived = catch_unwind(AssertUnwindSafe(|| {
-        let most = blackout.map_or(TROUBLE.1, |_| BLACKOUT_PHASE);
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        let most = blackout.map_or(FAULT_PHASE.1, |_| BLACKOUT_PHASE);
         let mut backups = (incident == Some(Incident::OldDirectory)).then(|| random.fork());
         world
             .desk
             .with(|notes| notes.wants_tombstones = backups.is_some());
-        trouble(
+        run_fault_phase(
             &mut world,
             &mut schedule,
             &mut finished,
@@ -234,8 +234,8 @@ pub fn run_with(seed: u64, record: Record, blackout: Option<Disks>) -> Run {
         incident.play(&mut world, &mut schedule, &mut random)?;
         recover(&mut world, &mut schedule)
     }));
-    let broken = match lived {
-        Ok(lived) => lived.err(),
+    let broken = match outcome {
+        Ok(outcome) => outcome.err(),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| Some((*panic.downcast_ref::<&str>()?).to_owned()));
@@ -325,14 +325,14 @@ fn cpu() -> Duration {
 
 /// Waits for bootstrap, then injects random faults for a while. With `backups`, the nodes are backed up
 /// at a uniformly random time in this phase.
-fn trouble(
+fn run_fault_phase(
     world: &mut World<'_>,
     schedule: &mut Schedule,
     finished: &mut BTreeSet<u64>,
     most: Duration,
     mut backups: Option<&mut fastrand::Rng>,
 ) -> Result<(), String> {
-    until(world, FOUNDED_WITHIN, "the ring to be founded", |world| {
+    until(world, BOOTSTRAP_WITHIN, "the ring to be founded", |world| {
         world.desk.with(|notes| notes.founded)
     })?;
     let began = world.sim.elapsed();
@@ -362,11 +362,11 @@ fn trouble(
             .transition
             .or(last.filter(|(id, _)| !finished.contains(id)));
         let lasted = world.sim.elapsed() - began;
-        let enough = place.epoch.0 >= ENOUGH.changes
-            && finished.len() >= ENOUGH.transitions
-            && schedule.inside() >= ENOUGH.faults
+        let enough = place.epoch.0 >= MIN_ACTIVITY.changes
+            && finished.len() >= MIN_ACTIVITY.transitions
+            && schedule.inside() >= MIN_ACTIVITY.faults
             && !schedule.waits();
-        if lasted >= most || (enough && lasted >= TROUBLE.0) {
+        if lasted >= most || (enough && lasted >= FAULT_PHASE.0) {
             break;
         }
     }
@@ -388,7 +388,7 @@ pub fn recover(world: &mut World<'_>, schedule: &mut Schedule) -> Result<(), Str
     until(world, VOTE_WITHIN, "every server to vote again", |world| {
         world.all_vote()
     })?;
-    until(world, REST_WITHIN, "every change to be done", |world| {
+    until(world, SETTLE_WITHIN, "every change to be done", |world| {
         world.desk.with(|notes| notes.at_rest)
     })?;
     until(
@@ -423,16 +423,16 @@ pub(crate) fn step(world: &mut World<'_>) -> Result<bool, String> {
 /// The time ran out, or a process failed.
 pub fn until(
     world: &mut World<'_>,
-    patience: Duration,
+    timeout: Duration,
     what: &str,
     holds: impl Fn(&World<'_>) -> bool,
 ) -> Result<(), String> {
-    let until = world.sim.elapsed() + patience;
+    let until = world.sim.elapsed() + timeout;
     while !holds(world) {
         if world.sim.elapsed() > until {
             let waiting_for = world.desk.with(|notes| notes.waiting_for.clone());
             return Err(format!(
-                "LIVENESS: {patience:?} was not enough for {what}; at epoch {}, waiting for {waiting_for:?}",
+                "LIVENESS: {timeout:?} was not enough for {what}; at epoch {}, waiting for {waiting_for:?}",
                 world.place().epoch
             ));
         }

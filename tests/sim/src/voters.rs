@@ -12,9 +12,9 @@ use annulus_control_plane::raft::{Node, Standing, testing};
 #[derive(Clone, Debug, Default)]
 pub struct Voters(Arc<Mutex<BTreeMap<u64, String>>>);
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A voter change that hangs for this long is retried, possibly by a new leader.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the voters in a server's Raft status.
 #[must_use]
@@ -35,9 +35,9 @@ impl Voters {
     }
 
     /// Applies the desired voters whenever `node` is the leader. Never returns.
-    pub async fn see_to_it(&self, node: &Node) {
+    pub async fn reconcile(&self, node: &Node) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let wanted = self.wanted();
             if wanted.is_empty() {
                 continue;
@@ -46,7 +46,8 @@ impl Voters {
             let differs = !wanted.keys().eq(voting(&standing).iter());
             if differs && standing.is_leader() {
                 // Ignore the result, because the next poll retries if the voters still differ.
-                let _ = tokio::time::timeout(PATIENCE, testing::change_voters(node, wanted)).await;
+                let _ = tokio::time::timeout(CHANGE_TIMEOUT, testing::change_voters(node, wanted))
+                    .await;
             }
         }
     }

@@ -20,11 +20,11 @@ use crate::{
 };
 
 /// A stream counts as broken after this long without a message, which is three progress intervals.
-const SILENCE: Duration = Duration::from_millis(1_500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The watcher stalls after one in this many messages, to simulate a slow consumer.
-const SLOW: u32 = 12;
+const STALL_ONE_IN: u32 = 12;
 /// One in this many streams starts without a snapshot, as a new process would.
-const ANEW: u32 = 5;
+const FRESH_START_ONE_IN: u32 = 5;
 
 #[derive(Clone)]
 struct Holding {
@@ -41,7 +41,7 @@ pub async fn watch(plan: ClientPlan) -> turmoil::Result {
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let mut held: Option<Holding> = None;
     loop {
-        if random.u32(..ANEW) == 0 {
+        if random.u32(..FRESH_START_ONE_IN) == 0 {
             held = None;
         }
         let server = &plan.control[random.usize(..plan.control.len())];
@@ -70,14 +70,14 @@ pub async fn watch(plan: ClientPlan) -> turmoil::Result {
         };
         let channel = net::client_dial().channel(server)?;
         let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        if let Ok(Ok(stream)) = timeout(SILENCE, client.watch(request)).await {
+        if let Ok(Ok(stream)) = timeout(IDLE_TIMEOUT, client.watch(request)).await {
             let mut stream = stream.into_inner();
-            while let Ok(Ok(Some(event))) = timeout(SILENCE, stream.message()).await {
+            while let Ok(Ok(Some(event))) = timeout(IDLE_TIMEOUT, stream.message()).await {
                 match event.event {
                     Some(Event::Bye(_)) | None => break,
                     Some(event) => take(&plan, &mut held, event)?,
                 }
-                if random.u32(..SLOW) == 0 {
+                if random.u32(..STALL_ONE_IN) == 0 {
                     tokio::time::sleep(Duration::from_millis(random.u64(500..4_000))).await;
                 }
                 // Occasionally disconnect from a healthy stream.

@@ -18,14 +18,14 @@ use crate::{
     audit::Audit,
     backup::Backup,
     canary,
-    clock::{Clock, Wrong},
+    clock::{Clock, Skew},
     copies::Copies,
     disk::Disk,
     faults::Fault,
     layouts::Layouts,
     load::{ClientPlan, key},
     net,
-    operator::{Desk, OperatorPlan},
+    operator::{OperatorPlan, SharedState},
     peek::{Ownership, Peek, Place},
     prober::Prober,
     process::{NodePlan, ServerPlan},
@@ -51,7 +51,7 @@ pub struct World<'a> {
     /// Copies of the nodes' directories, by host.
     pub backups: BTreeMap<String, Backup>,
     /// State shared with the operator and the clients.
-    pub desk: Desk,
+    pub desk: SharedState,
     /// The desired set of Raft voters.
     voters: Voters,
     /// What each control-plane host runs when it boots.
@@ -107,7 +107,7 @@ impl World<'_> {
             voters: Voters::default(),
             installed: BTreeMap::new(),
             ring: RingName::new("ring").expect("a plain word"),
-            desk: Desk::default(),
+            desk: SharedState::default(),
             seed,
             clients: Vec::new(),
             dir: dir.expect("a directory"),
@@ -454,7 +454,7 @@ impl World<'_> {
                 self.start(host, random);
             }
             Fault::FullDisk(host) => self.start(host, random),
-            Fault::Clock(host, _) => self.set_clock(host, Wrong::default()),
+            Fault::Clock(host, _) => self.set_clock(host, Skew::default()),
             Fault::VotedOut(_) => self.vote(None),
             Fault::SlowDisk(host, _) => self.set_sync(host, SYNC),
             // Restart even if no write has failed yet, which clears the pending disk failure.
@@ -491,7 +491,7 @@ impl World<'_> {
         }
     }
 
-    fn set_clock(&self, host: &str, wrong: Wrong) {
+    fn set_clock(&self, host: &str, wrong: Skew) {
         if let Some(server) = self.server(host) {
             server.clock.set(wrong);
         }

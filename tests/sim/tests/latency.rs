@@ -153,12 +153,12 @@ impl Cluster {
 }
 
 #[test]
-fn the_defaults_keep_one_leader_at_150_ms() {
+fn default_timing_keeps_a_stable_leader_at_150_ms_round_trip() {
     Cluster::start(1, 150, Timing::DEFAULT).assert_stable();
 }
 
 #[test]
-fn a_longer_election_timeout_keeps_one_leader_at_500_ms() {
+fn a_longer_election_timeout_keeps_a_stable_leader_at_500_ms_round_trip() {
     let timing = Timing {
         election_timeout_ms: 1_000,
         ..Timing::DEFAULT
@@ -225,7 +225,7 @@ fn there_is_no_early_election_at_feature_level_1() {
 }
 
 #[test]
-fn one_refused_follower_cannot_depose_the_leader() {
+fn a_follower_partitioned_from_the_leader_cannot_depose_it() {
     let mut cluster = Cluster::start(1, 2, Timing::DEFAULT);
     let (leader, term) = cluster.read(1);
     let follower = leader % 3 + 1;

@@ -21,20 +21,20 @@ use annulus_sim::{
 };
 
 /// The number of concurrent simulations, each on its own thread.
-const AT_ONCE: usize = 2;
+const CONCURRENT_RUNS: usize = 2;
 /// The default for `ANNULUS_SIM_SEEDS`.
 const SEEDS: u64 = 10;
 /// From this many seeds on, every operation and fault must have occurred.
 const FULL_COVERAGE: u64 = 60;
 /// The number of final event log lines printed when an invariant is violated.
-const LAST: usize = 200;
+const LOG_TAIL_LINES: usize = 200;
 
-fn told(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().unwrap())
 }
 
 /// Runs a seed on a new thread, which resets the production code's thread-local state.
-fn alone(seed: u64, record: Record) -> Run {
+fn run_on_new_thread(seed: u64, record: Record) -> Run {
     std::thread::spawn(move || run(seed, record))
         .join()
         .unwrap()
@@ -70,15 +70,15 @@ struct Sum {
 
 #[test]
 fn every_promise_holds() {
-    if let Some(seed) = told("ANNULUS_SIM_SEED") {
+    if let Some(seed) = env_number("ANNULUS_SIM_SEED") {
         annulus_sim::logs::print();
-        let run = alone(seed, Record::printed());
+        let run = run_on_new_thread(seed, Record::printed());
         explain(&run, 0);
         assert_eq!(run.broken, None);
         return;
     }
-    let wanted = told("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
-    let first = told("ANNULUS_FIRST_SEED").unwrap_or(1);
+    let wanted = env_number("ANNULUS_SIM_SEEDS").unwrap_or(SEEDS);
+    let first = env_number("ANNULUS_FIRST_SEED").unwrap_or(1);
     let sum = sweep(first, wanted);
     if sum.counted >= FULL_COVERAGE {
         let was_drawn = |name: &&str| sum.runs.iter().any(|run| run.drawn.contains(name));
@@ -93,15 +93,16 @@ fn sweep(first: u64, wanted: u64) -> Sum {
     let next = AtomicU64::new(first);
     let sum = Mutex::new(Sum::default());
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENT_RUNS {
             scope.spawn(|| {
                 while sum.lock().unwrap().counted < wanted {
-                    let run = alone(next.fetch_add(1, Ordering::Relaxed), Record::default());
+                    let run =
+                        run_on_new_thread(next.fetch_add(1, Ordering::Relaxed), Record::default());
                     let mut sum = sum.lock().unwrap();
                     sum.counted += u64::from(run.counts());
                     println!("{run}");
                     if run.broken.is_some() {
-                        explain(&run, LAST);
+                        explain(&run, LOG_TAIL_LINES);
                         sum.broken.push(run.seed);
                     }
                     sum.runs.push(Run {
@@ -118,7 +119,7 @@ fn sweep(first: u64, wanted: u64) -> Sum {
         }
     });
     let sum = sum.into_inner().unwrap();
-    tell(&sum, began.elapsed());
+    print_totals(&sum, began.elapsed());
     assert!(sum.counted > 0, "nothing was tried");
     assert!(
         sum.broken.is_empty(),
@@ -129,7 +130,7 @@ fn sweep(first: u64, wanted: u64) -> Sum {
 }
 
 /// Prints the totals.
-fn tell(sum: &Sum, took: Duration) {
+fn print_totals(sum: &Sum, took: Duration) {
     let total = |of: fn(&Run) -> f64| sum.runs.iter().map(of).sum::<f64>();
     let mut faults: BTreeMap<&str, usize> = BTreeMap::new();
     let mut judged: BTreeMap<&str, usize> = BTreeMap::new();
@@ -171,7 +172,7 @@ fn tell(sum: &Sum, took: Duration) {
 
 #[test]
 #[ignore = "slow"]
-fn an_hour_without_servers_fails_no_lookup() {
+fn lookups_keep_working_through_a_one_hour_control_plane_outage() {
     let seen = std::thread::spawn(|| annulus_sim::outage::an_hour(1));
     let seen = seen.join().unwrap();
     println!("{seen:?}");
@@ -186,7 +187,7 @@ fn an_hour_without_servers_fails_no_lookup() {
 /// The checker must detect lost writes, and must not report any for the same run on honest disks.
 #[test]
 #[ignore = "slow"]
-fn disks_that_lie_are_found_out() {
+fn the_checker_detects_writes_lost_by_disks_that_fake_syncs() {
     let violations = |seed, disks| {
         let run = std::thread::spawn(move || run_with(seed, Record::default(), Some(disks)));
         run.join().unwrap().verdict.violations
@@ -200,13 +201,13 @@ fn disks_that_lie_are_found_out() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in [1, 3] {
-        let one = alone(seed, Record::default());
+        let one = run_on_new_thread(seed, Record::default());
         // Advance tokio's process-wide task counter, which must not affect the run.
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.unwrap().block_on(async {
             tokio::spawn(async {}).await.unwrap();
         });
-        let other = alone(seed, Record::default());
+        let other = run_on_new_thread(seed, Record::default());
         let differs = one
             .record
             .iter()

@@ -84,7 +84,7 @@ pub fn measure(report: &mut Report, quick: bool) {
             let dir = tempfile::tempdir().expect("a directory");
             runtime.block_on(async {
                 ours.push(System::annulus(dir.path()).await.run(part, duration).await);
-                if etcd::is_here() {
+                if etcd::is_installed() {
                     theirs.push(System::etcd(dir.path()).await.run(part, duration).await);
                 }
             });
@@ -103,7 +103,7 @@ pub fn measure(report: &mut Report, quick: bool) {
             );
         }
     }
-    if !etcd::is_here() {
+    if !etcd::is_installed() {
         eprintln!("etcd is not installed (Debian: etcd-server), so the goals were not checked");
     }
 }

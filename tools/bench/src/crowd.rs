@@ -23,11 +23,11 @@ use tonic::transport::{Channel, Endpoint};
 use crate::{etcd, reader::Call, watch};
 
 /// The maximum number of concurrent connection attempts.
-const DIALLING: usize = 200;
+const MAX_CONCURRENT_CONNECTS: usize = 200;
 /// The timeout for all watchers to receive a message.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between the last watcher connecting and a push, so that the servers are idle again.
-pub const REST: Duration = Duration::from_secs(2);
+pub const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The environment variables that give a crowd its CA, certificate and key.
 const TLS_FILES: [&str; 3] = ["CROWD_CA", "CROWD_CERT", "CROWD_KEY"];
@@ -71,7 +71,7 @@ pub struct Arrived {
 /// A child process full of watchers, which is killed on drop.
 pub struct Crowd {
     _process: Child,
-    told: Lines<BufReader<ChildStdout>>,
+    output: Lines<BufReader<ChildStdout>>,
     /// The size of the newest message that all watchers have received.
     bytes: usize,
 }
@@ -96,10 +96,10 @@ impl Crowd {
             .kill_on_drop(true)
             .spawn()
             .expect("it starts");
-        let told = BufReader::new(process.stdout.take().expect("a pipe")).lines();
+        let output = BufReader::new(process.stdout.take().expect("a pipe")).lines();
         let mut crowd = Self {
             _process: process,
-            told,
+            output,
             bytes: 0,
         };
         crowd.next().await;
@@ -108,7 +108,7 @@ impl Crowd {
 
     /// Waits until all watchers have the next epoch, and returns the arrival times.
     pub async fn next(&mut self) -> Arrived {
-        let line = timeout(PATIENCE, self.told.next_line()).await;
+        let line = timeout(DELIVERY_TIMEOUT, self.output.next_line()).await;
         let line = line.expect("everybody has it in time").expect("a pipe");
         let line = line.expect("readers live");
         let mut numbers = line.split(' ').map(|word| word.parse().expect("a number"));
@@ -140,22 +140,22 @@ pub fn read(mut arguments: impl Iterator<Item = String>) -> ! {
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async move {
-        let doors = Arc::new(Semaphore::new(DIALLING));
+        let connect_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_CONNECTS));
         let tally = Arc::new(Mutex::new(Tally::of(readers)));
         for at in 0..readers {
             let channel = channel_with(&endpoints[at % endpoints.len()], tls.as_ref());
-            let (doors, tally) = (Arc::clone(&doors), Arc::clone(&tally));
+            let (connect_permits, tally) = (Arc::clone(&connect_permits), Arc::clone(&tally));
             tokio::spawn(async move {
-                let door = doors.acquire().await.expect("it stays open");
+                let permit = connect_permits.acquire().await.expect("it stays open");
                 // etcd drops some new TLS connections under load. Connecting is not timed.
                 let lengths = loop {
                     match kind.call().lengths(channel.clone()).await {
                         Ok(lengths) => break lengths,
                         Err(error) => eprintln!("reconnecting a watcher: {error}"),
                     }
-                    tokio::time::sleep(REST).await;
+                    tokio::time::sleep(SETTLE_TIME).await;
                 };
-                drop(door);
+                drop(permit);
                 // Every watcher receives every epoch, so its message count identifies the epoch.
                 let mut lengths = pin!(lengths.zip(stream::iter(1..)));
                 while let Some((bytes, epoch)) = lengths.next().await {
@@ -265,7 +265,7 @@ impl Clock {
 pub struct Push {
     pub spread: Spread,
     /// Server memory per idle watcher, in KiB.
-    pub kib_a_reader: f64,
+    pub kib_per_watcher: f64,
     /// Peak server memory during the push, as a multiple of idle memory.
     pub peak: f64,
 }
@@ -290,7 +290,7 @@ impl Memory {
     }
 
     /// Records idle memory. Call this when all watchers are connected and no push is running.
-    pub fn rests(&mut self) {
+    pub fn record_idle(&mut self) {
         self.resting = self.sum("VmRSS:");
         for pid in &self.pids {
             // Reset the kernel's peak RSS counter.
@@ -299,7 +299,7 @@ impl Memory {
     }
 
     /// Returns server memory per idle watcher, in KiB.
-    pub fn a_reader(&self, readers: usize) -> f64 {
+    pub fn per_watcher(&self, readers: usize) -> f64 {
         self.resting.saturating_sub(self.before) as f64 / readers as f64
     }
 

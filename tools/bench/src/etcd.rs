@@ -20,7 +20,7 @@ use tonic::{Request, client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 use crate::{
-    crowd::{Clock, Crowd, Kind, Memory, PATIENCE, Push, REST, channel_with},
+    crowd::{Clock, Crowd, DELIVERY_TIMEOUT, Kind, Memory, Push, SETTLE_TIME, channel_with},
     reader::Call,
 };
 
@@ -65,7 +65,7 @@ struct Header {
 }
 
 /// Whether `etcd` is on the `PATH`.
-pub fn is_here() -> bool {
+pub fn is_installed() -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join("etcd").is_file())
 }
@@ -73,7 +73,7 @@ pub fn is_here() -> bool {
 /// Writes two values of the given sizes, and measures how the second reaches all watchers. Returns `None`
 /// if etcd is not installed.
 pub async fn push(readers: usize, bytes: [usize; 2], secure: bool) -> Option<Push> {
-    if !is_here() {
+    if !is_installed() {
         return None;
     }
     let dir = tempfile::tempdir().expect("a directory");
@@ -84,21 +84,24 @@ pub async fn push(readers: usize, bytes: [usize; 2], secure: bool) -> Option<Pus
     let begun = Instant::now();
     let [first, second] = bytes.map(|bytes| Bytes::from(vec![7; bytes]));
     while let Err(error) = put(&leader, first.clone()).await {
-        assert!(begun.elapsed() < PATIENCE, "etcd takes nothing: {error}");
+        assert!(
+            begun.elapsed() < DELIVERY_TIMEOUT,
+            "etcd takes nothing: {error}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let pids = servers.iter().map(|server| server.id().expect("it runs"));
     let mut memory = Memory::of(pids.collect());
     let mut crowd = Crowd::gather(Kind::Etcd, &endpoints, readers, tls.as_ref()).await;
-    tokio::time::sleep(REST).await;
-    memory.rests();
+    tokio::time::sleep(SETTLE_TIME).await;
+    memory.record_idle();
     let answer = put(&leader, second).await;
     let answered = Clock::start();
     answer.expect("it took one before");
     let spread = answered.spread(crowd.next().await);
     Some(Push {
         spread,
-        kib_a_reader: memory.a_reader(readers),
+        kib_per_watcher: memory.per_watcher(readers),
         peak: memory.peak(),
     })
 }

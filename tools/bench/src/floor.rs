@@ -28,7 +28,7 @@ use tonic::{
 };
 
 use crate::{
-    crowd::{Clock, Crowd, Kind, REST, Spread},
+    crowd::{Clock, Crowd, Kind, SETTLE_TIME, Spread},
     reader::framed,
 };
 
@@ -61,7 +61,7 @@ pub async fn push(servers: usize, readers: usize, messages: [v1::WatchEvent; 2])
         floors.push(server);
     }
     let mut crowd = Crowd::gather(Kind::Whole, &endpoints, readers, None).await;
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let clock = Clock::start();
     for server in &mut floors {
         let word = server.stdin.as_mut().expect("a pipe");
@@ -98,7 +98,7 @@ pub fn serve(dir: &Path) {
 
 async fn accept(listener: TcpListener, sent: watch::Receiver<Bytes>) {
     let sockets = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let server = Server::builder().add_service(Everybody(sent));
+    let server = Server::builder().add_service(Broadcast(sent));
     server
         .serve_with_incoming(sockets)
         .await
@@ -107,13 +107,13 @@ async fn accept(listener: TcpListener, sent: watch::Receiver<Bytes>) {
 
 /// A gRPC service that streams the current message and all later ones to every caller.
 #[derive(Clone)]
-struct Everybody(watch::Receiver<Bytes>);
+struct Broadcast(watch::Receiver<Bytes>);
 
-impl NamedService for Everybody {
+impl NamedService for Broadcast {
     const NAME: &'static str = "annulus.v1.Watch";
 }
 
-impl tower::Service<http::Request<Body>> for Everybody {
+impl tower::Service<http::Request<Body>> for Broadcast {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Self::Response, Infallible>>;

@@ -32,11 +32,11 @@ struct Point {
 
 /// XXH3, the default hash of Annulus, for crates that accept a custom hasher.
 #[derive(Clone, Copy, Debug, Default)]
-struct Ours;
+struct Xxh3;
 
 struct OneShot(u64);
 
-impl BuildHasher for Ours {
+impl BuildHasher for Xxh3 {
     type Hasher = OneShot;
     fn build_hasher(&self) -> OneShot {
         OneShot(0)
@@ -102,11 +102,11 @@ pub fn single(specs: &[Spec]) -> Vec<Contender<'static>> {
     let anchor = anchorhash::Builder::default()
         .with_resources(nodes.clone())
         .build::<Key>(capacity);
-    let anchor_ours = anchorhash::Builder::with_hasher(Ours)
+    let anchor_ours = anchorhash::Builder::with_hasher(Xxh3)
         .with_resources(nodes.clone())
         .build::<Key>(capacity);
     let table = maglev::Maglev::new(nodes.clone());
-    let table_ours = maglev::Maglev::with_hasher(nodes.clone(), Ours);
+    let table_ours = maglev::Maglev::with_hasher(nodes.clone(), Xxh3);
     let mut ring = hashring::HashRing::new();
     let points = nodes.iter().flat_map(|node| {
         let node = *node;
@@ -124,7 +124,7 @@ pub fn single(specs: &[Spec]) -> Vec<Contender<'static>> {
         rendezvous.insert(rendezvous_hash::IdNode::new(*node));
     }
     let tree_default = tree(&nodes, default_hash);
-    let tree_ours = tree(&nodes, |point| Ours.hash_one(point));
+    let tree_ours = tree(&nodes, |point| Xxh3.hash_one(point));
 
     let walk = |tree: &BTreeMap<u64, Node>, hash: u64| {
         tree.range(hash..)
@@ -208,7 +208,7 @@ pub fn triple(specs: &[Spec]) -> Vec<Contender<'static>> {
         .nodes(&all)
         .build();
     let tree_default = tree(&all, default_hash);
-    let tree_ours = tree(&all, |point| Ours.hash_one(point));
+    let tree_ours = tree(&all, |point| Xxh3.hash_one(point));
     let mut rendezvous = rendezvous_hash::RendezvousNodes::default();
     for node in &all {
         rendezvous.insert(rendezvous_hash::IdNode::new(*node));
@@ -219,7 +219,7 @@ pub fn triple(specs: &[Spec]) -> Vec<Contender<'static>> {
         .collect();
     let tables_ours: Vec<_> = zones
         .iter()
-        .map(|zone| maglev::Maglev::with_hasher(zone.clone(), Ours))
+        .map(|zone| maglev::Maglev::with_hasher(zone.clone(), Xxh3))
         .collect();
     let anchors: Vec<_> = zones
         .iter()

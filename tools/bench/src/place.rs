@@ -10,7 +10,7 @@ use crate::{
     bound::{self, Share, Spec},
     report::{Goal, Report},
     setup::{candidates, equal, next},
-    timing::{median, on_core_ms},
+    timing::{cpu_ms, median},
 };
 
 const RF: u64 = 3;
@@ -104,12 +104,11 @@ fn change(table: &mut SlotTable, specs: &[Spec]) -> Change {
     let slots = table.slot_count() as u64;
     let candidates = candidates(specs);
     let (held, _) = counts(table, specs);
-    let (mut after, plan_ms) =
-        on_core_ms(|| assign(table, &candidates).expect("nodes have weight"));
+    let (mut after, plan_ms) = cpu_ms(|| assign(table, &candidates).expect("nodes have weight"));
     let (replicas, owned) = counts(&after, specs);
     let owner_shares = bound::owners(specs, slots, &replicas);
     let least_handed = bound::least_hand_overs(specs, &owner_shares, &owned, slots);
-    let (handed, even_ms) = on_core_ms(|| even(&mut after, &candidates));
+    let (handed, even_ms) = cpu_ms(|| even(&mut after, &candidates));
 
     let shares = bound::replicas(specs, slots, RF);
     let mut within = vec![None; 1 << 16];
@@ -384,7 +383,7 @@ pub fn churn(report: &mut Report, quick: bool) {
 pub fn planning(report: &mut Report, quick: bool) {
     let mut plan = |name: &str, nodes: u16, bits: u8, goal: f64| {
         let specs = equal(3, nodes);
-        let (table, found_ms) = on_core_ms(|| founded(bits, &specs));
+        let (table, found_ms) = cpu_ms(|| founded(bits, &specs));
         let mut joined = specs.clone();
         joined.push((nodes, 0, 1));
         let plans: Vec<_> = (0..5)

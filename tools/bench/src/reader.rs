@@ -15,7 +15,7 @@ use tower::{Service as _, ServiceExt as _};
 /// The size of gRPC's message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 /// Shorter messages are control messages, such as progress updates, and are ignored.
-const LEAST_BYTES: usize = 1_000;
+const MIN_PAYLOAD_BYTES: usize = 1_000;
 
 /// A gRPC call with a streaming response.
 pub struct Call {
@@ -48,10 +48,10 @@ impl Call {
         self,
         mut channel: Channel,
     ) -> Result<impl Stream<Item = usize>, tonic::transport::Error> {
-        let said = stream::iter([Ok::<_, Status>(Frame::data(self.request))]);
-        let said = match self.stays_open {
-            true => said.chain(stream::pending()).boxed(),
-            false => said.boxed(),
+        let frames = stream::iter([Ok::<_, Status>(Frame::data(self.request))]);
+        let frames = match self.stays_open {
+            true => frames.chain(stream::pending()).boxed(),
+            false => frames.boxed(),
         };
         let request = Request::builder()
             .method(Method::POST)
@@ -61,7 +61,7 @@ impl Call {
                 HeaderValue::from_static("application/grpc"),
             )
             .header(header::TE, HeaderValue::from_static("trailers"))
-            .body(Body::new(StreamBody::new(said)))
+            .body(Body::new(StreamBody::new(frames)))
             .expect("a request");
         let channel = channel.ready().await?;
         let answer = channel.call(request).await?;
@@ -77,7 +77,7 @@ impl Call {
                 meter.take(data);
             }
         })
-        .filter(|length| std::future::ready(*length >= LEAST_BYTES)))
+        .filter(|length| std::future::ready(*length >= MIN_PAYLOAD_BYTES)))
     }
 }
 
@@ -98,7 +98,7 @@ struct Meter {
     /// The current message's prefix, which may be incomplete.
     prefix: BytesMut,
     /// How many bytes of the current message have arrived.
-    come: usize,
+    received: usize,
 }
 
 impl Meter {
@@ -112,14 +112,14 @@ impl Meter {
         self.prefix.put(self.data.split_to(missing));
         let length = self.prefix.get(1..PREFIX_BYTES)?;
         let length = u32::from_be_bytes(length.try_into().expect("four")) as usize;
-        let more = (length - self.come).min(self.data.len());
+        let more = (length - self.received).min(self.data.len());
         self.data.advance(more);
-        self.come += more;
-        if self.come < length {
+        self.received += more;
+        if self.received < length {
             return None;
         }
         self.prefix.clear();
-        self.come = 0;
+        self.received = 0;
         Some(length)
     }
 }

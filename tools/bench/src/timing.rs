@@ -53,7 +53,7 @@ pub fn race(contenders: &mut [Contender<'_>], keys: &[Key], passes: usize) -> Ve
 }
 
 /// Returns the call's result and its CPU time in milliseconds.
-pub fn on_core_ms<T>(call: impl FnOnce() -> T) -> (T, f64) {
+pub fn cpu_ms<T>(call: impl FnOnce() -> T) -> (T, f64) {
     let (begun, on_core) = (Instant::now(), thread_ns());
     let answer = black_box(call());
     let on_core = thread_ns().zip(on_core).map(|(end, begin)| end - begin);
@@ -68,7 +68,7 @@ pub fn on_core_ms<T>(call: impl FnOnce() -> T) -> (T, f64) {
 pub fn call_ms<T>(passes: usize, mut call: impl FnMut() -> T) -> f64 {
     black_box(call());
     let mut calls = 0;
-    let ((), took) = on_core_ms(|| {
+    let ((), took) = cpu_ms(|| {
         let begun = Instant::now();
         while calls < passes || begun.elapsed() < Duration::from_millis(200) {
             black_box(call());

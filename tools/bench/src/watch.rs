@@ -25,7 +25,7 @@ use annulus_tests::{
 use tonic::{Streaming, transport::Channel};
 
 use crate::{
-    crowd::{Clock, Crowd, Kind, Memory, Push, REST, channel},
+    crowd::{Clock, Crowd, Kind, Memory, Push, SETTLE_TIME, channel},
     etcd, floor,
     moving::ANNULUS,
     reader::Call,
@@ -82,7 +82,7 @@ fn measure_all(report: &mut Report, quick: bool, secure: bool) {
                 for _ in 0..ROUNDS {
                     theirs.extend(etcd::push(readers, whole.1.spread.bytes, secure).await);
                 }
-                let etcd = middle(theirs, |push| push.spread.all);
+                let etcd = median_by(theirs, |push| push.spread.all);
                 let goals = |time| if secure { TLS_GOALS } else { (time, 0.2) };
                 compare(report, whole, etcd, goals(share));
                 if size == LARGE {
@@ -92,7 +92,7 @@ fn measure_all(report: &mut Report, quick: bool, secure: bool) {
             }
         }
     });
-    if !etcd::is_here() {
+    if !etcd::is_installed() {
         eprintln!("etcd is not installed (Debian: etcd-server): nothing was compared with it");
     }
 }
@@ -109,10 +109,10 @@ fn compare(
     let note = format!("etcd: {:.1} ms to all", etcd.spread.all);
     let name = format!("{label}, of etcd's time");
     report.row(name, time, "x", Goal::AtMost(time_goal), note);
-    let memory = ours.kib_a_reader / etcd.kib_a_reader;
+    let memory = ours.kib_per_watcher / etcd.kib_per_watcher;
     let note = format!(
         "etcd: {:.0} KiB a watcher, {:.2} x in the push",
-        etcd.kib_a_reader, etcd.peak
+        etcd.kib_per_watcher, etcd.peak
     );
     let name = format!("{label}, of etcd's memory");
     report.row(name, memory, "x", Goal::AtMost(memory_goal), note);
@@ -152,7 +152,7 @@ async fn next(events: &mut Streaming<v1::WatchEvent>) -> v1::WatchEvent {
 }
 
 /// Returns the median element by the given key.
-fn middle<T>(mut all: Vec<T>, by: impl Fn(&T) -> f64) -> Option<T> {
+fn median_by<T>(mut all: Vec<T>, by: impl Fn(&T) -> f64) -> Option<T> {
     all.sort_by(|one, other| by(one).total_cmp(&by(other)));
     let at = all.len() / 2;
     all.into_iter().nth(at)
@@ -187,7 +187,7 @@ async fn pushes(
         }
         ours.push(pushed);
     }
-    let ours = middle(ours, |one| one.push.spread.all).expect("some rounds");
+    let ours = median_by(ours, |one| one.push.spread.all).expect("some rounds");
     let (push, seen) = (ours.push, ours.push.spread);
     let what = if whole { "whole" } else { "a join as a delta" };
     let group = if secure { "watch-tls" } else { "watch" };
@@ -197,7 +197,7 @@ async fn pushes(
         seen.half, seen.most, seen.bytes[1]
     );
     report.row(label.clone(), seen.all, "ms", Goal::None, note);
-    if let Some(floor) = middle(floors, |one| one.all) {
+    if let Some(floor) = median_by(floors, |one| one.all) {
         let note = format!("floor: 50 % {:.1}, all {:.1} ms", floor.half, floor.all);
         let name = format!("{label}, of the floor's time");
         report.row(name, seen.all / floor.all, "x", Goal::AtMost(1.2), note);
@@ -215,7 +215,7 @@ async fn pushes(
         }
     };
     let name = format!("{label}, memory a watcher");
-    report.row(name, push.kib_a_reader, "KiB", plaintext_goal(28.0), "");
+    report.row(name, push.kib_per_watcher, "KiB", plaintext_goal(28.0), "");
     let name = format!("{label}, memory in the push / at rest");
     let note = format!("{} MiB at rest", ours.resting_mib);
     report.row(name, push.peak, "x", plaintext_goal(1.1), note);
@@ -272,11 +272,11 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     let mut crowd = Crowd::gather(kind, &cluster.endpoints, readers, tls.as_ref()).await;
     let plan = admin.make_plan(stand_ins::plan_of_join(joiner)).await;
     let plan = plan.expect("a plan").into_inner().plan_id;
-    tokio::time::sleep(REST).await;
-    memory.rests();
+    tokio::time::sleep(SETTLE_TIME).await;
+    memory.record_idle();
     // Disconnect the agents well before the push, because their larger updates would distort it.
     agents.clear();
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let cpu = cpu(&cluster.servers);
     let committed = admin.commit_plan(stand_ins::plan(plan)).await;
     let clock = Clock::start();
@@ -285,7 +285,7 @@ async fn push(readers: usize, size: Size, whole: bool, secure: bool) -> Pushed {
     let spent = (self::cpu(&cluster.servers) - cpu).as_secs_f64();
     let push = Push {
         spread: seen,
-        kib_a_reader: memory.a_reader(readers),
+        kib_per_watcher: memory.per_watcher(readers),
         peak: memory.peak(),
     };
     let messages = [before, next(&mut witness).await];

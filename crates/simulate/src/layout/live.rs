@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_ring::{Handle, List, Slot, SlotTable, Strategy, strategy::MAX_TOKEN_COUNT};
 
-use super::{Settings, assign, ours::ring_nodes};
+use super::{Settings, adapters::ring_nodes, assign};
 use crate::{
     InputError,
     cluster::{Node, Nodes},

@@ -12,7 +12,7 @@ use crate::{keys::Totals, measure::Balance, scenario::Cache};
 pub use run::simulate;
 
 /// The times after a change, in seconds, at which the backing store's load is reported.
-pub const MOMENTS: [f64; 9] = [
+pub const STORE_LOAD_TIMES: [f64; 9] = [
     0.0, 1.0, 10.0, 60.0, 300.0, 900.0, 1_800.0, 3_600.0, 14_400.0,
 ];
 
@@ -31,19 +31,19 @@ pub struct Simulation {
     /// The simulation's parameters.
     pub run: Run,
     /// Balance before the first event and after the last.
-    pub balance: Vec<Evenness>,
+    pub balance: Vec<BalanceSummary>,
     /// What each event moved.
-    pub events: Vec<Moved>,
+    pub events: Vec<EventMovement>,
     /// The impact of losing each node or zone, before the first event.
-    pub losses: Vec<Lost>,
+    pub losses: Vec<FailureImpact>,
     /// The load that each event puts on the cache's backing store.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub cache: Vec<Felt>,
+    pub cache: Vec<StoreLoad>,
     /// The balance at different slot and token counts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub sweep: Vec<Swept>,
+    pub sweep: Vec<SweepPoint>,
     /// The most requested key.
-    pub hot_key: Hot,
+    pub hot_key: HotKey,
     /// Shares by node, before the first event and after the last.
     pub nodes: Vec<Share>,
     /// Shares by zone, before the first event.
@@ -84,7 +84,7 @@ pub struct Run {
 
 /// The load balance at one point of the simulation.
 #[derive(Clone, Debug, Serialize)]
-pub struct Evenness {
+pub struct BalanceSummary {
     /// "before" or "after".
     pub name: String,
     /// The balance of owned keys across nodes.
@@ -100,7 +100,7 @@ pub struct Evenness {
 
 /// What an event moved.
 #[derive(Clone, Debug, Serialize)]
-pub struct Moved {
+pub struct EventMovement {
     /// The event as the user wrote it.
     pub name: String,
     /// The node count after the event.
@@ -131,7 +131,7 @@ pub struct Moved {
 
 /// The impact of losing a node or a zone.
 #[derive(Clone, Debug, Serialize)]
-pub struct Lost {
+pub struct FailureImpact {
     /// "node n1" or "zone z1".
     pub name: String,
     /// The fraction of requests whose owner is lost.
@@ -148,7 +148,7 @@ pub struct Lost {
 
 /// The extra load that an event puts on a cache's backing store.
 #[derive(Clone, Debug, Serialize)]
-pub struct Felt {
+pub struct StoreLoad {
     /// The event as the user wrote it.
     pub name: String,
     /// The fraction of reads for keys that their new owner has not cached yet.
@@ -159,13 +159,13 @@ pub struct Felt {
     pub factor: f64,
     /// The number of keys that must be reloaded if all are requested.
     pub cold_keys: u64,
-    /// The value of `factor` at each of [`MOMENTS`].
-    pub later: Vec<Later>,
+    /// The value of `factor` at each of [`STORE_LOAD_TIMES`].
+    pub later: Vec<StoreLoadSample>,
 }
 
 /// The backing store's load at some time after an event.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Later {
+pub struct StoreLoadSample {
     /// Seconds since the event.
     pub seconds: f64,
     /// Backing store reads as a multiple of the baseline.
@@ -174,7 +174,7 @@ pub struct Later {
 
 /// The balance and snapshot size at one slot or token count.
 #[derive(Clone, Debug, Serialize)]
-pub struct Swept {
+pub struct SweepPoint {
     /// "slots" or "tokens".
     pub name: String,
     /// The slot count, or tokens per unit of weight (per node of weight 100 in a running ring).
@@ -191,7 +191,7 @@ pub struct Swept {
 
 /// The hottest key.
 #[derive(Clone, Debug, Serialize)]
-pub struct Hot {
+pub struct HotKey {
     /// The key, as text if printable and otherwise in hexadecimal.
     pub key: String,
     /// The key's fraction of all requests.

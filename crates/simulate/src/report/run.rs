@@ -4,7 +4,7 @@ use annulus_ring::Strategy;
 
 use super::{
     Extras, Simulation,
-    summary::{Span, World},
+    summary::{ReportInputs, Span},
 };
 use crate::{
     InputError, cluster,
@@ -36,7 +36,7 @@ pub fn simulate(
     };
     let others: Vec<Stage> = swept.into_iter().map(|(_, stage)| stage).collect();
     let measured = measure::measure(&plan.source, &stages, &others, plan.settings.rf, progress)?;
-    let world = World {
+    let world = ReportInputs {
         plan,
         stages: &stages,
         others: &others,

@@ -1,6 +1,9 @@
 //! Turns raw measurements into the figures of a report.
 
-use super::{Evenness, Felt, Hot, Later, Lost, MOMENTS, Moved, Run, Share, Swept, ZoneShare};
+use super::{
+    BalanceSummary, EventMovement, FailureImpact, HotKey, Run, STORE_LOAD_TIMES, Share, StoreLoad,
+    StoreLoadSample, SweepPoint, ZoneShare,
+};
 use crate::{
     cluster::{Node, Nodes},
     fair,
@@ -14,7 +17,7 @@ use crate::{
 pub(super) type Span = (usize, usize);
 
 /// The plan, maps and measurements from which a report is computed.
-pub(super) struct World<'a> {
+pub(super) struct ReportInputs<'a> {
     pub plan: &'a Plan,
     pub stages: &'a [Stage],
     pub others: &'a [Stage],
@@ -29,7 +32,7 @@ fn over(found: f64, least: f64) -> Option<f64> {
     (least > 1e-9).then(|| found / least)
 }
 
-impl World<'_> {
+impl ReportInputs<'_> {
     fn totals(&self) -> Totals {
         self.measured.totals
     }
@@ -84,11 +87,11 @@ impl World<'_> {
         fair::replicas(nodes, usize::from(self.plan.settings.rf), true)
     }
 
-    pub fn evenness(&self, name: &str, stage: usize) -> Evenness {
+    pub fn evenness(&self, name: &str, stage: usize) -> BalanceSummary {
         let (nodes, load) = (&self.stages[stage].nodes, &self.measured.loads[stage]);
         let owners = fair::owners(nodes);
         let held = || Balance::of(&load.held_keys, nodes, &self.fair_replicas(nodes));
-        Evenness {
+        BalanceSummary {
             name: name.to_owned(),
             owned_keys: Balance::of(&load.keys, nodes, &owners),
             owned_bytes: Balance::of(&load.bytes, nodes, &owners),
@@ -97,14 +100,14 @@ impl World<'_> {
         }
     }
 
-    pub fn events(&self, spans: &[Span]) -> Vec<Moved> {
+    pub fn events(&self, spans: &[Span]) -> Vec<EventMovement> {
         let events = self.plan.events.iter().zip(spans);
         events
             .map(|(event, span)| self.moved(event.to_string(), *span))
             .collect()
     }
 
-    fn moved(&self, name: String, (first, last): (usize, usize)) -> Moved {
+    fn moved(&self, name: String, (first, last): (usize, usize)) -> EventMovement {
         let totals = self.totals();
         let movements = &self.measured.movements[first..last];
         let sum = |of: fn(&Movement) -> u64| movements.iter().map(of).sum::<u64>();
@@ -120,7 +123,7 @@ impl World<'_> {
         let copies = part(sum(|movement| movement.copies), totals.keys);
         let nodes = &self.stages[last].nodes;
         let balance = Balance::of(&self.measured.loads[last].keys, nodes, &fair::owners(nodes));
-        Moved {
+        EventMovement {
             name,
             nodes: nodes.len(),
             keys,
@@ -136,7 +139,7 @@ impl World<'_> {
         }
     }
 
-    pub fn losses(&self) -> Vec<Lost> {
+    pub fn losses(&self) -> Vec<FailureImpact> {
         let Losses {
             nodes: lost,
             zones,
@@ -144,7 +147,7 @@ impl World<'_> {
         } = &self.measured.losses;
         let nodes = &self.stages[0].nodes;
         let totals = self.totals();
-        let describe = |name: String, loss: &measure::Loss, busiest| Lost {
+        let describe = |name: String, loss: &measure::Loss, busiest| FailureImpact {
             name,
             requests: part(loss.requests, totals.requests),
             gone_keys: part(loss.gone_keys, totals.keys),
@@ -152,7 +155,7 @@ impl World<'_> {
             unwritable_keys: part(loss.unwritable_keys, totals.keys),
             busiest_survivor: busiest,
         };
-        let mut losses: Vec<Lost> = nodes
+        let mut losses: Vec<FailureImpact> = nodes
             .iter()
             .map(|node| {
                 let loss = &lost[node.handle.index()];
@@ -190,7 +193,7 @@ impl World<'_> {
         Some(balance.max_over_mean)
     }
 
-    pub fn cache(&self, spans: &[Span]) -> Vec<Felt> {
+    pub fn cache(&self, spans: &[Span]) -> Vec<StoreLoad> {
         let Some(cache) = self.plan.cache else {
             return Vec::new();
         };
@@ -203,7 +206,7 @@ impl World<'_> {
             .collect()
     }
 
-    fn felt(&self, cache: Cache, name: String, movement: &Movement) -> Felt {
+    fn felt(&self, cache: Cache, name: String, movement: &Movement) -> StoreLoad {
         let totals = self.totals();
         let base = cache.reads_per_second * (1.0 - cache.hit_ratio);
         let extra = |seconds| {
@@ -211,21 +214,21 @@ impl World<'_> {
             cache.hit_ratio * movement.warmth.misses(seconds, rate, totals.requests)
         };
         let factor = |seconds| (base + extra(seconds)) / base;
-        let later = |seconds: &f64| Later {
+        let later = |seconds: &f64| StoreLoadSample {
             seconds: *seconds,
             factor: factor(*seconds),
         };
-        Felt {
+        StoreLoad {
             name,
             cold_reads: part(movement.cold_requests, totals.requests),
             extra_misses_per_second: extra(0.0),
             factor: factor(0.0),
             cold_keys: movement.keys,
-            later: MOMENTS.iter().map(later).collect(),
+            later: STORE_LOAD_TIMES.iter().map(later).collect(),
         }
     }
 
-    pub fn swept(&self) -> Vec<Swept> {
+    pub fn swept(&self) -> Vec<SweepPoint> {
         let loads = &self.measured.loads[self.stages.len()..];
         self.others
             .iter()
@@ -252,7 +255,7 @@ impl World<'_> {
                     },
                     _ => ("", 0, 0),
                 };
-                Swept {
+                SweepPoint {
                     name: name.to_owned(),
                     pieces: pieces as u64,
                     per_node: all as f64 / nodes.len() as f64,
@@ -265,7 +268,7 @@ impl World<'_> {
             .collect()
     }
 
-    pub fn hot(&self) -> Hot {
+    pub fn hot(&self) -> HotKey {
         let Stage { nodes, map } = &self.stages[0];
         let hottest = &self.measured.hottest;
         let mut list = annulus_ring::List::new();
@@ -277,7 +280,7 @@ impl World<'_> {
         let fullest = owners.iter().copied().fold(0.0, f64::max);
         let share = part(hottest.requests, self.totals().requests);
         let load: &Load = &self.measured.loads[0];
-        Hot {
+        HotKey {
             key: show_key(&hottest.key),
             share,
             // The best case is that the node with the highest weight owns the key.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Lost, Share, Simulation};
+use super::{FailureImpact, Share, Simulation};
 use crate::{
     InputError, chart,
     measure::Balance,
@@ -192,12 +192,12 @@ impl Simulation {
             "PEAK LOAD",
         ];
         let mut table = Table::new("Impact of a node or zone failure", &header);
-        let is_node = |loss: &&Lost| loss.name.starts_with("node");
-        let worst = |of: fn(&Lost) -> f64| {
+        let is_node = |loss: &&FailureImpact| loss.name.starts_with("node");
+        let worst = |of: fn(&FailureImpact) -> f64| {
             let nodes = self.losses.iter().filter(is_node);
             nodes.max_by(|a, b| of(a).total_cmp(&of(b)))
         };
-        let mut row = |name: String, loss: &Lost| {
+        let mut row = |name: String, loss: &FailureImpact| {
             table.row([
                 name,
                 percent(loss.requests),
@@ -210,7 +210,7 @@ impl Simulation {
         if let Some(loss) = worst(|loss| loss.requests) {
             row(format!("{} (worst by requests)", loss.name), loss);
         }
-        let harm = |loss: &Lost| loss.gone_keys + loss.unwritable_keys;
+        let harm = |loss: &FailureImpact| loss.gone_keys + loss.unwritable_keys;
         if let Some(loss) = worst(harm).filter(|loss| harm(loss) > 0.0) {
             row(format!("{} (worst by keys)", loss.name), loss);
         }

@@ -9,7 +9,7 @@ use annulus_control_plane::raft::{
 };
 use annulus_proto::v1;
 use annulus_ring::Generation;
-use annulus_sim::{clock::Wrong, net::endpoint};
+use annulus_sim::{clock::Skew, net::endpoint};
 
 use crate::{
     cluster::{Cluster, HOSTS, RETRY},
@@ -39,7 +39,7 @@ fn change_owners(cluster: &mut Cluster) {
 }
 
 /// Destroys two servers and restores on the first host. The third keeps running the old history.
-fn restore(cluster: &mut Cluster, backup: &Backup, id: u64, clock: Wrong) {
+fn restore(cluster: &mut Cluster, backup: &Backup, id: u64, clock: Skew) {
     let world = &mut cluster.world;
     cluster.destroyed.get_or_insert(world.seen.now());
     world.vacate(HOSTS[1]);
@@ -132,9 +132,9 @@ fn one_backup_is_restored_twice_even_with_a_clock_that_is_behind() {
                 cluster,
                 &backup,
                 id,
-                Wrong {
+                Skew {
                     ahead_ms,
-                    ..Wrong::default()
+                    ..Skew::default()
                 },
             );
             let generation = adopt(cluster, Vec::new());
@@ -148,7 +148,7 @@ fn one_backup_is_restored_twice_even_with_a_clock_that_is_behind() {
 
 #[test]
 #[ignore = "slow"]
-fn one_survivor_recovers_the_cluster_and_grows_before_adoption() {
+fn a_cluster_restored_from_one_server_can_add_servers_before_ring_recovery() {
     simulate(|cluster| {
         change_owners(cluster);
         let survivor = cluster.world.servers[0].log.clone();
@@ -158,7 +158,7 @@ fn one_survivor_recovers_the_cluster_and_grows_before_adoption() {
         }
         survivor.set_failing(false);
         let backup = Backup::from_storage(&Storage::Memory(survivor)).unwrap();
-        restore(cluster, &backup, 10, Wrong::default());
+        restore(cluster, &backup, 10, Skew::default());
         add(cluster, 11, HOSTS[1]);
         add(cluster, 12, HOSTS[3]);
         adopt(cluster, Vec::new());
@@ -167,7 +167,7 @@ fn one_survivor_recovers_the_cluster_and_grows_before_adoption() {
 
 #[test]
 #[ignore = "slow"]
-fn an_absent_owner_needs_confirmation_and_returns_after_adoption() {
+fn ring_recovery_without_an_owner_needs_confirmation_and_the_owner_can_return() {
     simulate(|cluster| {
         let backup = save(cluster);
         change_owners(cluster);
@@ -188,7 +188,7 @@ fn an_absent_owner_needs_confirmation_and_returns_after_adoption() {
         cluster.world.crash(&name);
         // Let the others catch up first, because the newest view must not exist only on the absent node.
         cluster.heal_for(Duration::from_secs(3));
-        restore(cluster, &backup, 10, Wrong::default());
+        restore(cluster, &backup, 10, Skew::default());
 
         let request = adopt_request(cluster, Vec::new());
         cluster.call("a refusal", async move |admin| {

@@ -20,7 +20,7 @@ fn read(content: impl AsRef<[u8]>, raw: bool) -> Result<Vec<(Vec<u8>, u64, u64)>
 }
 
 #[test]
-fn saved_forms_of_a_trace_give_the_clean_records() {
+fn spreadsheet_and_editor_variants_of_a_trace_parse_to_the_same_records() {
     let expected = [
         (b"x".to_vec(), 1000, 12),
         (b"z".to_vec(), 5, 6),
@@ -85,7 +85,7 @@ fn ambiguous_rows_are_refused_with_line_and_cause() {
 }
 
 #[test]
-fn keys_keep_their_bytes() {
+fn raw_and_quoted_trace_keys_are_preserved_byte_for_byte() {
     let keys = |text, raw| {
         read(text, raw)
             .expect("a trace")
