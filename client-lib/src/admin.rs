@@ -1,18 +1,17 @@
-//! Operators' calls, through whichever server answers.
+//! The admin API client, with failover between servers.
 //!
-//! Requests and answers of the admin service are used as they are on the wire
-//! ([`annulus_proto::v1`]); what is added is who is asked, for how long, and what a failure
-//! means:
+//! Requests and responses are the protobuf types of [`annulus_proto::v1`]. This module adds server
+//! selection, deadlines and error classification:
 //!
 //! ```text
-//!   endpoints at random, those that failed lately last
-//!     no answer within the patience   -> the next one is asked too (the first may still answer)
-//!     not reached, no leader, broken  -> the next one at once; all failed: pause, again
-//!     refused, invalid                -> final
+//!   try endpoints in random order, recently failed ones last
+//!     no response within `patience`   -> also call the next one (the first may still respond)
+//!     unreachable, no leader, error   -> call the next one; if all fail, back off and repeat
+//!     rejected, invalid               -> return the error
 //! ```
 //!
-//! A mutation carries one request id through all of this: the same id gets the same answer, so
-//! asking twice does it once (EXACTLY-ONCE).
+//! Every attempt of a mutation carries the same request ID. The servers deduplicate by that ID, so a
+//! retried mutation is applied once (EXACTLY-ONCE).
 
 use std::{
     collections::BTreeMap,
@@ -32,11 +31,11 @@ use tokio::time::Instant;
 use tonic::{Request, Response, transport::Channel};
 
 use crate::{
-    chance::Chance,
     config::parse_endpoints,
     dial::{Dial, DialError},
     endpoints::Endpoints,
     error::ConfigError,
+    random::Random,
 };
 
 mod access;
@@ -57,7 +56,7 @@ mod upgrade;
 pub use details::{ErrorDetails, ErrorLog};
 pub use error::AdminError;
 
-use failover::{Manner, Method};
+use failover::{CallMode, Method};
 
 type Wire = v1::admin_client::AdminClient<Channel>;
 
@@ -65,31 +64,31 @@ type Wire = v1::admin_client::AdminClient<Channel>;
 /// recognize a server of another one. It resolves names again after this time instead.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Every setting of an [`AdminClient`].
+/// Settings of an [`AdminClient`].
 #[derive(Clone, Debug)]
 pub struct AdminConfig {
     /// Servers of the control plane, in any order.
     pub endpoints: Vec<Endpoint>,
-    /// How connections are made.
+    /// How to connect to the servers.
     pub dial: Dial,
-    /// Longest time of one call with all its tries. Default 10 s. Raise it to sit out longer
-    /// elections; the price is how long a call against a dead cluster takes to say so.
+    /// Timeout of one call, including all attempts. Default 10 s. A higher value outlasts longer
+    /// elections, but delays the error when the cluster is down.
     pub deadline: Duration,
-    /// Longest time of one try at one server. Default 5 s: the server waits for an election and
-    /// for the log by itself.
+    /// Timeout of one attempt on one server. Default 5 s, because the server itself waits for elections
+    /// and for the Raft commit.
     pub try_timeout: Duration,
-    /// How long one server may take before the next one is asked as well. Default 500 ms.
-    /// Lower it to pass a black hole faster, at the price of more doubled calls.
+    /// Hedging delay: how long to wait for one server before also calling the next. Default 500 ms. A
+    /// lower value bypasses an unresponsive server sooner, but duplicates more calls.
     pub patience: Duration,
-    /// Ceilings of the pauses after every server failed: first and largest. Default 100 ms
-    /// and 1 s. Pauses start at half the first and grow more slowly during an election.
+    /// Initial and maximum backoff after every server has failed. Default 100 ms and 1 s. During an
+    /// election the backoff starts at half the initial value and grows more slowly.
     pub pause: (Duration, Duration),
-    /// Seed of request ids, jitter and order; only for simulations that run twice.
+    /// RNG seed for request IDs, jitter and endpoint order. Only for deterministic simulations.
     pub seed: Option<u64>,
 }
 
 impl AdminConfig {
-    /// Settings as the fields' docs say.
+    /// Creates a configuration with default settings.
     #[must_use]
     pub fn new(endpoints: Vec<Endpoint>) -> Self {
         Self {
@@ -103,7 +102,7 @@ impl AdminConfig {
         }
     }
 
-    /// Refuses what cannot work.
+    /// Checks that the settings are usable.
     ///
     /// # Errors
     /// [`ConfigError`], which names the setting.
@@ -132,13 +131,13 @@ impl AdminConfig {
     }
 }
 
-/// How fresh an answer has to be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Read {
-    /// Through the leader: no older than the call.
+    /// Goes through the leader, and reflects every change committed before the call.
     #[default]
     Linearizable,
-    /// The answering server's own state, whatever its age; the answer says how old.
+    /// Returns the responding server's local state, which may be stale. The response includes its age.
     Local,
 }
 
@@ -157,15 +156,15 @@ pub struct AdminClient {
     config: AdminConfig,
     endpoints: Endpoints,
     channels: Arc<Mutex<BTreeMap<Endpoint, (Channel, Instant)>>>,
-    chance: Arc<Chance>,
+    random: Arc<Random>,
     reason: Option<Arc<str>>,
     mutations: Arc<AtomicU64>,
     errors: ErrorLog,
 }
 
 impl AdminClient {
-    /// A client of these servers, as `host:port` (with or without `http://`), with the default
-    /// settings. Contacts nobody yet.
+    /// Creates a client with default settings. Endpoints are `host:port`, with or without `http://`. Does
+    /// not connect yet.
     ///
     /// # Errors
     /// [`ConfigError`], which names what is wrong.
@@ -173,14 +172,14 @@ impl AdminClient {
         Self::start(AdminConfig::new(parse_endpoints(endpoints)?))
     }
 
-    /// A client from settings. Contacts nobody yet.
+    /// Creates a client from `config`. Does not connect yet.
     ///
     /// # Errors
     /// [`ConfigError`] from [`AdminConfig::validate`].
     pub fn start(config: AdminConfig) -> Result<Self, ConfigError> {
         config.validate()?;
-        let chance = Arc::new(Chance::new(config.seed));
-        let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&chance));
+        let random = Arc::new(Random::new(config.seed));
+        let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&random));
         Ok(Self {
             config,
             endpoints,
@@ -188,36 +187,36 @@ impl AdminClient {
             reason: None,
             mutations: Arc::default(),
             errors: ErrorLog::default(),
-            chance,
+            random,
         })
     }
 
-    /// The same client with another longest time of one call.
+    /// Sets the timeout of each call, including all attempts.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.config.deadline = deadline;
         self
     }
 
-    /// The same client, adding one to `counter` for each mutation that succeeds. A procedure of
-    /// several calls can then tell whether it changed anything before it failed.
+    /// Makes the client increment `counter` for each successful mutation. A procedure of several calls
+    /// can then tell whether it changed anything before it failed.
     #[must_use]
     pub fn with_mutation_counter(mut self, counter: Arc<AtomicU64>) -> Self {
         self.mutations = counter;
         self
     }
 
-    /// A new request id, for callers that want to repeat a mutation themselves.
+    /// Generates a request ID, for callers that retry a mutation themselves.
     #[must_use]
     pub fn request_id(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.chance.id())
+        Bytes::copy_from_slice(&self.random.id())
     }
 
-    /// Founds the control plane: the servers become the voters of one raft group. Asked of one
-    /// server only and never repeated by itself, for it has no request id.
+    /// Bootstraps the control plane, with `servers` as the voters of one Raft group. This call has no
+    /// request ID, so it is not retried once it may have reached a server.
     ///
     /// # Errors
-    /// [`AdminError`]; after [`AdminError::Unknown`] look at the status before trying again.
+    /// [`AdminError`]. After [`AdminError::Unknown`], check the cluster status before retrying.
     pub async fn init_cluster(
         &self,
         servers: impl IntoIterator<Item = (u64, Endpoint)>,
@@ -245,7 +244,9 @@ impl AdminClient {
             servers: servers.collect(),
             feature_level: level.map_or(0, |level| level.0),
         };
-        let (endpoint, answer) = self.ask(Manner::Once, request, wire::init_cluster).await?;
+        let (endpoint, answer) = self
+            .ask(CallMode::Once, request, wire::init_cluster)
+            .await?;
         let found = FeatureLevel::from_wire(answer.feature_level);
         if let Some(wanted) = level.filter(|wanted| *wanted != found) {
             return Err(AdminError::Refused {
@@ -263,7 +264,7 @@ impl AdminClient {
         })
     }
 
-    /// Servers, leader, rings.
+    /// Returns the cluster's servers, leader and rings.
     ///
     /// # Errors
     /// [`AdminError::Unavailable`] when no server answers; a linearizable read needs a majority.
@@ -272,7 +273,7 @@ impl AdminClient {
         self.read(request, wire::get_cluster_status).await
     }
 
-    /// Every ring.
+    /// Lists all rings.
     ///
     /// # Errors
     /// As [`Self::cluster_status`].
@@ -281,7 +282,7 @@ impl AdminClient {
             .await
     }
 
-    /// One ring with its nodes and changes.
+    /// Returns one ring's status, with its nodes and changes.
     ///
     /// # Errors
     /// As [`Self::cluster_status`]; [`AdminError::Refused`] for an unknown ring.
@@ -293,7 +294,7 @@ impl AdminClient {
         self.read(request, wire::get_ring).await
     }
 
-    /// The kept epochs of a ring with their checksums, oldest first.
+    /// Lists a ring's stored epochs with their checksums, oldest first.
     ///
     /// # Errors
     /// As [`Self::ring`].
@@ -309,10 +310,10 @@ impl AdminClient {
         self.read(request, wire::list_epochs).await
     }
 
-    /// A kept snapshot, verified as a watcher would; `None` for the newest.
+    /// Fetches and verifies the snapshot of `epoch`, or the latest one if `epoch` is `None`.
     ///
     /// # Errors
-    /// As [`Self::ring`]; [`AdminError::Broken`] when its bytes are not what they say.
+    /// As [`Self::ring`]; [`AdminError::Broken`] if verification fails.
     pub async fn snapshot(
         &self,
         ring: &RingName,
@@ -323,7 +324,7 @@ impl AdminClient {
         Ok(snapshot)
     }
 
-    /// The same with its bytes as the servers have them.
+    /// Like [`Self::snapshot`], but also returns the encoded bytes.
     ///
     /// # Errors
     /// As [`Self::snapshot`].
@@ -338,7 +339,9 @@ impl AdminClient {
             mode: read.into(),
             epoch: epoch.map_or(0, |epoch| epoch.0),
         };
-        let (endpoint, answer) = self.ask(Manner::Read, request, wire::get_snapshot).await?;
+        let (endpoint, answer) = self
+            .ask(CallMode::Read, request, wire::get_snapshot)
+            .await?;
         let broken = |what: String| AdminError::Broken {
             endpoint: endpoint.clone(),
             what,
@@ -359,13 +362,14 @@ impl AdminClient {
     /// Creates a ring. A layout other than `slots` costs an extra read, to check the feature level.
     ///
     /// # Errors
-    /// [`AdminError`], like every mutation: [`AdminError::Refused`] and [`AdminError::Invalid`]
-    /// changed nothing, nor did [`AdminError::Unavailable`]; [`AdminError::Unknown`] may have.
+    /// [`AdminError`], as for every mutation. After [`AdminError::Refused`], [`AdminError::Invalid`] or
+    /// [`AdminError::Unavailable`] nothing has changed. After [`AdminError::Unknown`] the mutation may
+    /// have been applied.
     pub async fn create_ring(
         &self,
         mut request: v1::CreateRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.check_layout_support(&request.layout, request.tokens)
             .await?;
         if request.hash_tags {
@@ -374,7 +378,7 @@ impl AdminClient {
         self.mutate(request, wire::create_ring).await
     }
 
-    /// Founds a ring on nodes whose join was collected.
+    /// Bootstraps a ring. The nodes whose joins are queued become its initial members.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -382,11 +386,11 @@ impl AdminClient {
         &self,
         mut request: v1::FoundRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::found_ring).await
     }
 
-    /// Joins a node.
+    /// Adds a registered node to a ring.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -394,11 +398,11 @@ impl AdminClient {
         &self,
         mut request: v1::JoinNodeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::join_node).await
     }
 
-    /// Drains a node.
+    /// Moves a member's data to other nodes and then removes the member.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -406,11 +410,11 @@ impl AdminClient {
         &self,
         mut request: v1::DrainNodeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::drain_node).await
     }
 
-    /// Replaces a member by a registered node.
+    /// Replaces a member with a registered node.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -418,11 +422,11 @@ impl AdminClient {
         &self,
         mut request: v1::ReplaceNodeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::replace_node).await
     }
 
-    /// Takes a dead member out.
+    /// Forces the removal of a dead member.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -430,7 +434,7 @@ impl AdminClient {
         &self,
         mut request: v1::RemoveNodeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::remove_node).await
     }
 
@@ -442,7 +446,7 @@ impl AdminClient {
         &self,
         mut request: v1::SetWeightRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_weight).await
     }
 
@@ -454,11 +458,11 @@ impl AdminClient {
         &self,
         mut request: v1::SetZoneRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_zone).await
     }
 
-    /// Lets every member of a zone leave.
+    /// Drains every member of a zone.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -466,11 +470,11 @@ impl AdminClient {
         &self,
         mut request: v1::DrainZoneRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::drain_zone).await
     }
 
-    /// Gives a ring another number of replicas, or other quorums.
+    /// Changes a ring's replication factor or quorums.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -478,7 +482,7 @@ impl AdminClient {
         &self,
         mut request: v1::SetReplicationRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_replication).await
     }
 
@@ -490,13 +494,13 @@ impl AdminClient {
         &self,
         mut request: v1::ConvertRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.check_layout_support(request.layout(), request.tokens)
             .await?;
         self.mutate(request, wire::convert_ring).await
     }
 
-    /// Pins ranges to a member.
+    /// Pins slots to a member.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -504,11 +508,11 @@ impl AdminClient {
         &self,
         mut request: v1::PinRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::pin_ranges).await
     }
 
-    /// Lifts pins to a member.
+    /// Unpins slots from a member.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -516,11 +520,11 @@ impl AdminClient {
         &self,
         mut request: v1::UnpinRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::unpin_ranges).await
     }
 
-    /// Announces that a member will be stopped for a while, or that it is back.
+    /// Starts or ends a member's maintenance window.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -528,11 +532,11 @@ impl AdminClient {
         &self,
         mut request: v1::MaintainRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::maintain_node).await
     }
 
-    /// Which members can be stopped together; no nodes: of all.
+    /// Checks whether `nodes` can be stopped together. An empty list asks about all members.
     ///
     /// # Errors
     /// As [`Self::ring`].
@@ -557,11 +561,11 @@ impl AdminClient {
         &self,
         mut request: v1::AbortChangeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::abort_change).await
     }
 
-    /// Ends the soak of a switched transition.
+    /// Ends a transition's soak period early.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -569,11 +573,11 @@ impl AdminClient {
         &self,
         mut request: v1::SettleRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::settle_transition).await
     }
 
-    /// Stops all movement on a ring where it stands, or lets it go on.
+    /// Pauses or resumes all data movement on a ring.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -581,11 +585,11 @@ impl AdminClient {
         &self,
         mut request: v1::BrakeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::pause_ring).await
     }
 
-    /// Forbids every deletion on a ring, or allows it again.
+    /// Sets or releases a ring's deletion hold.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -593,11 +597,11 @@ impl AdminClient {
         &self,
         mut request: v1::BrakeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::hold_ring).await
     }
 
-    /// Gives up retained copies before their grace is over.
+    /// Discards retained replicas before their grace period ends.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -605,11 +609,11 @@ impl AdminClient {
         &self,
         mut request: v1::DiscardRetainedRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::discard_retained).await
     }
 
-    /// Lets members that stay down be removed by themselves, or no longer.
+    /// Enables or disables the automatic removal of members that stay down.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -617,7 +621,7 @@ impl AdminClient {
         &self,
         mut request: v1::AutoRemoveRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_auto_remove).await
     }
 
@@ -629,12 +633,12 @@ impl AdminClient {
         &self,
         mut request: v1::SetLivenessRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_liveness).await
     }
 
-    /// Keeps an id that the caller drew before; draws one otherwise.
-    fn draw(&self, request_id: &mut Bytes) {
+    /// Generates a request ID unless the caller supplied one.
+    fn ensure_request_id(&self, request_id: &mut Bytes) {
         if request_id.is_empty() {
             *request_id = self.request_id();
         }
@@ -645,7 +649,7 @@ impl AdminClient {
         request: Q,
         call: Method<Q, A>,
     ) -> Result<A, AdminError> {
-        Ok(self.ask(Manner::Read, request, call).await?.1)
+        Ok(self.ask(CallMode::Read, request, call).await?.1)
     }
 
     async fn mutate<Q: Clone + Send + Sync, A: Send + 'static>(
@@ -653,7 +657,7 @@ impl AdminClient {
         request: Q,
         call: Method<Q, A>,
     ) -> Result<A, AdminError> {
-        Ok(self.ask(Manner::Mutation, request, call).await?.1)
+        Ok(self.ask(CallMode::Mutation, request, call).await?.1)
     }
 
     fn channels(&self) -> MutexGuard<'_, BTreeMap<Endpoint, (Channel, Instant)>> {
@@ -675,7 +679,7 @@ impl AdminClient {
     }
 }
 
-/// The generated calls, each owning its connection, so that several can be under way at once.
+/// Wrappers for the generated RPCs. Each owns its client, so several can run concurrently.
 mod wire {
     use super::{Request, Response, Wire, failover::Pending, v1};
 

@@ -1,9 +1,8 @@
-//! The last good snapshot on disk, so that a start needs no control plane.
+//! Caches the latest snapshot on disk, so that a client can start without the control plane.
 //!
-//! The file is the `SnapshotBytes` message as received; it carries its own checksum and is
-//! loaded through the same door as a stream's. A new one replaces it whole: temporary file,
-//! sync, rename, sync of the folder. The one before it stays beside it as `RING.snapshot.previous`, for
-//! when the newest turns out to be damaged.
+//! The file holds the `SnapshotBytes` message as received, including its checksum, and is verified like a
+//! streamed snapshot. It is replaced atomically: write a temporary file, sync, rename, sync the
+//! directory. The previous file is kept as `RING.snapshot.previous`, in case the latest is corrupt.
 
 use std::{
     fs::{self, File},
@@ -20,13 +19,13 @@ use tokio::sync::watch;
 
 use crate::{
     current::{Current, EpochRef, SnapshotRefused},
-    status::Board,
+    status::StatusCell,
 };
 
-/// A temporary file older than this belongs to no writer that lives.
-const LITTER_AFTER: Duration = Duration::from_secs(600);
+/// A temporary file older than this was left by a dead writer.
+const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
 
-/// Why a file was not used.
+/// Why a snapshot file was not loaded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {
     #[error("cannot read {}: {source}", path.display())]
@@ -50,7 +49,7 @@ pub(crate) enum LoadError {
 }
 
 impl LoadError {
-    /// Whether the file itself is at fault, and not only the way to it or what is held already.
+    /// Whether the file is corrupt, as opposed to unreadable, outdated or in a newer format.
     fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. }) && !self.is_old_news() && !self.needs_upgrade()
     }
@@ -60,13 +59,13 @@ impl LoadError {
         matches!(self, Self::Refused { source, .. } if source.needs_upgrade())
     }
 
-    /// Whether it is only not newer than what is held.
+    /// Whether the file was skipped only because it is not newer than the current snapshot.
     pub(crate) fn is_old_news(&self) -> bool {
         matches!(self, Self::Refused { source, .. } if source.is_old_news())
     }
 }
 
-/// Where a ring's file lies.
+/// The location of a ring's cache files.
 #[derive(Clone, Debug)]
 pub(crate) struct Cache {
     dir: PathBuf,
@@ -82,13 +81,13 @@ impl Cache {
         self.dir.join(format!("{}.snapshot", self.ring))
     }
 
-    /// Where a damaged file is kept for whoever wants to know what happened; one per ring.
-    fn aside(&self) -> PathBuf {
+    /// The path at which the latest corrupt file is kept for diagnosis.
+    fn damaged_path(&self) -> PathBuf {
         self.dir.join(format!("{}.snapshot.damaged", self.ring))
     }
 
     fn temporary(&self) -> PathBuf {
-        // Its own name per process: two programs may share the folder.
+        // Include the process ID, because several programs may share the directory.
         self.dir
             .join(format!("{}.snapshot.{}.tmp", self.ring, std::process::id()))
     }
@@ -97,14 +96,14 @@ impl Cache {
         self.dir.join(format!("{}.snapshot.previous", self.ring))
     }
 
-    /// Offers the newest file to `current`, and the one before if that is of no use. A missing file is
-    /// no trouble; a damaged one is counted, kept aside and replaced by the next good snapshot. Blocking.
-    pub(crate) fn load_into(&self, current: &Current, board: &Board) {
-        self.sweep();
+    /// Loads the latest file into `current`, falling back to the previous file. A missing file is not an
+    /// error. A corrupt file is counted and moved aside. Blocking.
+    pub(crate) fn load_into(&self, current: &Current, status_cell: &StatusCell) {
+        self.remove_stale_temp_files();
         for path in [self.path(), self.previous()] {
             match load(&path, current) {
                 Ok(Some((held, written))) => {
-                    board.loaded(held, written);
+                    status_cell.loaded(held, written);
                     tracing::info!(ring = %self.ring, epoch = %held.epoch, path = %path.display(),
                         "loaded the cached snapshot");
                     return;
@@ -112,22 +111,22 @@ impl Cache {
                 Ok(None) => {}
                 Err(error) => {
                     if error.is_damage() {
-                        board.update(|status| status.damaged_file_count += 1);
-                        if let Err(error) = fs::rename(&path, self.aside()) {
+                        status_cell.update(|status| status.damaged_file_count += 1);
+                        if let Err(error) = fs::rename(&path, self.damaged_path()) {
                             tracing::warn!(ring = %self.ring, %error, "cannot rename the damaged cache file");
                         }
                     }
                     tracing::warn!(ring = %self.ring, %error, "ignoring the cached snapshot");
-                    board.trouble(error);
+                    status_cell.record_error(error);
                 }
             }
         }
     }
 
-    /// The file becomes the one before. Until the new one is in its place there are two names for
-    /// it, so that a crash in between leaves at least one.
-    fn age(&self) {
-        // Where the newest was damaged and put aside, the one before is the last good one.
+    /// Keeps the current file as the previous one. A hard link, unlike a rename, leaves the current file
+    /// in place if the process crashes before replacing it.
+    fn keep_previous(&self) {
+        // If the latest file was corrupt and moved aside, the previous file is the last good one.
         if !self.path().exists() {
             return;
         }
@@ -138,21 +137,21 @@ impl Cache {
         }
     }
 
-    /// Replaces the file. Its time becomes `known`, when this was last known to be the newest: whoever
-    /// starts from it goes by that. Blocking; synced when it returns.
+    /// Replaces the file and syncs it. Its modification time is set to `known`, when the snapshot was
+    /// last confirmed as current, so that a restarted client knows its age. Blocking.
     pub(crate) fn store(&self, message: &v1::SnapshotBytes, known: SystemTime) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let written = annulus_util::write_atomically(&self.path(), &self.temporary(), |file| {
             file.write_all(&message.encode_to_vec())?;
             file.set_modified(known)?;
-            self.age();
+            self.keep_previous();
             Ok(())
         });
         written.map(drop)
     }
 
-    /// Removes what writers left that died in the middle.
-    fn sweep(&self) {
+    /// Removes temporary files left by crashed writers.
+    fn remove_stale_temp_files(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else {
             return;
         };
@@ -169,7 +168,7 @@ impl Cache {
                     .metadata()
                     .and_then(|metadata| metadata.modified())
                     .ok()?;
-                Some(written.elapsed().ok()? > LITTER_AFTER)
+                Some(written.elapsed().ok()? > STALE_TEMP_FILE_AGE)
             };
             if ours && old() == Some(true) {
                 let _ = fs::remove_file(entry.path());
@@ -178,7 +177,7 @@ impl Cache {
     }
 }
 
-/// Offers a file to `current`; nothing if there is none. Gives when it was written.
+/// Loads a file into `current`. Returns its epoch and modification time, or `None` if it is missing.
 pub(crate) fn load(
     path: &Path,
     current: &Current,
@@ -236,11 +235,11 @@ fn read(path: &Path) -> Result<(Vec<u8>, SystemTime), ReadError> {
     Ok((bytes, metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH)))
 }
 
-/// Keeps the file at the newest accepted snapshot, off the watch's own path: a slow disk
-/// delays no swap, and what was overtaken is not written.
+/// Writes each accepted snapshot to disk. Runs apart from the watch task, so a slow disk never delays an
+/// update. Superseded snapshots are skipped.
 pub(crate) async fn keep(
     cache: Cache,
-    board: Arc<Board>,
+    status_cell: Arc<StatusCell>,
     mut newest: watch::Receiver<Option<(EpochRef, v1::SnapshotBytes)>>,
 ) {
     while newest.changed().await.is_ok() {
@@ -249,17 +248,17 @@ pub(crate) async fn keep(
         };
         let writer = cache.clone();
         let now = SystemTime::now();
-        let known = now.checked_sub(board.age().unwrap_or_default());
+        let known = now.checked_sub(status_cell.age().unwrap_or_default());
         let known = known.unwrap_or(SystemTime::UNIX_EPOCH);
         let stored = tokio::task::spawn_blocking(move || writer.store(&message, known)).await;
         match stored.map_err(io::Error::other).and_then(|stored| stored) {
-            Ok(()) => board.update(|status| status.cached = Some(held)),
+            Ok(()) => status_cell.update(|status| status.cached = Some(held)),
             Err(error) => {
                 let path = cache.path();
                 tracing::warn!(path = %path.display(), epoch = %held.epoch, %error,
                     "cannot write the snapshot cache");
-                board.update(|status| status.cache_failed_count += 1);
-                board.trouble(format!("cannot write {}: {error}", path.display()));
+                status_cell.update(|status| status.cache_failed_count += 1);
+                status_cell.record_error(format!("cannot write {}: {error}", path.display()));
             }
         }
     }

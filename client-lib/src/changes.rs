@@ -1,5 +1,4 @@
-//! What became of a ring from one snapshot to the next: for caches that follow their keys, for logs and
-//! for alarms.
+//! Differences between successive snapshots, for cache invalidation, logging and alerts.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -14,47 +13,47 @@ use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{client::Client, current::EpochRef};
 
-/// Why there is a newer snapshot, in its most telling word. After several epochs at once it is the
-/// difference between the first and the last that counts.
+/// The most significant difference between two snapshots. If epochs were skipped, only the first and last
+/// snapshots are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// Nothing was held before.
+    /// This is the client's first snapshot.
     First,
-    /// A backup was restored: nothing of the older generation is worth anything.
+    /// The generation changed, for example after a restore. Discard state from the older generation.
     Restored,
-    /// Ranges move: the transition has come to this step.
+    /// A transition has reached this step.
     Moving(TransitionId, Step),
-    /// Ranges were moving, and the lists of now hold until something else is wanted.
+    /// This transition has ended, and the replica sets are stable again.
     Moved(TransitionId),
-    /// Ranges have moved, in a transition of which nothing was seen: it came and went between the two.
+    /// Replica sets changed in a transition that started and ended between the two snapshots.
     MovedUnseen,
-    /// Some ranges have another owner, of the same members.
+    /// Some slots have a new owner within the same replica set.
     HandOver,
-    /// Members: their state, address, zone, weight or whether they are down.
+    /// Only member details changed: state, address, zone, weight or liveness.
     Members,
 }
 
-/// A newer snapshot, beside the one before.
+/// A snapshot and the one that it replaced.
 #[derive(Clone, Debug)]
 pub struct Change {
-    /// What everything was routed by; none at first.
+    /// The previous snapshot, or `None` for the first change.
     pub from: Option<Arc<Lookup>>,
-    /// What everything is routed by now.
+    /// The new snapshot.
     pub to: Arc<Lookup>,
 }
 
-/// Ranges that a node serves reads of, or does no more.
+/// The hash ranges for which a node started or stopped serving reads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
-    /// Not before.
+    /// Ranges that the node now serves and did not serve before.
     pub gained: RangeSet,
-    /// No more.
+    /// Ranges that the node no longer serves.
     pub lost: RangeSet,
 }
 
 impl Change {
-    /// Why. O(slots).
+    /// Classifies the change. O(slots).
     #[must_use]
     pub fn reason(&self) -> Reason {
         let Some(from) = &self.from else {
@@ -72,7 +71,7 @@ impl Change {
             _ => {}
         }
         let (before, now) = (&old.layout.slots, &new.layout.slots);
-        // Where the circle was cut anew, the finer table has the places of both.
+        // If the slot count changed, compare at the resolution of the finer table.
         let bits = before.bits().max(now.bits());
         let mut reordered = before.bits() != now.bits();
         for slot in if now.bits() == bits { now } else { before }.slots() {
@@ -82,7 +81,7 @@ impl Change {
             if was == is {
                 continue;
             }
-            // A hand-over changes who is first, and nobody else: other members come by a transition.
+            // A handover only reorders a replica set. Only a transition changes its members.
             let moved = placement::movement(slot, &was, &is);
             if !moved.gainers.is_empty() || !moved.losers.is_empty() {
                 return Reason::MovedUnseen;
@@ -95,7 +94,7 @@ impl Change {
         Reason::Members
     }
 
-    /// What `node` serves reads of now and did not, and the other way round. O(slots).
+    /// Returns the ranges for which `node` started or stopped serving reads. O(slots).
     #[must_use]
     pub fn ranges(&self, node: &NodeId) -> Ranges {
         let before = self.from.as_deref().map(|from| read_by(from, node));
@@ -107,7 +106,7 @@ impl Change {
     }
 }
 
-/// Everything that a node serves reads of.
+/// Returns every range for which `node` serves reads.
 fn read_by(lookup: &Lookup, node: &NodeId) -> RangeSet {
     let snapshot = lookup.snapshot();
     let Some(member) = snapshot.member(node) else {
@@ -119,9 +118,9 @@ fn read_by(lookup: &Lookup, node: &NodeId) -> RangeSet {
     slots.map(|slot| slot.range(table.bits())).collect()
 }
 
-/// Snapshots as they come; made by [`Client::changes`].
+/// A sequence of snapshot changes, created by [`Client::changes`].
 ///
-/// Whoever reads slowly gets one change over several epochs: the newest wins, and nothing queues up.
+/// Changes are not queued. A slow consumer gets one change that spans several epochs.
 #[derive(Debug)]
 pub struct Changes {
     client: Client,
@@ -130,13 +129,13 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// The next one. The first is what is held, as soon as anything is.
+    /// Waits for the next change. The first call returns the current snapshot as soon as there is one.
     pub async fn next(&mut self) -> Change {
         loop {
-            // The sender lives in the client, which is held here.
+            // This cannot fail, because `self.client` keeps the sender alive.
             let _ = self.epochs.changed().await;
             self.epochs.mark_unchanged();
-            // It may be newer than the epoch that woke us; then the next turn finds nothing new.
+            // This snapshot may be newer than the notification. The next wakeup then finds no change.
             let Some(to) = self.client.held_lookup() else {
                 continue;
             };
@@ -152,7 +151,7 @@ impl Changes {
         }
     }
 
-    /// The same as a stream, for whoever combines several; it has no end.
+    /// Converts this into an endless stream.
     pub fn into_stream(self) -> impl Stream<Item = Change> + Send + Unpin {
         Box::pin(stream::unfold(self, |mut changes| async {
             let change = changes.next().await;
@@ -161,7 +160,7 @@ impl Changes {
     }
 }
 
-/// Calls back until it is dropped; made by [`Client::on_ranges`].
+/// A handle that keeps a [`Client::on_ranges`] callback running until it is dropped.
 #[derive(Debug)]
 #[must_use = "callbacks stop when this is dropped"]
 pub struct Callback(JoinHandle<()>);
@@ -173,7 +172,7 @@ impl Drop for Callback {
 }
 
 impl Client {
-    /// Every snapshot from now on beside the one before, the present one first.
+    /// Subscribes to snapshot changes, starting with the current snapshot.
     #[must_use]
     pub fn changes(&self) -> Changes {
         let mut epochs = self.epochs();
@@ -187,9 +186,10 @@ impl Client {
         }
     }
 
-    /// Calls `tell` whenever the reads that `node` serves are others: first with everything that it
-    /// serves. For a program that keeps something per range: what is lost may be thrown away. Calls come
-    /// one after the other, on the client's runtime: `tell` must not block. If it panics, the
+    /// Calls `callback` whenever the ranges that `node` serves change, starting with its current ranges.
+    /// Use this to discard local state for lost ranges.
+    ///
+    /// Calls run one at a time on the client's runtime, so `callback` must not block. If it panics, the
     /// panic is reported in [`Client::status`] and later changes are still delivered.
     ///
     /// # Panics
@@ -197,7 +197,7 @@ impl Client {
     pub fn on_ranges(
         &self,
         node: NodeId,
-        mut tell: impl FnMut(&RingName, Ranges) + Send + 'static,
+        mut callback: impl FnMut(&RingName, Ranges) + Send + 'static,
     ) -> Callback {
         let mut changes = self.changes();
         Callback(tokio::spawn(async move {
@@ -206,10 +206,10 @@ impl Client {
                 let ranges = change.ranges(&node);
                 if ranges != Ranges::default() {
                     let ring = &change.to.snapshot().ring;
-                    if catch_unwind(AssertUnwindSafe(|| tell(ring, ranges))).is_err() {
+                    if catch_unwind(AssertUnwindSafe(|| callback(ring, ranges))).is_err() {
                         let epoch = change.to.epoch();
                         let error = format!("the on_ranges callback panicked at epoch {epoch}");
-                        changes.client.board().trouble(&error);
+                        changes.client.status_cell().record_error(&error);
                         tracing::error!(%ring, %node, "{error}");
                     }
                 }

@@ -1,4 +1,4 @@
-//! Connections to data nodes: one channel an endpoint, made at its first use.
+//! Connections to data nodes: one channel per endpoint, created on first use.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +17,10 @@ use crate::{
     router::Target,
 };
 
-/// Channels kept; beyond that the whole table is begun anew, which costs reconnecting.
-const KEPT: usize = 4_096;
+/// The most channels to cache. At this limit the cache is cleared, which forces reconnects.
+const MAX_CHANNELS: usize = 4_096;
 
-/// The party that a request is for. A node reports a mismatch, and the caller then reconnects.
+/// The intended recipient of a request. A node that does not match says so, and the caller reconnects.
 #[derive(Clone, Copy, Debug)]
 pub struct Addressee<'a> {
     cluster: Option<ClusterId>,
@@ -29,7 +29,7 @@ pub struct Addressee<'a> {
 }
 
 impl<'a> Addressee<'a> {
-    /// The node that a router of `client` chose.
+    /// Addresses the node that a router of `client` chose.
     #[must_use]
     pub fn of(client: &Client, target: &'a Target) -> Self {
         Self {
@@ -39,7 +39,7 @@ impl<'a> Addressee<'a> {
         }
     }
 
-    /// A node of the ring that `view` shows: `node`, or any.
+    /// Addresses `node` in the ring of `view`, or any node of that ring if `node` is `None`.
     #[must_use]
     pub fn peer(view: &'a NodeView, node: Option<&'a NodeId>) -> Self {
         Self {
@@ -72,7 +72,7 @@ pub struct Channels {
 }
 
 impl Channels {
-    /// None yet.
+    /// Creates an empty channel cache.
     #[must_use]
     pub fn new(dial: Dial) -> Self {
         Self {
@@ -81,8 +81,8 @@ impl Channels {
         }
     }
 
-    /// The plain channel to this endpoint; it connects at its first call. It does not notice the
-    /// wrong node, so prefer [`Self::addressed`].
+    /// Returns a lazily connected channel to `endpoint`. It does not detect that the wrong node responds,
+    /// so prefer [`Self::addressed`].
     ///
     /// # Errors
     /// As [`Dial::channel`].
@@ -90,8 +90,8 @@ impl Channels {
         Ok(self.kept(endpoint)?.current())
     }
 
-    /// The channel to this endpoint, for requests to `addressee`. It connects again, and so
-    /// resolves the name again, when another party responds.
+    /// Returns a channel to `endpoint` for requests to `addressee`. If a different node responds, the
+    /// channel resolves the name again and reconnects.
     ///
     /// # Errors
     /// As [`Dial::channel`].
@@ -126,7 +126,7 @@ impl Channels {
         }
         let (dial, address) = (self.dial.clone(), endpoint.clone());
         let channel = KeptChannel::new(move || dial.node_channel(&address))?;
-        if open.len() >= KEPT {
+        if open.len() >= MAX_CHANNELS {
             open.clear();
         }
         open.insert(endpoint.clone(), channel.clone());

@@ -1,4 +1,4 @@
-//! The handle that programs hold: lookups, waiting for epochs, status.
+//! The [`Client`] handle: lookups, epoch notifications and status.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -9,50 +9,50 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     cache::{self, Cache},
-    chance::Chance,
     config::{Builder, Config},
     current::{Current, EpochRef},
     deadline::Deadline,
     dial::Dial,
     endpoints::Endpoints,
     error::{ConfigError, Error, LookupError},
-    file::Followed,
+    file::SnapshotFile,
     metrics::Counters,
     placement::PlacedTable,
+    random::Random,
     route::{Reader, Route},
     stale,
-    status::{Board, Status},
+    status::{Status, StatusCell},
     watch::Watcher,
 };
 
-/// Routes keys of one ring by the newest verified snapshot.
+/// Looks up the keys of one ring in the latest verified snapshot.
 ///
-/// Cheap to clone; the watch behind it ends with the last clone (and the last [`Reader`]).
+/// Cheap to clone. The background watch stops when the last clone and the last [`Reader`] are dropped.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
 }
 
-// Released API. Only the dialer's closure and the histograms lack these, and a panic cannot leave
-// either inconsistent.
+// `Client` is unwind-safe in the released API. Only the dialer's closure and the histograms lack these
+// traits, and a panic cannot leave either inconsistent.
 impl std::panic::UnwindSafe for Shared {}
 impl std::panic::RefUnwindSafe for Shared {}
 
 #[derive(Debug)]
 struct Shared {
     current: Arc<Current>,
-    board: Arc<Board>,
-    chance: Arc<Chance>,
+    status_cell: Arc<StatusCell>,
+    random: Arc<Random>,
     endpoints: Endpoints,
     dial: Dial,
     /// Boxed, so that counting does not write to a cache line that lookups read.
     counters: Box<Counters>,
-    /// The newest epoch that a data node was seen at and that somebody wants here.
+    /// The highest epoch requested through [`Client::refresh`].
     wanted: watch::Sender<Epoch>,
     _stop: DropGuard,
 }
 
-/// `task` until `stop`.
+/// Runs `task` until `stop` is cancelled.
 fn until(
     stop: &CancellationToken,
     task: impl Future<Output = ()> + Send + 'static,
@@ -64,39 +64,39 @@ fn until(
 }
 
 impl Client {
-    /// Begins a client of the named ring.
+    /// Returns a builder for a client of `ring`.
     pub fn builder(ring: impl std::fmt::Display) -> Builder {
         Builder::new(ring)
     }
 
-    /// Starts a client from settings; [`Builder::connect_lazy`] says what happens.
+    /// Starts a client from `config`. See [`Builder::connect_lazy`].
     ///
     /// # Errors
-    /// [`ConfigError`] from [`Config::validate`], or without a runtime.
+    /// [`ConfigError`] from [`Config::validate`], or when called outside a tokio runtime.
     pub fn start(config: Config) -> Result<Self, ConfigError> {
         config.validate()?;
         let runtime = Handle::try_current().map_err(|_| ConfigError::NoRuntime)?;
         let current = Arc::new(Current::new(config.ring.clone(), config.cluster_id));
-        let board = Arc::new(Board::default());
-        let chance = Arc::new(Chance::new(config.seed));
-        let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&chance));
+        let status_cell = Arc::new(StatusCell::default());
+        let random = Arc::new(Random::new(config.seed));
+        let endpoints = Endpoints::new(config.endpoints.clone(), Arc::clone(&random));
         let dial = config.dial.clone();
         let wanted = watch::Sender::new(Epoch(0));
         let stop = CancellationToken::new();
 
         let keep = config.cache_dir.clone().map(|dir| {
             let cache = Cache::new(dir, config.ring.clone());
-            cache.load_into(&current, &board);
+            cache.load_into(&current, &status_cell);
             let (keep, newest) = watch::channel(None);
-            runtime.spawn(cache::keep(cache, Arc::clone(&board), newest));
+            runtime.spawn(cache::keep(cache, Arc::clone(&status_cell), newest));
             keep
         });
         if let Some(longest) = config.max_age {
-            let (current, board) = (Arc::clone(&current), Arc::clone(&board));
-            runtime.spawn(until(&stop, stale::refuse(current, board, longest)));
+            let (current, status_cell) = (Arc::clone(&current), Arc::clone(&status_cell));
+            runtime.spawn(until(&stop, stale::refuse(current, status_cell, longest)));
         }
         if let Some(path) = config.file.clone() {
-            let file = Followed::begin(path, Arc::clone(&current), Arc::clone(&board))
+            let file = SnapshotFile::begin(path, Arc::clone(&current), Arc::clone(&status_cell))
                 .map_err(|error| ConfigError::File(error.to_string()))?;
             runtime.spawn(until(&stop, file.follow()));
         } else {
@@ -104,8 +104,8 @@ impl Client {
                 endpoints: endpoints.clone(),
                 config,
                 current: Arc::clone(&current),
-                board: Arc::clone(&board),
-                chance: Arc::clone(&chance),
+                status_cell: Arc::clone(&status_cell),
+                random: Arc::clone(&random),
                 wanted: wanted.clone(),
                 keep,
             };
@@ -113,8 +113,8 @@ impl Client {
         }
         let shared = Shared {
             current,
-            board,
-            chance,
+            status_cell,
+            random,
             endpoints,
             dial,
             counters: Box::default(),
@@ -153,7 +153,7 @@ impl Client {
     /// Waits for the first verified snapshot, from disk or from a server.
     ///
     /// # Errors
-    /// [`Error::NoSnapshot`] at the deadline, with what the watch last met.
+    /// [`Error::NoSnapshot`] at the deadline, with the watch's last error.
     pub async fn ready(&self, deadline: impl Into<Deadline>) -> Result<EpochRef, Error> {
         let mut epochs = self.epochs();
         let first = epochs.wait_for(Option::is_some);
@@ -169,34 +169,34 @@ impl Client {
         }
     }
 
-    /// Where `key` lives. Synchronous, lock-free, allocation-free: it asks nobody, and once a
-    /// snapshot is held it never fails for lack of a control plane.
+    /// Looks up the slot and replicas of `key`. Synchronous, lock-free and allocation-free. It makes no
+    /// network call, so it keeps working while the control plane is unavailable.
     ///
-    /// (The first lookup of a thread registers the thread with arc-swap, which allocates once.)
+    /// A thread's first lookup allocates once, to register the thread with arc-swap.
     ///
     /// # Errors
-    /// [`LookupError::NoSnapshot`] before the first one; [`LookupError::TooOld`] beyond `max_age`, if
-    /// one is set; [`LookupError::NoOwner`] where the range has no owner.
+    /// [`LookupError::NoSnapshot`] before the first snapshot; [`LookupError::TooOld`] if the snapshot is
+    /// older than `max_age`; [`LookupError::NoOwner`] if the slot has no owner.
     #[inline(always)]
     pub fn lookup(&self, key: &[u8]) -> Result<Route, LookupError> {
         Route::find(&self.shared.current, key)
     }
 
-    /// Why no table is published.
+    /// The error for a lookup that finds no table.
     #[cold]
     #[inline]
     pub(crate) fn no_table(&self) -> LookupError {
         self.shared.current.no_table()
     }
 
-    /// A cached way in for one thread's hot loop.
+    /// Returns a per-thread handle for faster lookups in a hot loop.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader::new(self.clone(), Arc::clone(self.shared.current.swap()))
     }
 
-    /// The whole compiled snapshot, to keep for as long as the caller likes. None before the first
-    /// one, and beyond `max_age`.
+    /// Returns the compiled snapshot, which the caller may keep indefinitely. `None` before the first
+    /// snapshot, or if it is older than `max_age`.
     #[must_use]
     pub fn current(&self) -> Option<Arc<Lookup>> {
         self.shared.current.swap().load_full()
@@ -211,44 +211,44 @@ impl Client {
         self.shared.current.placement()
     }
 
-    /// Which snapshot is held.
+    /// Returns the current snapshot's generation, epoch and checksum.
     #[must_use]
     pub fn held(&self) -> Option<EpochRef> {
         self.shared.current.held()
     }
 
-    /// The same with the snapshot's bytes as a server made them, to be kept or passed on.
+    /// Like [`Self::held`], but also returns the encoded snapshot, for storing or forwarding.
     #[must_use]
     pub fn held_bytes(&self) -> Option<(EpochRef, v1::SnapshotBytes)> {
         self.shared.current.held_bytes()
     }
 
-    /// What is held, also while lookups are refused for its age.
+    /// Returns the current snapshot, even if it is older than `max_age`.
     pub(crate) fn held_lookup(&self) -> Option<Arc<Lookup>> {
         self.shared.current.held_lookup()
     }
 
-    /// How old the knowledge is that it is the newest; [`Status::age`] alone.
+    /// Returns the time since the snapshot was last confirmed as current. See [`Status::age`].
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
-        self.shared.board.age()
+        self.shared.status_cell.age()
     }
 
-    /// Tells each epoch as it is applied; a slow reader sees the newest only.
+    /// Subscribes to applied epochs. A slow receiver sees only the latest.
     #[must_use]
     pub fn epochs(&self) -> watch::Receiver<Option<EpochRef>> {
         self.shared.current.epochs()
     }
 
-    /// What the client knows about itself.
+    /// Returns the client's state and counters.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.shared.board.read()
+        self.shared.status_cell.read()
     }
 
-    /// Says that some node is at an epoch after `newer_than`. If the stream does not bring it
-    /// soon, the watch asks another server. Collapsed: for however many callers one refresh, until
-    /// that server is asked.
+    /// Signals that a node has an epoch above `newer_than`. If the watch stream does not deliver it soon,
+    /// the client switches to another server. Concurrent requests for the same epoch count as one
+    /// refresh.
     pub fn refresh(&self, newer_than: Epoch) {
         let held = self.held().map_or(Epoch(0), |held| held.epoch);
         if held > newer_than || newer_than.0 == u64::MAX {
@@ -260,11 +260,13 @@ impl Client {
             raised
         });
         if begun {
-            self.shared.board.update(|status| status.refresh_count += 1);
+            self.shared
+                .status_cell
+                .update(|status| status.refresh_count += 1);
         }
     }
 
-    /// Refreshes, and waits until an epoch after `newer_than` is held.
+    /// Calls [`Self::refresh`] and waits for an epoch above `newer_than`.
     ///
     /// # Errors
     /// [`Error::NoNewer`] at the deadline.
@@ -276,7 +278,7 @@ impl Client {
         let mut epochs = self.epochs();
         let generation = self.held().map(|held| held.generation);
         self.refresh(newer_than);
-        // A restored backup may count from a lower epoch: a newer generation is newer too.
+        // A restored backup may restart at a lower epoch, so a higher generation also counts as newer.
         let newer = epochs.wait_for(|held| {
             held.is_some_and(|held| {
                 held.epoch > newer_than || generation.is_some_and(|was| held.generation > was)
@@ -292,15 +294,15 @@ impl Client {
         }
     }
 
-    pub(crate) fn board(&self) -> &Board {
-        &self.shared.board
+    pub(crate) fn status_cell(&self) -> &StatusCell {
+        &self.shared.status_cell
     }
 
     pub(crate) fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    pub(crate) fn chance(&self) -> &Arc<Chance> {
-        &self.shared.chance
+    pub(crate) fn random(&self) -> &Arc<Random> {
+        &self.shared.random
     }
 }

@@ -1,4 +1,4 @@
-//! What a client can be told, with the price of each choice.
+//! Client settings and their trade-offs.
 
 use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
@@ -9,58 +9,58 @@ use tokio::sync::watch;
 
 use crate::{client::Client, dial::Dial, error::ConfigError};
 
-/// Every setting of a [`Client`]; [`Builder`] makes one.
+/// Settings of a [`Client`], usually created with a [`Builder`].
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The ring to route by.
     pub ring: RingName,
-    /// Servers of the control plane, in any order; one is enough, all are better: the watch
-    /// picks at random among those that work.
+    /// Control-plane servers, in any order. One is enough, but list all of them if possible: the client
+    /// picks a working server at random.
     pub endpoints: Vec<Endpoint>,
-    /// Folder of the last good snapshot, created when missing. Default none: then a start needs
-    /// a control plane. Programs may share it; the last writer wins.
+    /// Directory in which to cache the latest snapshot, created if missing. Default none, in which case
+    /// the client needs a server to start. Programs may share a directory; the last writer wins.
     pub cache_dir: Option<PathBuf>,
-    /// A file to route by instead of servers: what `annulus ring export` writes, or a client's
-    /// `cache_dir` holds. It is read again when it is replaced; epochs only rise. Default none.
+    /// A snapshot file to use instead of servers, from `annulus ring export` or another client's
+    /// `cache_dir`. The client reloads it when it is replaced, and ignores older epochs. Default none.
     pub file: Option<PathBuf>,
-    /// Longest time since a server said that what is held is the newest; beyond it lookups answer
-    /// [`crate::LookupError::TooOld`]. Default none: an old ring still names nodes that refuse what they
-    /// may not do, and to ask them is mostly better than not to.
+    /// The longest time since a server confirmed the snapshot, after which lookups return
+    /// [`crate::LookupError::TooOld`]. Default none: nodes reject misrouted requests, so routing by a
+    /// stale snapshot is usually better than failing.
     pub max_age: Option<Duration>,
     /// Free text that operators see in status, such as program and host; at most 128 bytes.
     pub name: String,
-    /// The only cluster whose snapshots are taken. Default none: the first snapshot tells it,
-    /// and it stays for the life of the client.
+    /// Accepts snapshots only from this cluster. By default, the first snapshot fixes the cluster for the
+    /// client's lifetime.
     pub cluster_id: Option<ClusterId>,
-    /// How connections are made.
+    /// How to connect to the servers.
     pub dial: Dial,
-    /// How long a stream may be silent before it counts as broken; any event counts as life.
-    /// Default 15 s: three of the servers' progress messages. Lower it to notice a half-open
-    /// stream sooner, at the price of reconnecting when a server only pauses.
+    /// Idle timeout of the watch stream, reset by any event. Default 15 s, or three of the servers'
+    /// progress messages. A lower value detects a half-open stream sooner, but reconnects when a server
+    /// merely pauses.
     pub silence: Duration,
-    /// Ceiling of the first pause between tries; the pause is drawn below it. Default 100 ms.
+    /// Upper bound of the first randomized reconnect delay. Default 100 ms.
     pub backoff_base: Duration,
-    /// Ceiling of every later pause. Default 5 s. Raise it for many thousands of clients; the
-    /// price is how long they may take to find a control plane that came back.
+    /// Maximum reconnect delay. Default 5 s. Raise it for many thousands of clients, at the cost of
+    /// slower reconnection after an outage.
     pub backoff_cap: Duration,
-    /// How long an open stream may take to bring an epoch that a data node already has before
-    /// another server is asked. Default 250 ms.
+    /// How long to wait for the current server to deliver an epoch that a data node already has, before
+    /// switching servers. Default 250 ms.
     pub refresh_patience: Duration,
-    /// Least time between two such changes of server: however many answers are stale, and
-    /// whatever epoch they claim. Default 1 s.
+    /// Minimum time between two server switches caused by refreshes, however many nodes report newer
+    /// epochs. Default 1 s.
     pub refresh_interval: Duration,
-    /// Whether large snapshots may come packed by gzip. Default false: within one network the
-    /// bytes are cheaper than the work. The server packs an epoch once, for whomever it sends it to.
+    /// Whether to accept gzip-compressed snapshots. Default false, because bandwidth on a local network
+    /// is cheaper than the CPU time. A server compresses each epoch once for all its clients.
     pub compress: bool,
-    /// For whoever serves the ring on, as a relay does: how many readers act by which epoch, to be told to the
-    /// servers. Default none.
+    /// For relays: the number of downstream clients at each epoch, to report to the servers. Default
+    /// none.
     pub readers: Option<watch::Receiver<BTreeMap<Epoch, u32>>>,
-    /// Seed of jitter and of the order of endpoints; only for simulations that run twice.
+    /// RNG seed for jitter and endpoint order. Only for deterministic simulations.
     pub seed: Option<u64>,
 }
 
 impl Config {
-    /// Settings as the fields' docs say.
+    /// Creates a configuration with default settings.
     #[must_use]
     pub fn new(ring: RingName, endpoints: Vec<Endpoint>) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl Config {
         }
     }
 
-    /// Refuses what cannot work.
+    /// Checks that the settings are usable.
     ///
     /// # Errors
     /// [`ConfigError`], which names the setting.
@@ -133,7 +133,7 @@ pub struct Builder {
 
 impl Builder {
     pub(crate) fn new(ring: impl Display) -> Self {
-        // The name is checked in `build`; until then any valid one holds the place.
+        // A placeholder. `build` validates the real name.
         let place = RingName::new("ring").expect("a plain word is a valid name");
         Self {
             ring: ring.to_string(),
@@ -150,31 +150,31 @@ impl Builder {
         self
     }
 
-    /// Keeps the last good snapshot in this folder and starts from it.
+    /// Caches the latest snapshot in `dir`, and loads it at startup.
     pub fn cache_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.change.cache_dir = Some(dir.into());
         self
     }
 
-    /// Routes by a file alone; no server is ever asked.
+    /// Reads snapshots from this file instead of from servers.
     pub fn file(mut self, path: impl Into<PathBuf>) -> Self {
         self.change.file = Some(path.into());
         self
     }
 
-    /// Refuses lookups while no server has confirmed the held snapshot for so long.
+    /// Fails lookups when no server has confirmed the snapshot for `age`.
     pub fn max_age(mut self, age: Duration) -> Self {
         self.change.max_age = Some(age);
         self
     }
 
-    /// What operators see in status.
+    /// Sets the client name that operators see in status output.
     pub fn name(mut self, name: impl Display) -> Self {
         self.change.name = name.to_string();
         self
     }
 
-    /// Takes snapshots of this cluster only.
+    /// Accepts snapshots only from this cluster.
     pub fn cluster_id(mut self, cluster_id: ClusterId) -> Self {
         self.change.cluster_id = Some(cluster_id);
         self
@@ -187,32 +187,32 @@ impl Builder {
         self
     }
 
-    /// Replaces how connections are made. A [`Dial::tcp`] keeps any TLS that is already set.
+    /// Sets how to connect. A [`Dial::tcp`] keeps any TLS that is already set.
     pub fn dial(mut self, dial: Dial) -> Self {
         self.change.dial = dial.inherit_tls(&self.change.dial);
         self
     }
 
-    /// Replaces the silence deadline.
+    /// Sets the watch stream's idle timeout. See [`Config::silence`].
     pub fn silence(mut self, silence: Duration) -> Self {
         self.change.silence = silence;
         self
     }
 
-    /// Replaces the first and the largest ceiling of pauses between tries.
+    /// Sets the initial and maximum reconnect backoff.
     pub fn backoff(mut self, base: Duration, cap: Duration) -> Self {
         (self.change.backoff_base, self.change.backoff_cap) = (base, cap);
         self
     }
 
-    /// Replaces the patience with an open stream, and the least time between two changes of
-    /// server, when a data node is known to have a newer epoch.
+    /// Sets [`Config::refresh_patience`] and [`Config::refresh_interval`], which control how soon the
+    /// client switches servers when a data node has a newer epoch.
     pub fn refresh(mut self, patience: Duration, interval: Duration) -> Self {
         (self.change.refresh_patience, self.change.refresh_interval) = (patience, interval);
         self
     }
 
-    /// Lets large snapshots come packed, for narrow links.
+    /// Accepts gzip-compressed snapshots, which helps on slow networks.
     pub fn compress(mut self, compress: bool) -> Self {
         self.change.compress = compress;
         self
@@ -230,7 +230,7 @@ impl Builder {
         self
     }
 
-    /// The checked settings.
+    /// Validates and returns the settings.
     ///
     /// # Errors
     /// [`ConfigError`], which names what is wrong.
@@ -244,14 +244,14 @@ impl Builder {
         Ok(config)
     }
 
-    /// Starts the client: reads the last file, if there is one, and begins to watch. Contacts
-    /// nobody before it returns; [`Client::ready`] waits for the first snapshot.
+    /// Starts the client: loads the cached snapshot, if any, and spawns the watch. Returns without
+    /// connecting; [`Client::ready`] waits for the first snapshot.
     ///
-    /// Reading the file blocks for as long as the disk takes.
+    /// Blocks while it reads the snapshot file.
     ///
     /// # Errors
     /// [`ConfigError`], which names what is wrong; [`ConfigError::NoRuntime`] outside tokio;
-    /// [`ConfigError::File`] where a file was to be routed by and cannot be.
+    /// [`ConfigError::File`] if [`Config::file`] is set and cannot be loaded.
     pub fn connect_lazy(self) -> Result<Client, ConfigError> {
         Client::start(self.build()?)
     }
@@ -269,7 +269,7 @@ pub(crate) fn parse_endpoints(
         .collect()
 }
 
-/// An endpoint as people write it.
+/// Parses `host:port`, allowing surrounding spaces, `http://` and a trailing slash.
 pub(crate) fn parse_endpoint(text: &str) -> Result<Endpoint, ConfigError> {
     let bare = text.trim();
     let bare = bare.strip_prefix("http://").unwrap_or(bare);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_settings_are_named() {
+    fn config_errors_name_the_invalid_setting() {
         let good = || Builder::new("cache").endpoints(["127.0.0.1:7000", "http://[::1]:7001/"]);
         assert!(good().build().is_ok());
         let message = |builder: Builder| builder.build().unwrap_err().to_string();

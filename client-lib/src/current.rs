@@ -1,4 +1,4 @@
-//! The snapshot that everything is routed by: one atomic swap, never to an older epoch.
+//! The client's current snapshot. It is replaced atomically, and never by an older epoch.
 
 use std::{
     fmt,
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::{LookupError, PlacedTable, published::Published};
 
-/// A place in a ring's history: which snapshot, and what its bytes hash to.
+/// Identifies one snapshot of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochRef {
     /// Rises when a backup is restored.
@@ -32,7 +32,7 @@ pub struct EpochRef {
 }
 
 impl EpochRef {
-    /// The order of snapshots: generation first.
+    /// Returns the key by which snapshots are ordered: generation, then epoch.
     #[must_use]
     pub fn order(&self) -> (Generation, Epoch) {
         (self.generation, self.epoch)
@@ -49,29 +49,29 @@ impl fmt::Display for EpochRef {
     }
 }
 
-/// Why a snapshot was refused. What was held before is held still.
+/// Why a snapshot was rejected. The client keeps its current snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotRefused {
-    /// Not what was sent, not for us, not newer, or without sense.
+    /// The snapshot is corrupt, invalid, not newer, or from another ring or cluster.
     #[error(transparent)]
     Damaged(#[from] DecodeError),
-    /// A delta that does not start from what is held, or leads to what would be refused itself: to
-    /// be answered by asking for the whole snapshot.
+    /// A delta does not apply to the current snapshot, or yields an invalid one. The client then requests
+    /// a full snapshot.
     #[error(transparent)]
     Delta(#[from] DeltaError),
-    /// It decoded, and could not be compiled for lookup.
+    /// The snapshot decoded, but could not be compiled into a lookup table.
     #[error("snapshot epoch {epoch}: {source}")]
     Compile {
-        /// Its epoch.
+        /// The snapshot's epoch.
         epoch: Epoch,
-        /// Why not.
+        /// The compile error.
         source: SnapshotError,
     },
 }
 
 impl SnapshotRefused {
-    /// Whether this is no damage: the reader already holds this epoch or a newer one.
+    /// Whether the snapshot was rejected only because the client already has this epoch or a newer one.
     #[must_use]
     pub fn is_old_news(&self) -> bool {
         matches!(self.decoding(), Some(DecodeError::NotNewer { .. }))
@@ -91,7 +91,7 @@ impl SnapshotRefused {
         }
     }
 
-    /// The alarm: one epoch with two checksums, as (epoch, held, found).
+    /// Returns (epoch, current checksum, received checksum) if one epoch was seen with two checksums.
     #[must_use]
     pub fn fork(&self) -> Option<(Epoch, Checksum, Checksum)> {
         match self.decoding() {
@@ -110,36 +110,36 @@ impl SnapshotRefused {
     }
 }
 
-/// What is held, and the one door through which it changes.
+/// The current snapshot and the only code that replaces it.
 ///
-/// Readers take the swap alone; the lock orders writers, so that two offers at once cannot
-/// leave the older one in place (WATCH-MONOTONE).
+/// Readers use only `swap`. The lock serializes writers, so that concurrent offers cannot leave the older
+/// snapshot in place (WATCH-MONOTONE).
 #[derive(Debug)]
 pub(crate) struct Current {
     ring: RingName,
     swap: Arc<Published>,
-    door: Mutex<Door>,
+    writer: Mutex<WriterState>,
     epochs: watch::Sender<Option<EpochRef>>,
-    /// What is held is too old for its user: the swap is empty.
+    /// The snapshot is older than `max_age`, so `swap` is empty.
     withheld: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Door {
-    /// As configured, or as the first accepted snapshot told.
+struct WriterState {
+    /// The configured cluster ID, or else that of the first accepted snapshot.
     cluster_id: Option<ClusterId>,
-    held: Option<Holding>,
+    held: Option<Accepted>,
 }
 
-/// The bytes are kept as what a delta starts from; they share the message's buffer.
+/// An accepted snapshot. Its bytes share the message's buffer and are the base for the next delta.
 #[derive(Debug)]
-struct Holding {
+struct Accepted {
     reference: EpochRef,
     bytes: v1::SnapshotBytes,
     lookup: Arc<Lookup>,
 }
 
-impl Door {
+impl WriterState {
     fn expect<'a>(&self, ring: &'a RingName) -> Expect<'a> {
         let held = self.held.as_ref().map(|held| held.reference);
         Expect {
@@ -155,7 +155,7 @@ impl Current {
         Self {
             ring,
             swap: Arc::default(),
-            door: Mutex::new(Door {
+            writer: Mutex::new(WriterState {
                 cluster_id,
                 held: None,
             }),
@@ -164,12 +164,12 @@ impl Current {
         }
     }
 
-    /// Whether lookups find nothing although something is held.
+    /// Whether the snapshot is hidden from lookups because it is too old.
     pub(crate) fn is_withheld(&self) -> bool {
         self.withheld.load(Ordering::Relaxed)
     }
 
-    /// Why no table is published.
+    /// The error for a lookup that finds no table.
     #[cold]
     #[inline]
     pub(crate) fn no_table(&self) -> LookupError {
@@ -180,11 +180,11 @@ impl Current {
         }
     }
 
-    /// Takes the table away from lookups, or gives it back. Deltas go on from it meanwhile.
+    /// Hides the table from lookups, or restores it. Deltas still apply while it is hidden.
     pub(crate) fn withhold(&self, withhold: bool) {
-        let door = self.door();
+        let writer = self.writer();
         self.withheld.store(withhold, Ordering::Relaxed);
-        let held = door.held.as_ref().filter(|_| !withhold);
+        let held = writer.held.as_ref().filter(|_| !withhold);
         self.swap.store(held.map(|held| Arc::clone(&held.lookup)));
     }
 
@@ -192,35 +192,35 @@ impl Current {
         &self.ring
     }
 
-    /// The one pointer of the hot path.
+    /// The atomic pointer that lookups read.
     #[inline]
     pub(crate) fn swap(&self) -> &Arc<Published> {
         &self.swap
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.door().cluster_id
+        self.writer().cluster_id
     }
 
     pub(crate) fn held(&self) -> Option<EpochRef> {
-        self.door().held.as_ref().map(|held| held.reference)
+        self.writer().held.as_ref().map(|held| held.reference)
     }
 
     pub(crate) fn held_lookup(&self) -> Option<Arc<Lookup>> {
-        let door = self.door();
-        door.held.as_ref().map(|held| Arc::clone(&held.lookup))
+        let writer = self.writer();
+        writer.held.as_ref().map(|held| Arc::clone(&held.lookup))
     }
 
-    /// With its bytes as they were received.
+    /// Returns the current snapshot's reference and encoded bytes.
     pub(crate) fn held_bytes(&self) -> Option<(EpochRef, v1::SnapshotBytes)> {
-        let door = self.door();
-        let held = door.held.as_ref()?;
+        let writer = self.writer();
+        let held = writer.held.as_ref()?;
         Some((held.reference, held.bytes.clone()))
     }
 
     /// Decodes outside the lock, so that updates do not wait.
     pub(crate) fn placement(&self) -> Result<Option<PlacedTable>, DecodeError> {
-        let (table, bytes) = match &self.door().held {
+        let (table, bytes) = match &self.writer().held {
             Some(held) if !self.is_withheld() => (Arc::clone(&held.lookup), held.bytes.clone()),
             _ => return Ok(None),
         };
@@ -232,48 +232,49 @@ impl Current {
         self.epochs.subscribe()
     }
 
-    fn door(&self) -> MutexGuard<'_, Door> {
-        self.door.lock().unwrap_or_else(PoisonError::into_inner)
+    fn writer(&self) -> MutexGuard<'_, WriterState> {
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks the bytes, compiles them, swaps. O(slots x rf); nothing changes on an error.
+    /// Verifies, compiles and publishes a snapshot. O(slots x rf). Nothing changes on an error.
     ///
-    /// APPLY-ATOMIC: every check comes before the one store, and a lookup loads once.
+    /// APPLY-ATOMIC: all checks precede the single store, and a lookup loads the pointer once.
     pub(crate) fn offer(&self, bytes: &v1::SnapshotBytes) -> Result<EpochRef, SnapshotRefused> {
-        let mut door = self.door();
-        let snapshot = verify_and_decode(bytes, door.expect(&self.ring))?;
-        self.swap_in(&mut door, bytes.clone(), snapshot)
+        let mut writer = self.writer();
+        let snapshot = verify_and_decode(bytes, writer.expect(&self.ring))?;
+        self.swap_in(&mut writer, bytes.clone(), snapshot)
     }
 
-    /// The same with what a delta makes of the held snapshot; those bytes, too.
+    /// Like [`Self::offer`], for a delta to the current snapshot. Also returns the resulting bytes.
     pub(crate) fn offer_delta(
         &self,
         delta: &v1::Delta,
     ) -> Result<(EpochRef, v1::SnapshotBytes), SnapshotRefused> {
-        let mut door = self.door();
+        let mut writer = self.writer();
         let nothing = DeltaError::Shape {
             what: "the client has no base snapshot",
         };
-        let held = door.held.as_ref().ok_or(nothing)?;
+        let held = writer.held.as_ref().ok_or(nothing)?;
         let base = Held {
             bytes: &held.bytes,
             snapshot: held.lookup.snapshot(),
         };
-        let (bytes, snapshot) = delta::apply(base, delta, door.expect(&self.ring))?;
-        let reference = self.swap_in(&mut door, bytes.clone(), snapshot)?;
+        let (bytes, snapshot) = delta::apply(base, delta, writer.expect(&self.ring))?;
+        let reference = self.swap_in(&mut writer, bytes.clone(), snapshot)?;
         Ok((reference, bytes))
     }
 
     fn swap_in(
         &self,
-        door: &mut Door,
+        writer: &mut WriterState,
         bytes: v1::SnapshotBytes,
         snapshot: Snapshot,
     ) -> Result<EpochRef, SnapshotRefused> {
         let reference = reference(&snapshot, &bytes);
         let (cluster_id, epoch) = (snapshot.cluster_id, snapshot.epoch);
-        let before = door.held.as_ref();
-        // Lists that did not change keep their places: readers go on by the old table meanwhile.
+        let before = writer.held.as_ref();
+        // Build from the old table, so that unchanged replica sets keep their positions. Readers use the
+        // old table meanwhile.
         let lookup = match before {
             Some(held) => held.lookup.updated(Arc::new(snapshot)),
             None => Lookup::compile(Arc::new(snapshot)),
@@ -286,19 +287,19 @@ impl Current {
         let lookup = Arc::new(lookup.with_services(services(&bytes)?));
         self.withheld.store(false, Ordering::Relaxed);
         self.swap.store(Some(Arc::clone(&lookup)));
-        door.cluster_id = Some(cluster_id);
-        door.held = Some(Holding {
+        writer.cluster_id = Some(cluster_id);
+        writer.held = Some(Accepted {
             reference,
             bytes,
             lookup,
         });
-        // Inside the lock: whoever hears of an epoch finds it, or a newer one, in the swap.
+        // Notify under the lock, so that a notified receiver finds this epoch or a newer one in `swap`.
         self.epochs.send_replace(Some(reference));
         Ok(reference)
     }
 }
 
-/// The checksum is the one just verified, so 32 bytes long.
+/// `bytes` must be verified, which guarantees a 32-byte checksum.
 fn reference(snapshot: &Snapshot, bytes: &v1::SnapshotBytes) -> EpochRef {
     let checksum = bytes.checksum[..]
         .try_into()

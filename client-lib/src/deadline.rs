@@ -1,30 +1,29 @@
-//! Until when a caller wants to wait: from a duration or an instant.
+//! A call's deadline, given as a duration or an instant.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The moment after which an answer is of no use to the caller.
+/// The time at which a caller stops waiting.
 ///
-/// Made from a [`Duration`] (counted from the conversion) or from an instant of the clock of
-/// tokio or of std.
+/// Converts from a [`Duration`], counted from the conversion, or from a tokio or std `Instant`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline(Instant);
 
 impl Deadline {
-    /// The moment itself.
+    /// Returns the deadline as an instant.
     #[must_use]
     pub fn at(self) -> Instant {
         self.0
     }
 
-    /// What is left of it; zero when it is over.
+    /// Returns the remaining time, or zero if the deadline has passed.
     #[must_use]
     pub fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 
-    /// The earlier of this and `limit` from now.
+    /// Returns the earlier of this deadline and `limit` from now.
     #[must_use]
     pub(crate) fn within(self, limit: Duration) -> Instant {
         self.0.min(Self::from(limit).0)
@@ -33,9 +32,9 @@ impl Deadline {
 
 impl From<Duration> for Deadline {
     fn from(from_now: Duration) -> Self {
-        // A century is as good as for ever, and cannot overflow the clock.
-        const FOR_EVER: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
-        Self(Instant::now() + from_now.min(FOR_EVER))
+        // Cap at a century, so that the addition cannot overflow.
+        const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+        Self(Instant::now() + from_now.min(MAX_TIMEOUT))
     }
 }
 

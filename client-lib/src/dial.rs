@@ -1,4 +1,4 @@
-//! How a connection is made: injectable, with a connect timeout and HTTP/2 keepalive.
+//! Creates gRPC channels, with a connect timeout, HTTP/2 keepalive and a replaceable transport.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -11,17 +11,16 @@ use tonic::transport::{self, Channel};
 /// A server that many clients reconnect to at once needs time for their TLS handshakes.
 const HANDSHAKE_ALLOWANCE: Duration = Duration::from_secs(5);
 
-/// Bounds of one connection.
+/// Timeouts of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DialSettings {
-    /// How long a connection may take to come up. Default 1 s. Raise it for far networks; the
-    /// price is that a black-holed endpoint costs this much before the next one is tried.
+    /// Timeout for establishing a connection. Default 1 s. Raise it for high-latency networks. An
+    /// unresponsive endpoint delays the next attempt by this long.
     pub connect_timeout: Duration,
-    /// How long a connection may be quiet before a ping is sent. Default 5 s. Lower it to notice
-    /// a half-open connection sooner, at the price of more pings.
+    /// Idle time before a keepalive ping. Default 5 s. A lower value detects a half-open connection
+    /// sooner, but sends more pings.
     pub keepalive_interval: Duration,
-    /// How long the answer to a ping may take before the connection counts as broken.
-    /// Default 5 s.
+    /// How long to wait for a ping response before closing the connection. Default 5 s.
     pub keepalive_timeout: Duration,
 }
 
@@ -35,13 +34,13 @@ impl Default for DialSettings {
     }
 }
 
-/// An endpoint that no connection can be made to, whoever listens.
+/// No channel can be created for an endpoint, for example because it is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot connect to endpoint {endpoint}: {why}; expected host:port")]
 pub struct DialError {
     /// The endpoint as given.
     pub endpoint: Endpoint,
-    /// What the URI parser said.
+    /// The cause, usually the URI parser's error.
     pub why: String,
 }
 
@@ -54,8 +53,8 @@ enum Transport {
     Custom(Arc<Make>),
 }
 
-/// A function from an address to a channel, passed in wherever this library (and the agent)
-/// opens a connection, so that a test can replace the network.
+/// A dialer, which turns an address into a channel. The client and the agent open every connection
+/// through one, so that tests can replace the network.
 #[derive(Clone)]
 pub struct Dial {
     settings: DialSettings,
@@ -82,9 +81,8 @@ impl Dial {
         Self::over(Transport::Tls(tls), settings)
     }
 
-    /// Another network: `make` gets the address with every setting of `settings` on it, and
-    /// answers a channel that connects at its first call
-    /// ([`transport::Endpoint::connect_with_connector_lazy`]).
+    /// A custom transport. `make` receives the address with `settings` applied, and must return a lazily
+    /// connected channel ([`transport::Endpoint::connect_with_connector_lazy`]).
     pub fn new(
         settings: DialSettings,
         make: impl Fn(transport::Endpoint) -> Channel + Send + Sync + 'static,
@@ -173,31 +171,31 @@ impl Dial {
         self.connect(endpoint, self.address(endpoint)?, Expect::Node)
     }
 
-    /// The bounds in force.
+    /// Returns the connection timeouts.
     #[must_use]
     pub fn settings(&self) -> &DialSettings {
         &self.settings
     }
 
-    /// Whether `endpoint` can be dialled at all; contacts nobody.
+    /// Checks that `endpoint` is a valid address, without connecting.
     ///
     /// # Errors
-    /// [`DialError`] when it is no URI's authority.
+    /// [`DialError`] if it is not a valid URI authority.
     pub fn check(&self, endpoint: &Endpoint) -> Result<(), DialError> {
         self.address(endpoint).map(drop)
     }
 
-    /// A channel that connects at its first call, and again after it broke.
+    /// Returns a channel that connects on first use and reconnects after a failure.
     ///
     /// # Errors
-    /// [`DialError`] when `endpoint` is no URI's authority, or outside a tokio runtime, in which
-    /// the connection lives. Nothing is contacted here.
+    /// [`DialError`] if `endpoint` is not a valid URI authority, or when called outside a tokio runtime.
     pub fn channel(&self, endpoint: &Endpoint) -> Result<Channel, DialError> {
         self.connect(endpoint, self.address(endpoint)?, Expect::Server)
     }
 
-    /// The same for streams of snapshots. One comes in frames of up to 256 KiB instead of 16: that is half of the
-    /// work for a server that sends it to thousands. Elsewhere a frame so long would hold up the calls beside it.
+    /// Like [`Self::channel`], for snapshot streams. It allows 256 KiB frames instead of 16 KiB, which
+    /// halves a server's work when it sends to thousands of clients. On other channels such frames would
+    /// delay concurrent calls.
     ///
     /// # Errors
     /// As [`Self::channel`].
@@ -238,8 +236,8 @@ impl Dial {
             .keep_alive_timeout(settings.keepalive_timeout)
             .keep_alive_while_idle(true)
             .tcp_nodelay(true)
-            // Snapshots and copied ranges are megabytes: the default of 64 KiB would make them
-            // wait for a round trip at every 64 KiB.
+            // Snapshots and copied slots are megabytes in size. The default window would cost a round
+            // trip for every 64 KiB.
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(4 << 20);
         Ok(address)

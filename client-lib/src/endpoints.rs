@@ -1,4 +1,4 @@
-//! The control plane's endpoints: in which order they are tried, and which failed lately.
+//! Orders the control plane's endpoints, and tracks which failed recently.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,31 +9,31 @@ use std::{
 use annulus_ring::Endpoint;
 use tokio::time::Instant;
 
-use crate::{chance::Chance, config::parse_endpoint};
+use crate::{config::parse_endpoint, random::Random};
 
 /// The most servers taken from one list.
 const MAX_LEARNED: usize = 16;
 
-/// First and longest time that a failed endpoint is tried after the others.
-const SHUNNED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Initial and maximum time for which a failed endpoint is tried last.
+const FAILURE_PENALTY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
-/// A list of endpoints with a memory of failures.
+/// A list of endpoints and their recent failures.
 ///
-/// A failure only moves an endpoint to the end of the order and is forgotten after a while: an
-/// endpoint is never left out, or a restarted server would be shunned for ever.
+/// A failure only moves an endpoint to the end of the order for a while. No endpoint is excluded, so a
+/// restarted server is found again.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoints {
     list: Arc<[Endpoint]>,
     learned: Arc<Mutex<Learned>>,
     failures: Arc<Mutex<BTreeMap<Endpoint, Failures>>>,
-    chance: Arc<Chance>,
+    random: Arc<Random>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Learned {
     /// The servers that the cluster last listed.
     current: BTreeSet<Endpoint>,
-    /// Configured endpoints that it listed before, but no longer does.
+    /// Configured endpoints that the cluster used to list but no longer does.
     removed: BTreeSet<Endpoint>,
 }
 
@@ -44,12 +44,12 @@ struct Failures {
 }
 
 impl Endpoints {
-    pub(crate) fn new(list: Vec<Endpoint>, chance: Arc<Chance>) -> Self {
+    pub(crate) fn new(list: Vec<Endpoint>, random: Arc<Random>) -> Self {
         Self {
             list: list.into(),
             learned: Arc::default(),
             failures: Arc::default(),
-            chance,
+            random,
         }
     }
 
@@ -98,8 +98,8 @@ impl Endpoints {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Every endpoint once, at random, those that failed lately after the others. Configured
-    /// endpoints may be proxies, so they precede learned ones unless the cluster removed them.
+    /// Returns all endpoints in random order, with recently failed ones last. Configured endpoints may be
+    /// proxies, so they precede learned ones unless the cluster removed them.
     pub(crate) fn order(&self) -> Vec<Endpoint> {
         self.order_at(Instant::now())
     }
@@ -107,7 +107,7 @@ impl Endpoints {
     fn order_at(&self, now: Instant) -> Vec<Endpoint> {
         let mut order = self.all();
         let removed = self.learned().removed.clone();
-        self.chance.shuffle(&mut order);
+        self.random.shuffle(&mut order);
         let failures = self.failures();
         order.sort_by_key(|endpoint| {
             let failed = failures
@@ -122,12 +122,12 @@ impl Endpoints {
         order
     }
 
-    pub(crate) fn note_good(&self, endpoint: &Endpoint) {
+    pub(crate) fn record_success(&self, endpoint: &Endpoint) {
         self.failures().remove(endpoint);
     }
 
-    pub(crate) fn note_bad(&self, endpoint: &Endpoint) {
-        // Endpoints that a server merely hinted at are not remembered: bounded by the list.
+    pub(crate) fn record_failure(&self, endpoint: &Endpoint) {
+        // Ignore endpoints known only from a server's redirect hint, so that the map stays bounded.
         if !self.all().contains(endpoint) {
             return;
         }
@@ -137,7 +137,7 @@ impl Endpoints {
             in_a_row: 0,
             last_until: now,
         });
-        let (first, longest) = SHUNNED;
+        let (first, longest) = FAILURE_PENALTY;
         let shunned = first
             .saturating_mul(1 << failed.in_a_row.min(16))
             .min(longest);
@@ -154,7 +154,7 @@ mod tests {
 
     fn endpoints(seed: u64) -> Endpoints {
         let list = ["a:1", "b:1", "c:1"].map(|text| Endpoint::new(text).unwrap());
-        Endpoints::new(list.to_vec(), Arc::new(Chance::new(Some(seed))))
+        Endpoints::new(list.to_vec(), Arc::new(Random::new(Some(seed))))
     }
 
     #[test]
@@ -170,18 +170,18 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_endpoint_is_tried_last_and_forgiven() {
+    fn failed_endpoint_is_tried_last_until_its_penalty_expires() {
         let endpoints = endpoints(1);
         let bad = Endpoint::new("a:1").unwrap();
-        endpoints.note_bad(&bad);
+        endpoints.record_failure(&bad);
         assert!((0..50).all(|_| endpoints.order()[2] == bad));
-        // Again and again: still in the order, and forgiven within the longest time.
-        (0..40).for_each(|_| endpoints.note_bad(&bad));
+        // After many failures the endpoint is still listed, and its penalty still expires.
+        (0..40).for_each(|_| endpoints.record_failure(&bad));
         assert_eq!(endpoints.order().len(), 3);
-        let later = Instant::now() + SHUNNED.1;
+        let later = Instant::now() + FAILURE_PENALTY.1;
         assert!((0..50).any(|_| endpoints.order_at(later)[0] == bad));
-        endpoints.note_bad(&bad);
-        endpoints.note_good(&bad);
+        endpoints.record_failure(&bad);
+        endpoints.record_success(&bad);
         assert!((0..50).any(|_| endpoints.order()[0] == bad));
     }
 
@@ -196,10 +196,10 @@ mod tests {
     }
 
     #[test]
-    fn a_hinted_endpoint_is_not_remembered() {
+    fn failures_of_unlisted_endpoints_are_not_tracked() {
         let endpoints = endpoints(1);
         (0..100).for_each(|port| {
-            endpoints.note_bad(&Endpoint::new(format!("stranger:{}", port + 1)).unwrap());
+            endpoints.record_failure(&Endpoint::new(format!("stranger:{}", port + 1)).unwrap());
         });
         assert!(endpoints.failures().is_empty());
     }

@@ -1,37 +1,37 @@
-//! What a caller of this library may be told, by what it would do about it.
+//! The library's errors, classified by how the caller should react.
 
 use annulus_ring::{Endpoint, Epoch, NameError, NodeId, RingName};
 
 use crate::dial::DialError;
 
-/// An error of the user's own protocol, as the router hands it through.
+/// An error from the application's own protocol, which the router passes through.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A client that was not built: something given makes no sense.
+/// Why a client could not be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// A ring name or endpoint is malformed.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The endpoint has the right form and is still no address.
+    /// An endpoint has the form `host:port` but is not a valid address.
     #[error(transparent)]
     Endpoint(#[from] DialError),
-    /// Nobody to ask.
+    /// No endpoint is configured.
     #[error("no control-plane endpoint is configured; give at least one as host:port")]
     NoEndpoints,
-    /// The file that everything is to be routed by cannot be used.
+    /// The configured snapshot file cannot be loaded.
     #[error("{0}")]
     File(String),
-    /// Two settings, or a setting and its bounds, do not go together.
+    /// A setting is out of range or conflicts with another.
     #[error("{setting}: {why}")]
     Setting {
-        /// Which.
+        /// The setting's name.
         setting: &'static str,
-        /// What is wrong, and what would be right.
+        /// What is wrong, and what is allowed.
         why: &'static str,
     },
-    /// The watch needs a runtime to live in.
+    /// The client was started outside a tokio runtime.
     #[error("the client must be started inside a tokio runtime")]
     NoRuntime,
 }
@@ -40,53 +40,53 @@ pub enum ConfigError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LookupError {
-    /// Nothing was ever received, and no file was found; wait with `Client::ready`.
+    /// The client has no snapshot yet. Wait with `Client::ready`.
     #[error("no snapshot yet; wait for the first one with `ready`")]
     NoSnapshot,
-    /// What is held is older than the longest age that the caller set.
+    /// The snapshot is older than the configured `max_age`.
     #[error("the current snapshot is older than `max_age`; no server has confirmed it since")]
     TooOld,
-    /// The range has no owner at this epoch.
+    /// The key's slot has no owner at this epoch.
     #[error(transparent)]
     NoOwner(#[from] annulus_ring::LookupError),
 }
 
-/// Why a wait or a routed request came to nothing.
+/// Why a wait or a routed request failed.
 ///
-/// Variants of routing carry the epoch that the request was routed by (`held`) and, where a
-/// node told it, the node's (`seen`).
+/// Routing errors carry the epoch by which the request was routed (`held`) and, if the node reported it,
+/// the node's epoch (`seen`).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No control plane answered before the deadline, and there was no file to start from.
+    /// No server sent a snapshot before the deadline, and none was cached on disk.
     #[error("ring {ring}: no snapshot before the deadline; last error: {last_error}")]
     NoSnapshot {
-        /// Which ring.
+        /// The ring's name.
         ring: RingName,
-        /// What the watch last met, or `none`.
+        /// The watch's last error, or `none`.
         last_error: String,
     },
-    /// A newer epoch was waited for and did not come in time.
+    /// No newer epoch arrived before the deadline.
     #[error("ring {ring}: still at epoch {held} at the deadline, waited for one after {after}")]
     NoNewer {
-        /// Which ring.
+        /// The ring's name.
         ring: RingName,
-        /// What is held; 0 = nothing.
+        /// The client's epoch, or 0 if it has no snapshot.
         held: Epoch,
-        /// Something newer than this was wanted.
+        /// The epoch that the caller wanted to get past.
         after: Epoch,
     },
-    /// The key has no owner.
+    /// The key could not be looked up.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// Nodes kept saying that they do not serve the key, or that we are behind.
+    /// Nodes kept responding that they do not serve the key or that the client's epoch is stale.
     #[error(
         "{node} rejected the request: it was routed by epoch {held}, and the node is at epoch {seen} ({tries} attempts)"
     )]
     Stale {
-        /// Who said so last.
+        /// The last node that rejected the request.
         node: NodeId,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
         /// The node's epoch.
         seen: Epoch,
@@ -98,77 +98,77 @@ pub enum Error {
         "{node} is still at epoch {seen}, but the request needs epoch {held} ({tries} attempts)"
     )]
     Behind {
-        /// Which node.
+        /// The lagging node.
         node: NodeId,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
         /// The node's epoch.
         seen: Epoch,
         /// Attempts made.
         tries: u32,
     },
-    /// The range stayed sealed: a hand-over did not end in time.
+    /// The slot stayed sealed, because a handover did not finish in time.
     #[error(
         "{node} rejected the request: the slot is sealed for a handover at epoch {held} ({tries} attempts)"
     )]
     Sealed {
-        /// Which node.
+        /// The node that rejected the request.
         node: NodeId,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
         /// Attempts made.
         tries: u32,
     },
-    /// Nobody who may serve the key could be reached; nothing was done.
+    /// No eligible replica was reachable. The request was not applied.
     #[error("{node} at {endpoint} is unavailable at epoch {held} ({tries} attempts): {source}")]
     Unavailable {
-        /// Who was asked last.
+        /// The last node tried.
         node: NodeId,
-        /// Where.
+        /// The node's address.
         endpoint: Endpoint,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
         /// Attempts made.
         tries: u32,
-        /// Why.
+        /// The last attempt's error.
         source: BoxError,
     },
-    /// An attempt may have been carried out; ask before doing it again.
+    /// An attempt may have been applied. Check before retrying.
     #[error(
         "{node} did not respond at epoch {held} and may have applied the request ({tries} attempts): {source}"
     )]
     Unknown {
-        /// Who was asked last.
+        /// The last node tried.
         node: NodeId,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
         /// Attempts made.
         tries: u32,
-        /// Why.
+        /// The error of the attempt whose outcome is unknown.
         source: BoxError,
     },
-    /// The key is asked for more often than the router's [`crate::Heat`] allows; nothing was sent.
+    /// The key exceeded the request limit of the router's [`crate::Heat`]. Nothing was sent.
     #[error("the key exceeded the hot-key limit with {requests} requests in one window")]
     TooHot {
-        /// In the present window.
+        /// Requests for the key in the current window.
         requests: u64,
     },
-    /// The node answered, and the answer is no. Final.
+    /// The node returned an error that a retry will not fix.
     #[error("{node} at epoch {held}: {source}")]
     Failed {
-        /// Who.
+        /// The node that returned the error.
         node: NodeId,
-        /// Our epoch.
+        /// The client's epoch.
         held: Epoch,
-        /// Its own words.
+        /// The node's error.
         source: BoxError,
     },
 }
 
 impl Error {
-    /// Whether the same request may succeed later, without harm if it is made again.
+    /// Whether a retry is safe and may succeed.
     ///
-    /// [`Error::Unknown`] is not: it may have been carried out.
+    /// False for [`Error::Unknown`], because the request may have been applied.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

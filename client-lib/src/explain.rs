@@ -1,10 +1,10 @@
-//! A gRPC failure in words that name the cause, which tonic hides behind "transport error".
+//! Describes and classifies gRPC failures, whose cause tonic hides behind "transport error".
 
 use std::{error::Error, io};
 
 use tonic::{Code, ConnectError, Status, transport};
 
-/// The status with the innermost cause that says more than it does.
+/// Formats `status`, adding its innermost cause unless the message already contains it.
 #[must_use]
 pub fn status(status: &Status) -> String {
     let mut text = match status.code() {
@@ -29,14 +29,14 @@ pub fn status(status: &Status) -> String {
     }
 }
 
-/// Whether the request certainly never left: no connection came up.
+/// Whether the request was certainly not sent, because no connection was established.
 #[must_use]
 pub fn never_sent(error: &(dyn Error + 'static)) -> bool {
     let mut cause = Some(error);
     let mut under_transport = false;
     while let Some(error) = cause {
-        // The connect timeout is laid around the connector, outside of `ConnectError`; on an
-        // established connection a timed out socket is wrapped by hyper first.
+        // A connect timeout appears directly under the transport error, not as a `ConnectError`. A
+        // timeout on an established connection differs: hyper wraps it first.
         let timed_out = error
             .downcast_ref::<io::Error>()
             .is_some_and(|error| error.kind() == io::ErrorKind::TimedOut);
@@ -58,14 +58,14 @@ pub fn is_denied(status: &Status) -> bool {
     )
 }
 
-/// Whether tonic made the status itself, out of a failed connection; a server's has no source.
+/// Whether tonic created the status from a connection failure. A server's status has no source.
 pub(crate) fn is_transport(status: &Status) -> bool {
     status.source().is_some()
 }
 
-/// Whether a server answered in another protocol, such as a web server. Goes by the texts of
-/// h2 and tonic, as neither has a kind for it; a text that is not known here only makes an
-/// outcome count as unknown.
+/// Whether the peer responded in another protocol, as a web server would. This matches the error text of
+/// h2 and tonic, which have no error kind for it. If the text changes, the outcome merely counts as
+/// unknown.
 pub(crate) fn is_no_grpc(status: &Status) -> bool {
     let text = self::status(status);
     ["invalid compression flag", "frame with invalid size"]

@@ -1,4 +1,4 @@
-//! Routing by a file alone, which somebody else keeps: no control plane is ever asked.
+//! Follows a snapshot file that another program updates, instead of watching the control plane.
 
 use std::{
     fs,
@@ -12,17 +12,17 @@ use tokio::time::sleep;
 use crate::{
     cache::{LoadError, load},
     current::Current,
-    status::Board,
+    status::StatusCell,
 };
 
-/// How often it is looked at.
-const EVERY: Duration = Duration::from_secs(1);
+/// How often the file is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What tells a new file from the one before: when it was written, its length, and its number, since
-/// two may follow each other within one tick of the clock.
-type Mark = Option<(SystemTime, u64, u64)>;
+/// A file's modification time, length and inode. The inode distinguishes two files written within one
+/// clock tick.
+type Fingerprint = Option<(SystemTime, u64, u64)>;
 
-fn mark(path: &Path) -> Mark {
+fn fingerprint(path: &Path) -> Fingerprint {
     let metadata = fs::metadata(path).ok()?;
     #[cfg(unix)]
     let number = std::os::unix::fs::MetadataExt::ino(&metadata);
@@ -31,32 +31,31 @@ fn mark(path: &Path) -> Mark {
     Some((metadata.modified().ok()?, metadata.len(), number))
 }
 
-/// A file that is followed.
+/// A snapshot file that is polled for changes.
 #[derive(Debug)]
-pub(crate) struct Followed {
+pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
     pub(crate) current: Arc<Current>,
-    pub(crate) board: Arc<Board>,
-    seen: Mark,
+    pub(crate) status_cell: Arc<StatusCell>,
+    seen: Fingerprint,
 }
 
-impl Followed {
-    /// Takes the file in, which must be good if it is there already, but need not be newer than what is
-    /// held. Blocking.
+impl SnapshotFile {
+    /// Loads the file for the first time. It may be missing or outdated, but not corrupt. Blocking.
     pub(crate) fn begin(
         path: PathBuf,
         current: Arc<Current>,
-        board: Arc<Board>,
+        status_cell: Arc<StatusCell>,
     ) -> Result<Self, LoadError> {
         let file = Self {
-            // Looked at before it is read: whatever replaces it from now on is noticed.
-            seen: mark(&path),
+            // Take the fingerprint before reading, so that any later replacement is detected.
+            seen: fingerprint(&path),
             path,
             current,
-            board,
+            status_cell,
         };
         match file.take() {
-            // The folder of the last good snapshots had the same, or a newer one.
+            // The cache directory already supplied this epoch or a newer one.
             Err(error) if error.is_old_news() => {
                 tracing::info!(ring = %file.current.ring(), %error, "keeping the current snapshot");
             }
@@ -65,24 +64,24 @@ impl Followed {
         Ok(file)
     }
 
-    /// What is refused changes nothing.
+    /// Loads the file. A rejected file changes nothing.
     fn take(&self) -> Result<(), LoadError> {
         if let Some((held, written)) = load(&self.path, &self.current)? {
-            self.board.loaded(held, written);
+            self.status_cell.loaded(held, written);
             tracing::info!(ring = %self.current.ring(), epoch = %held.epoch, "loaded the snapshot file");
         }
         Ok(())
     }
 
-    /// Takes it in again whenever it was replaced.
+    /// Reloads the file whenever it is replaced.
     pub(crate) async fn follow(self) {
         let this = Arc::new(self);
         let mut seen = this.seen;
         loop {
-            sleep(EVERY).await;
+            sleep(POLL_INTERVAL).await;
             let file = Arc::clone(&this);
             let looked = tokio::task::spawn_blocking(move || {
-                let now = mark(&file.path);
+                let now = fingerprint(&file.path);
                 (now != seen).then(|| (now, file.take()))
             });
             let Ok(Some((now, taken))) = looked.await else {
@@ -92,9 +91,10 @@ impl Followed {
             if let Err(error) = taken {
                 if !error.is_old_news() {
                     if !error.needs_upgrade() {
-                        this.board.update(|status| status.damaged_file_count += 1);
+                        this.status_cell
+                            .update(|status| status.damaged_file_count += 1);
                     }
-                    this.board.trouble(&error);
+                    this.status_cell.record_error(&error);
                 }
                 tracing::warn!(ring = %this.current.ring(), %error, "ignoring the new snapshot file");
             }

@@ -1,5 +1,5 @@
-//! A gRPC data plane in ten lines: [`RingChannel`] takes the place of a plain channel under any generated
-//! client, and goes where the ring says. Its other half, which data nodes put before their services, is
+//! Key-based routing for gRPC. [`RingChannel`] replaces the plain channel of any generated client, and
+//! sends each request to the node that serves its key. The server-side counterpart is
 //! `annulus_agent::grpc`.
 //!
 //! ```no_run
@@ -15,8 +15,8 @@
 //! # }
 //! ```
 //!
-//! What goes over the wire beside the user's own messages are headers, [`headers`]; a data node in
-//! another language can read and write them as well.
+//! Routing adds only HTTP [`headers`] to the application's messages, so a data node in any language can
+//! implement it.
 
 use std::{
     task::{Context, Poll},
@@ -44,30 +44,31 @@ mod held;
 pub use annulus_ring::forward::MAX_HOPS;
 pub use held::{Held, MAX_REQUEST_BYTES};
 
-/// Names of headers.
+/// Names of the routing headers.
 pub mod headers {
-    /// Of a request, optional: the cluster that it is for, in 32 hex digits.
+    /// Optional request header: the target cluster's ID, as 32 hex digits.
     pub const CLUSTER: &str = "annulus-cluster";
-    /// Of a request, optional: the node that it is for.
+    /// Optional request header: the target node's ID.
     pub const NODE: &str = "annulus-node";
-    /// Of a request: the ring.
+    /// Request header: the ring's name.
     pub const RING: &str = "annulus-ring";
-    /// Of a request: the generation of the snapshot that it was routed by.
+    /// Request header: the generation of the snapshot used for routing.
     pub const GENERATION: &str = "annulus-generation";
-    /// Of a request: the epoch that it was routed by. Of a refusal, and of the answer to a request that
-    /// was passed on: the node's.
+    /// In a request: the epoch used for routing. In a rejection, or the response to a forwarded request:
+    /// the node's epoch.
     pub const EPOCH: &str = "annulus-epoch";
-    /// Of a request: 1 straight from the ring, 2 on a node's word.
+    /// Request header: 1 if routed by the snapshot, 2 if redirected or forwarded by a node.
     pub const HOPS: &str = "annulus-hops";
-    /// Of a request: the key, in base64 as all binary metadata.
+    /// Request header: the key, in base64 like all binary metadata.
     pub const KEY: &str = "annulus-key-bin";
-    /// Of a refusal: `stale`, `behind`, `sealed`, `not-owner` or `unavailable`. Nothing was done.
+    /// Rejection header: `stale`, `behind`, `sealed`, `not-owner` or `unavailable`. The request was not
+    /// applied.
     pub const REFUSED: &str = "annulus-refused";
-    /// Of `not-owner`: who is, as the node sees it.
+    /// Header of a `not-owner` rejection: the owner according to the rejecting node.
     pub const OWNER: &str = "annulus-owner";
 }
 
-/// What a request is about; to be put into its extensions.
+/// A request's routing key and call kind. Insert it into the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteBy {
     key: Bytes,
@@ -75,7 +76,7 @@ pub struct RouteBy {
 }
 
 impl RouteBy {
-    /// For writes, and reads that see every write.
+    /// Routes to the key's owner, for writes and linearizable reads.
     pub fn owner_of(key: impl Into<Bytes>) -> Self {
         Self {
             key: key.into(),
@@ -83,7 +84,7 @@ impl RouteBy {
         }
     }
 
-    /// For reads that may be old: any member that holds the key. Doing one twice is harmless.
+    /// Routes to any replica of the key, for stale reads. The request is treated as idempotent.
     pub fn any_of(key: impl Into<Bytes>) -> Self {
         Self {
             key: key.into(),
@@ -94,7 +95,7 @@ impl RouteBy {
         }
     }
 
-    /// Doing it twice is harmless: it is sent again when its outcome is unknown.
+    /// Marks the request as idempotent, so that it is retried when its outcome is unknown.
     #[must_use]
     pub fn repeatable(mut self) -> Self {
         self.kind.repeatable = true;
@@ -102,22 +103,22 @@ impl RouteBy {
     }
 }
 
-/// A channel to whichever node holds the key of each request. Cheap to clone.
+/// A channel that sends each request to the node that serves its key. Cheap to clone.
 ///
-/// Requests are stamped with the epoch that they were routed by, and sent again where a node says that
-/// the ring has moved. So a request is held in memory, whole: for calls with one message of up to
-/// [`MAX_REQUEST_BYTES`], whatever comes back.
+/// Requests are stamped with the client's epoch and retried if a node reports that the slot has moved.
+/// Each request is therefore buffered, and must be a single message of at most [`MAX_REQUEST_BYTES`].
+/// Responses may stream.
 #[derive(Clone, Debug)]
 pub struct RingChannel {
     router: Router,
     channels: Channels,
 }
 
-/// For requests that say no time of their own.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The timeout of a request without a `grpc-timeout` header.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RingChannel {
-    /// Dials nodes as clients of the control plane do.
+    /// Creates a channel that connects to nodes with the default [`Dial`] settings.
     #[must_use]
     pub fn new(router: Router) -> Self {
         Self::with_dial(router, Dial::default())
@@ -140,7 +141,7 @@ impl RingChannel {
         })?;
         let timeout = request.headers().get("grpc-timeout");
         let timeout = timeout.and_then(|value| grpc_timeout(value.to_str().ok()?));
-        let deadline = Deadline::from(timeout.unwrap_or(PATIENCE));
+        let deadline = Deadline::from(timeout.unwrap_or(DEFAULT_TIMEOUT));
         let request = Held::take(request).await?;
         let answer = self.router.call_as(kind, &key, deadline, |target| {
             self.attempt(target, &key, request.clone())
@@ -164,7 +165,8 @@ impl RingChannel {
             if let Some(refused) = refusal(answer.headers()) {
                 return Err(refused);
             }
-            // Passed on by a node that knows more: the next request shall go straight there.
+            // A node with a newer epoch forwarded the request. Refresh, so that the next one goes
+            // directly.
             if let Some(epoch) = epoch(answer.headers())
                 && epoch > target.stamp.epoch
             {
@@ -190,7 +192,7 @@ impl Service<http::Request<Body>> for RingChannel {
 }
 
 fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
-    // What is left now, not what the caller had at first: or a node would work on for nobody.
+    // Send the remaining time, not the original timeout, so that the node stops when the caller does.
     request.allow(Deadline::from(target.deadline).left());
     let headers = request.headers_mut();
     let number = |number: u64| HeaderValue::from(number);
@@ -199,7 +201,7 @@ fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
     headers.insert(headers::HOPS, number(target.stamp.hops.into()));
     let ring = HeaderValue::from_str(target.stamp.ring.as_str());
     headers.insert(headers::RING, ring.expect("names are plain text"));
-    // tonic knows how binary metadata is written.
+    // Let tonic encode the binary metadata.
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(
         headers::KEY,
@@ -208,13 +210,13 @@ fn stamp(request: &mut Held, target: &Target, key: &Bytes) {
     headers.extend(metadata.into_headers());
 }
 
-/// The node's epoch, where it says so.
+/// Returns the node's epoch from the response headers, if present.
 fn epoch(headers: &HeaderMap) -> Option<Epoch> {
     let text = headers.get(headers::EPOCH)?.to_str().ok()?;
     text.parse().ok().map(Epoch)
 }
 
-/// What a node refused, if it did: its answer has nothing but headers then.
+/// Parses a node's rejection, which is a headers-only response.
 fn refusal(headers: &HeaderMap) -> Option<CallError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let word = text(headers::REFUSED)?;
@@ -234,10 +236,9 @@ fn refusal(headers: &HeaderMap) -> Option<CallError> {
 fn status(error: &Error) -> Status {
     let code = match error {
         Error::Unknown { .. } => Code::Unknown,
-        // gRPC libraries and meshes send again what was unavailable: a key that is too hot must not get
-        // hotter by it.
+        // gRPC libraries and service meshes retry `Unavailable`, which would make a hot key hotter.
         Error::TooHot { .. } => Code::ResourceExhausted,
-        // Nothing was done.
+        // The request was not applied.
         error if error.is_retryable() => Code::Unavailable,
         _ => Code::FailedPrecondition,
     };
@@ -252,7 +253,7 @@ mod tests {
     use crate::{error::LookupError, router::Stamp};
 
     #[tokio::test]
-    async fn each_attempt_says_how_long_it_has() {
+    async fn each_attempt_sends_its_remaining_time_as_the_grpc_timeout() {
         let target = |left| Target {
             node_id: NodeId::new("a").unwrap(),
             endpoint: Endpoint::new("a:1").unwrap(),
@@ -265,7 +266,7 @@ mod tests {
             },
             deadline: Deadline::from(left).at(),
         };
-        // As the caller had it; a retry comes later.
+        // The caller's original timeout, which each attempt must replace.
         let request = http::Request::builder().header("grpc-timeout", "5S");
         let mut sent = Held::take(request.body(Body::empty()).unwrap())
             .await
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_be_sent_again_is_unavailable() {
+    fn only_errors_that_should_be_retried_map_to_unavailable() {
         let code = |error: Error| status(&error).code();
         assert_eq!(code(Error::TooHot { requests: 9 }), Code::ResourceExhausted);
         assert_eq!(code(LookupError::NoSnapshot.into()), Code::Unavailable);

@@ -1,14 +1,14 @@
-//! Keys that everybody wants at once, and what helps against them.
+//! Hot-key detection and mitigation.
 //!
 //! ```text
-//!   Heat::touch(key)     counts; says when a key is hot, and when it is over the limit
-//!   Heat::warmth(key)    the same, where a router counts already
-//!   Together::read       reads of one key at once are one request       (reads that may be old)
-//!   part_of(key, n)      a key in n pieces, each at owners of its own   (counters, broadcasts)
+//!   Heat::touch(key)     counts a request and classifies the key
+//!   Heat::warmth(key)    classifies the key without counting
+//!   Together::read       coalesces concurrent reads of one key   (stale reads only)
+//!   part_of(key, n)      splits a key across several owners      (counters, broadcasts)
 //! ```
 //!
-//! A near-cache is the caller's own: fill it with what is [`Warmth::Hot`], for as long as an old value is
-//! good enough, and let [`crate::Client::on_ranges`] empty it.
+//! The caller can add a near-cache: fill it with [`Warmth::Hot`] keys for as long as stale values are
+//! acceptable, and invalidate it from [`crate::Client::on_ranges`].
 
 use std::{
     collections::HashMap,
@@ -20,16 +20,16 @@ use std::{
 use heavykeeper::TopK;
 use tokio::{sync::OnceCell, time::Instant};
 
-/// When a key counts as hot.
+/// Thresholds for hot-key detection.
 #[derive(Clone, Copy, Debug)]
 pub struct HeatConfig {
-    /// Counts begin anew after so long. Default 1 s.
+    /// The interval at which counts are reset. Default 1 s.
     pub window: Duration,
-    /// Requests in a window from which on a key is hot. Default 1,000.
+    /// Requests per window at which a key becomes hot. Default 1,000.
     pub hot: u64,
-    /// Requests in a window beyond which a router refuses them. Default none.
+    /// Requests per window above which a router rejects the key. Default none.
     pub limit: Option<u64>,
-    /// How many keys are followed; the hottest stay. Default 64.
+    /// How many of the hottest keys are tracked. Default 64.
     pub keys: usize,
 }
 
@@ -44,20 +44,20 @@ impl Default for HeatConfig {
     }
 }
 
-/// How often a key was asked for in the present window.
+/// A key's request rate in the current window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Warmth {
-    /// Like others.
+    /// Below the hot threshold.
     Cool,
-    /// So many times: worth a near-cache, or pieces.
+    /// Hot, with this many requests. Consider caching or splitting the key.
     Hot(u64),
-    /// So many times: over the limit.
+    /// Over the limit, with this many requests.
     TooHot(u64),
 }
 
-/// A counter of the hottest keys: HeavyKeeper (Gong and others, USENIX ATC 2018), which needs some 100 KB
-/// whatever number of keys there are, and may count a key too low, never much too high. A touch takes a
-/// lock and some 100 ns.
+/// A hot-key detector based on HeavyKeeper (Gong and others, USENIX ATC 2018). It uses about 100 KB for
+/// any number of keys. It may undercount a key, but never overcounts by much. Counting a request takes a
+/// lock and about 100 ns.
 #[derive(Debug)]
 pub struct Heat {
     config: HeatConfig,
@@ -75,11 +75,11 @@ impl std::fmt::Debug for Counts {
     }
 }
 
-/// Buckets a row, rows, and how fast a bucket forgets a key that is not asked for: the paper's.
+/// The sketch's width, depth and decay factor, as in the paper.
 const SKETCH: (usize, usize, f64) = (2_048, 2, 0.925);
 
 impl Heat {
-    /// Nothing counted yet.
+    /// Creates a detector with no counts.
     #[must_use]
     pub fn new(config: HeatConfig) -> Self {
         Self {
@@ -109,16 +109,16 @@ impl Heat {
     pub fn touch(&self, key: &[u8]) -> Warmth {
         let mut counts = self.counts();
         counts.top.add(key, 1);
-        self.judge(counts.top.count(key))
+        self.classify(counts.top.count(key))
     }
 
-    /// The same without counting: where a router counts, this is what a near-cache asks before it.
+    /// Classifies `key` without counting a request. Use this in a near-cache whose router already counts.
     pub fn warmth(&self, key: &[u8]) -> Warmth {
         let requests = self.counts().top.count(key);
-        self.judge(requests)
+        self.classify(requests)
     }
 
-    fn judge(&self, requests: u64) -> Warmth {
+    fn classify(&self, requests: u64) -> Warmth {
         if self.config.limit.is_some_and(|limit| requests > limit) {
             Warmth::TooHot(requests)
         } else if requests >= self.config.hot {
@@ -128,7 +128,7 @@ impl Heat {
         }
     }
 
-    /// The hottest keys of the present window with their requests, hottest first.
+    /// Returns the current window's hottest keys with their request counts, hottest first.
     #[must_use]
     pub fn hottest(&self) -> Vec<(Vec<u8>, u64)> {
         let top = self.counts().top.list();
@@ -138,10 +138,10 @@ impl Heat {
     }
 }
 
-/// Makes one request of all that ask for the same key at once.
+/// Request coalescing: merges concurrent reads of one key into a single request.
 ///
-/// Whoever joins gets an answer that was asked for before: a write that was acknowledged meanwhile may
-/// be missing. So only for reads that may be old.
+/// A caller may get the result of a request that started before its own call, and so miss a recently
+/// acknowledged write. Use this only for stale reads.
 #[derive(Debug)]
 pub struct Together<V> {
     running: Mutex<HashMap<Vec<u8>, Weak<OnceCell<V>>>>,
@@ -156,8 +156,8 @@ impl<V> Default for Together<V> {
 }
 
 impl<V: Clone> Together<V> {
-    /// The answer of `make`, or of another's call for this key that runs already. Where that fails or is
-    /// dropped, the next of those who wait makes its own.
+    /// Returns the result of `make`, or of a call already in flight for `key`. If that call fails or is
+    /// cancelled, the next waiter runs its own `make`.
     ///
     /// # Errors
     /// As `make`.
@@ -171,7 +171,7 @@ impl<V: Clone> Together<V> {
                 Some(cell) => cell,
                 None => {
                     let cell = Arc::new(OnceCell::new());
-                    // Reads that failed or were given up leave theirs behind.
+                    // Remove the entries left by failed or cancelled reads.
                     if running.len() >= running.capacity() {
                         running.retain(|_, cell| cell.strong_count() > 0);
                     }
@@ -181,7 +181,7 @@ impl<V: Clone> Together<V> {
             }
         };
         let answer = cell.get_or_try_init(make).await.cloned();
-        // Whoever comes now asks anew.
+        // Remove the entry, so that later callers start a new request.
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let is_this = |other: &Weak<OnceCell<V>>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(&cell));
         if answer.is_ok() && running.get(key).is_some_and(is_this) {
@@ -191,8 +191,8 @@ impl<V: Clone> Together<V> {
     }
 }
 
-/// The key of one piece of a hot key. Every piece lies where its own hash says, so that many owners share
-/// what one had: writes go to any piece and reads to all, as for counters, or the other way round.
+/// Returns the key of one part of a split hot key. Parts hash independently, which spreads the load over
+/// many owners. Write to any part and read all of them, as for a counter, or the reverse.
 #[must_use]
 pub fn part_of(key: &[u8], part: u16) -> Vec<u8> {
     let mut piece = Vec::with_capacity(key.len() + 3);
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_hot_key_is_named_among_many_and_cools() {
+    async fn hot_key_is_detected_among_many_and_resets_in_the_next_window() {
         let heat = Heat::new(HeatConfig {
             hot: 500,
             limit: Some(900),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn reads_at_once_are_one_and_a_failure_is_nobody_elses() {
+    async fn concurrent_reads_share_one_request_but_not_its_failure() {
         let (together, made) = (Together::default(), AtomicU32::new(0));
         let slow = |fails: bool| {
             let made = &made;
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_keys_of_their_own() {
+    fn parts_of_a_split_key_are_distinct_keys() {
         let pieces: std::collections::BTreeSet<_> = (0..300).map(|at| part_of(b"k", at)).collect();
         assert_eq!(pieces.len(), 300);
         assert!(pieces.iter().all(|piece| piece.starts_with(b"k#")));

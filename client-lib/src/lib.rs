@@ -1,20 +1,20 @@
-//! Routes keys by verified ring snapshots, without asking anybody.
+//! Looks keys up locally in the latest verified ring snapshot.
 //!
-//! One task watches the control plane and keeps the newest snapshot; every lookup reads it
-//! through one pointer. What comes in is checked before it is believed, and a client never goes
-//! back to an older epoch, never bends the ring by its own opinion, and never fails a lookup
-//! because the control plane is away.
+//! A background task watches the control plane, verifies each snapshot and publishes it through one
+//! atomic pointer. A client never returns to an older epoch and never changes ownership based on its own
+//! view of node health. Lookups keep working while the control plane is unavailable, unless
+//! [`Config::max_age`] is set.
 //!
 //! ```text
 //!   server --Watch--> watch.rs --bytes--> current.rs: verify, decode, check, compile, swap
 //!                         |                                  |
-//!                         +--> cache.rs (last good file)     +--> Client::lookup(key) -> Route
+//!                         +--> cache.rs (disk cache)         +--> Client::lookup(key) -> Route
 //!                                                            +--> Router::call: stamp, send,
-//!                                                                 refresh and send again
+//!                                                                 refresh and retry
 //! ```
 //!
-//! A worked ring of three nodes, four slots, two replicas; the slot is the top bits of the
-//! key's hash:
+//! A key's slot is the top bits of its hash. For example, with three nodes, four slots and two replicas
+//! per slot:
 //!
 //! ```text
 //!   slot 0 [a, b]   slot 1 [b, c]   slot 2 [c, a]   slot 3 [a, b]
@@ -30,23 +30,22 @@
 //!     .endpoints(["127.0.0.1:1", "127.0.0.1:2"])
 //!     .name("example")
 //!     .connect_lazy()?;
-//! // With `cache_dir` a start needs no control plane; without, it waits for the first answer.
+//! With `cache_dir` set, a restarted client is ready without reaching a server.
 //! match client.ready(Duration::from_millis(20)).await {
 //!     Ok(held) => {
 //!         let route = client.lookup(b"user:42")?;
 //!         let owner = route.owner();
 //!         println!("epoch {}: {} at {}", held.epoch, owner.node_id, owner.endpoint);
 //!     }
-//!     // Nobody listens at the ports of this example.
+//! No server listens on this example's ports.
 //!     Err(error) => assert!(error.is_retryable()),
 //! }
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Read on in [`Client`] (lookups, epochs, status), [`Router`] (requests that follow the ring),
-//! [`config`] (every setting with its price), [`dial`] (connections) and [`admin`] (operators'
-//! calls).
+//! See [`Client`] for lookups and status, [`Router`] for requests with retries, [`config`] for settings,
+//! [`dial`] for connections and [`admin`] for the admin API.
 
 pub mod admin;
 mod channels;
@@ -57,7 +56,6 @@ pub mod heat;
 pub mod router;
 
 mod cache;
-mod chance;
 mod changes;
 mod client;
 mod current;
@@ -69,6 +67,7 @@ mod file;
 mod metrics;
 mod placement;
 mod published;
+mod random;
 mod route;
 mod stale;
 mod status;

@@ -1,4 +1,4 @@
-//! A key's answer: which slot, who owns it, at which epoch. Lock-free and allocation-free.
+//! Lookup results: a key's slot, replicas and epoch. Lock-free and allocation-free.
 
 use std::sync::Arc;
 
@@ -12,22 +12,22 @@ use crate::{
     published::{Cached, Published},
 };
 
-/// Where a key lives, with the table that says so: everything it tells is of one epoch, however
-/// many snapshots arrive meanwhile (APPLY-ATOMIC).
+/// A key's slot and replicas. All methods read the same snapshot, even if newer ones arrive
+/// (APPLY-ATOMIC).
 ///
-/// It pins its table; drop it when the request is on its way. Some eight of them may be alive
-/// per thread before taking another costs a reference count (arc-swap's guards).
+/// A route keeps its snapshot in memory, so drop it once the request is sent. A thread can hold about
+/// eight routes before each further one costs a reference-count update (arc-swap's guards).
 #[derive(Debug)]
 pub struct Route {
     guard: Guard<Option<Arc<Lookup>>>,
     /// Hash of the key under the layout's hash and seed.
     pub hash: u64,
-    /// Its slot.
+    /// The key's slot.
     pub slot: Slot,
 }
 
 impl Route {
-    /// One wait-free load, the hash, one load from the table.
+    /// Costs one wait-free pointer load, the hash and one table read.
     #[inline(always)]
     pub(crate) fn find(current: &Current, key: &[u8]) -> Result<Self, LookupError> {
         let guard = current.swap().load();
@@ -36,7 +36,7 @@ impl Route {
         Ok(Self { guard, hash, slot })
     }
 
-    /// The compiled snapshot that this answer is from.
+    /// The compiled snapshot that this route came from.
     #[must_use]
     #[inline]
     pub fn lookup(&self) -> &Lookup {
@@ -45,33 +45,33 @@ impl Route {
             .expect("a route is only made from a snapshot")
     }
 
-    /// The epoch of this answer.
+    /// The epoch of this route's snapshot.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.lookup().epoch()
     }
 
-    /// The generation of this answer.
+    /// The generation of this route's snapshot.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.lookup().snapshot().generation
     }
 
-    /// The range of the circle that the key is in.
+    /// The hash range of the key's slot.
     #[must_use]
     pub fn range(&self) -> TokenRange {
         self.slot
             .range(self.lookup().snapshot().layout.slots.bits())
     }
 
-    /// Handles of the read set, owner first, never empty.
+    /// Handles of the replicas that serve reads, owner first. Never empty.
     #[must_use]
     #[inline]
     pub fn handles(&self) -> &[Handle] {
         self.lookup().read_list(self.slot)
     }
 
-    /// The owner: first of the list. It orders writes and answers exact reads.
+    /// The slot's owner, which orders writes and serves linearizable reads.
     #[must_use]
     pub fn owner(&self) -> &Member {
         self.members()
@@ -85,7 +85,7 @@ impl Route {
         self.lookup().service(&self.owner().node_id)
     }
 
-    /// Members of the read set, owner first.
+    /// The replicas that serve reads, owner first.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let lookup = self.lookup();
         self.handles().iter().map(move |handle| {
@@ -99,12 +99,12 @@ impl Route {
 /// One thread's handle for loops that look up millions of keys. It caches the table, which saves
 /// the two atomic writes of [`Client::lookup`].
 ///
-/// An idle `Reader` keeps an old table in memory until its next lookup; it never answers from
-/// it, for each lookup first asks whether it is still the newest.
+/// An idle `Reader` keeps an old table in memory, but never uses it: each lookup first checks that the
+/// table is current.
 #[derive(Clone)]
 pub struct Reader {
     cache: Cached,
-    // The watch goes on as long as anybody reads.
+    // Keeps the watch running for as long as this reader exists.
     client: Client,
 }
 
@@ -116,7 +116,7 @@ impl Reader {
         }
     }
 
-    /// Where `key` lives, at the newest epoch held.
+    /// Looks up `key` in the current snapshot.
     ///
     /// # Errors
     /// As [`Client::lookup`].
@@ -128,9 +128,9 @@ impl Reader {
         lookup.route(key).map_err(LookupError::NoOwner)
     }
 
-    /// Where many keys live, all at the newest epoch held when the call begins: whether the
-    /// table is still the newest is asked once, and cache misses of a block of keys overlap.
-    /// `each` gets the place of a key and its answer, in order.
+    /// Looks up many keys in one snapshot. This is faster than single lookups, because the table is
+    /// checked once and the keys' CPU cache misses overlap. `each` receives every key's index and result,
+    /// in order.
     ///
     /// # Errors
     /// [`LookupError::NoSnapshot`] before the first snapshot; `each` is not called then.

@@ -1,4 +1,4 @@
-//! Sends a request where the ring says, and again where it says after a refresh.
+//! Sends a request to the node that serves its key, refreshing the snapshot and retrying as needed.
 
 use std::{
     future::Future,
@@ -24,59 +24,59 @@ use crate::{
 mod budget;
 mod failed;
 mod load;
-mod trip;
+mod retry;
 
-use budget::Purse;
+use budget::RetryBucket;
 pub use budget::RetryBudget;
 use failed::FailedNodes;
 use load::Loads;
-use trip::Trip;
+use retry::RetryState;
 
-/// What every data request carries, so that a node can judge it.
+/// Routing metadata on every data request, which the node checks against its own snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// Which ring.
+    /// The ring's name.
     pub ring: RingName,
     /// Rises when a backup is restored.
     pub generation: Generation,
     /// The epoch that the request was routed by.
     pub epoch: Epoch,
-    /// Hops so far: 1 straight from the ring, 2 on a node's word. A node that passes a request
-    /// on adds one, and passes on none that has two.
+    /// The hop count: 1 if routed by the snapshot, 2 if redirected or forwarded by a node. A node adds
+    /// one when it forwards a request, and never forwards one that has two.
     pub hops: u8,
 }
 
-/// Where one attempt goes.
+/// The destination of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Whom to ask.
+    /// The node to call.
     pub node_id: NodeId,
-    /// Where it listens.
+    /// The node's address.
     pub endpoint: Endpoint,
     /// The slot of the key.
     pub slot: Slot,
-    /// What to send along.
+    /// The stamp to send with the request.
     pub stamp: Stamp,
-    /// When this attempt is given up.
+    /// The deadline of this attempt.
     pub deadline: Instant,
 }
 
-/// What an attempt came to, other than an answer. The user's protocol is translated to this.
+/// Why one attempt failed. The application maps its own protocol's errors to these.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The node judged the request to be of an older epoch than its range's last change.
+    /// The request's epoch is older than the slot's last change.
     #[error("stale: the node is at epoch {epoch}")]
     Stale {
         /// The node's epoch.
         epoch: Epoch,
     },
-    /// The node waited for our epoch and has not got it yet.
+    /// The node waited for the request's epoch but has not received it.
     #[error("the node is still at epoch {epoch}")]
     Behind {
         /// The node's epoch.
         epoch: Epoch,
     },
-    /// The range is being handed over; soon there is an owner again.
+    /// The slot is sealed for a handover and will soon have a new owner.
     #[error("the slot is sealed for a handover")]
     Sealed,
     /// The node does not serve this key.
@@ -84,74 +84,75 @@ pub enum CallError {
     NotOwner {
         /// The node's epoch.
         epoch: Epoch,
-        /// Who it thinks is. A hint: the ring is asked first.
+        /// The owner according to the node. Only a hint: the router prefers a refreshed snapshot.
         owner: Option<NodeId>,
     },
-    /// The node was not reached, or said that it did nothing. Safe to try again.
+    /// The node was unreachable, or reported that it did not apply the request. Safe to retry.
     #[error("unavailable: {0}")]
     Unavailable(BoxError),
-    /// It may have been done: sent, and not answered. Tried again only if that is harmless.
+    /// The request was sent but got no response. It is retried only if it is idempotent.
     #[error("outcome unknown: {0}")]
     Unknown(BoxError),
-    /// The node's final answer.
+    /// An error from the node that a retry will not fix.
     #[error("{0}")]
     Failed(BoxError),
 }
 
-/// Which member of a key's list a request needs.
+/// Which of a key's replicas may serve a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
-    /// The owner: writes and exact reads.
+    /// Only the owner, for writes and linearizable reads.
     #[default]
     Owner,
-    /// Any member of the read set, in the order of [`RouterConfig::choice`]; those that are down, or
-    /// failed lately, last.
+    /// Any replica that serves reads, in the order of [`RouterConfig::choice`]. Replicas that are down or
+    /// failed recently come last.
     Any,
 }
 
-/// Who of a list is asked first, where any of it may answer. Never anybody that it does not name.
+/// The load-balancing policy for requests that any replica may serve. It chooses only within the key's
+/// replica set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Choice {
-    /// Anybody: spreads the load of every key over all its members.
+    /// A random replica, which spreads each key's load over all its replicas.
     #[default]
     Random,
-    /// The owner, then the others in order: one copy in memory is warm.
+    /// The owner, then the others in order, which keeps one replica's cache warm.
     Primary,
     /// Members in this zone first.
     Nearest(Zone),
-    /// Who has the fewest requests of this router in flight.
+    /// The replica with the fewest requests in flight from this router.
     LeastLoaded,
-    /// The owner, unless it has more than this share of the mean: then the next that the list names. For
-    /// cache rings, where a hot range must not drown its node.
+    /// Bounded load: the owner, unless its load exceeds this multiple of the mean, and then the next
+    /// replica. For cache rings, where a hot slot must not overload its node.
     Bounded(Bound),
 }
 
-/// What kind of request it is.
+/// A request's routing and retry requirements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallKind {
-    /// Who may answer it.
+    /// Which replicas may serve the request.
     pub reach: Reach,
-    /// Whether doing it twice is harmless. Default no: after [`CallError::Unknown`] it is not
-    /// sent again.
+    /// Whether the request is idempotent. Default false, so it is not retried after
+    /// [`CallError::Unknown`].
     pub repeatable: bool,
 }
 
-/// Bounds of one routed request.
+/// Settings of a [`Router`].
 #[derive(Clone, Debug)]
 pub struct RouterConfig {
-    /// Most attempts. Default 8. Raise it for long deadlines; the price is load on nodes that
-    /// refuse.
+    /// Maximum attempts per request. Default 8. Raise it for long deadlines, at the cost of more load on
+    /// rejecting nodes.
     pub max_tries: NonZeroU32,
-    /// Ceilings of the pauses between attempts: first and largest. Default 10 ms and 500 ms.
+    /// Initial and maximum backoff between attempts. Default 10 ms and 500 ms.
     pub pause: (Duration, Duration),
-    /// Longest wait for an epoch that a node claims to have. Default 1 s. A ring that cannot be
-    /// refreshed costs this once per request.
+    /// The longest wait for an epoch that a node reported. Default 1 s. While the snapshot cannot be
+    /// refreshed, a request waits this long once.
     pub refresh_wait: Duration,
-    /// How requests of [`Router::call`] are treated.
+    /// The call kind that [`Router::call`] uses.
     pub kind: CallKind,
-    /// Who is asked first with [`Reach::Any`]. Default at random.
+    /// The load-balancing policy for [`Reach::Any`]. Default random.
     pub choice: Choice,
-    /// How much all requests together may be tried again.
+    /// The retry budget shared by all requests.
     pub budget: RetryBudget,
 }
 
@@ -168,16 +169,16 @@ impl Default for RouterConfig {
     }
 }
 
-/// What a router did since it was made, all clones together.
+/// A router's counters since its creation, shared by all clones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RouterStats {
-    /// Requests begun.
+    /// Requests started.
     pub requests: u64,
-    /// Requests that were sent a second time.
+    /// Requests that needed more than one attempt.
     pub retried: u64,
-    /// Attempts in all.
+    /// Total attempts.
     pub tries: u64,
-    /// Attempts left out, as the [`RetryBudget`] was spent.
+    /// Retries skipped because the [`RetryBudget`] was exhausted.
     pub left_out: u64,
 }
 
@@ -189,8 +190,8 @@ struct Counts {
     left_out: AtomicU64,
 }
 
-/// Routes requests by a [`Client`]. Cheap to clone; clones share the memory of failed nodes and the
-/// counts.
+/// Routes and retries requests using a [`Client`]'s snapshot. Cheap to clone; clones share the counters
+/// and the record of failed nodes.
 #[derive(Clone, Debug)]
 pub struct Router {
     client: Client,
@@ -198,17 +199,17 @@ pub struct Router {
     failed: Arc<FailedNodes>,
     loads: Arc<Loads>,
     counts: Arc<Counts>,
-    purse: Arc<Purse>,
+    retry_bucket: Arc<RetryBucket>,
     heat: Option<Arc<Heat>>,
 }
 
 impl Router {
-    /// A router over `client`.
+    /// Creates a router that looks keys up with `client`.
     #[must_use]
     pub fn new(client: Client, config: RouterConfig) -> Self {
         Self {
             client,
-            purse: Arc::new(Purse::new(config.budget)),
+            retry_bucket: Arc::new(RetryBucket::new(config.budget)),
             config,
             failed: Arc::default(),
             loads: Arc::default(),
@@ -217,28 +218,28 @@ impl Router {
         }
     }
 
-    /// Counts every key, and refuses what goes beyond the limit of `heat`.
+    /// Counts each request in `heat`, and rejects keys that exceed its limit.
     #[must_use]
     pub fn with_heat(mut self, heat: Arc<Heat>) -> Self {
         self.heat = Some(heat);
         self
     }
 
-    /// Whether the budget has room for one more try after silence.
+    /// Takes one retry from the budget. Returns false, and counts a skipped retry, if none is left.
     fn may_try_again(&self) -> bool {
-        let room = self.purse.withdraw();
+        let room = self.retry_bucket.withdraw();
         if !room {
             self.counts.left_out.fetch_add(1, Ordering::Relaxed);
         }
         room
     }
 
-    /// Whether choices go by what is in flight: only then is it counted.
-    fn weighs(&self) -> bool {
+    /// Whether the policy depends on load. In-flight requests are tracked only if it does.
+    fn tracks_load(&self) -> bool {
         matches!(self.config.choice, Choice::LeastLoaded | Choice::Bounded(_))
     }
 
-    /// How many requests and attempts there were; a few loads.
+    /// Returns the request and attempt counters. Costs a few atomic loads.
     #[must_use]
     pub fn stats(&self) -> RouterStats {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -250,7 +251,7 @@ impl Router {
         }
     }
 
-    /// The client that says where.
+    /// Returns the client used for lookups.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
@@ -273,18 +274,18 @@ impl Router {
         self.call_as(self.config.kind, key, deadline, attempt).await
     }
 
-    /// Makes a request: `attempt` is called with one target after another until it answers, the
-    /// answer is final, tries run out or the deadline comes.
+    /// Makes a request, calling `attempt` with successive targets until it succeeds, fails permanently,
+    /// runs out of attempts or reaches the deadline.
     ///
-    /// An attempt of a repeatable request is cut off early enough to ask the other members
-    /// that may answer; every attempt is cut off at the deadline. A cut attempt counts as
-    /// [`CallError::Unknown`].
+    /// An attempt of an idempotent request times out early enough to try the other eligible replicas.
+    /// Other attempts run until the deadline. A timed-out attempt counts as [`CallError::Unknown`].
     ///
     /// # Errors
-    /// [`Error::Lookup`] without a route; else by the last answer, with both epochs:
-    /// [`Error::Stale`], [`Error::Behind`], [`Error::Sealed`], [`Error::Unavailable`],
-    /// [`Error::Failed`]; [`Error::Unknown`] when any attempt may have been carried out;
-    /// [`Error::TooHot`] of a router with a limit.
+    /// - [`Error::Lookup`] if the key has no route.
+    /// - [`Error::TooHot`] if the key exceeds the hot-key limit.
+    /// - [`Error::Unknown`] if any attempt may have been applied.
+    /// - Otherwise the last attempt's error: [`Error::Stale`], [`Error::Behind`], [`Error::Sealed`],
+    ///   [`Error::Unavailable`] or [`Error::Failed`].
     pub async fn call_as<T, F, Fut>(
         &self,
         kind: CallKind,
@@ -308,25 +309,27 @@ impl Router {
             return Err(Error::TooHot { requests });
         }
         let deadline = deadline.into();
-        let mut trip = Trip::new(self, kind, deadline);
+        let mut retry = RetryState::new(self, kind, deadline);
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
         metrics::count_request(&self.client, key);
-        self.purse.deposit();
+        self.retry_bucket.deposit();
         loop {
-            let target = trip.target(key).await?;
-            trip.tries += 1;
+            let target = retry.target(key).await?;
+            retry.tries += 1;
             self.counts.tries.fetch_add(1, Ordering::Relaxed);
-            if trip.tries == 2 {
+            if retry.tries == 2 {
                 self.counts.retried.fetch_add(1, Ordering::Relaxed);
             }
-            if trip.tries > 1 {
+            if retry.tries > 1 {
                 counters.retries.inc();
             }
-            let _in_flight = self.weighs().then(|| self.loads.begin(&target.node_id));
+            let _in_flight = self
+                .tracks_load()
+                .then(|| self.loads.begin(&target.node_id));
             let made = timeout_at(target.deadline, attempt(target.clone())).await;
             let error = match made {
                 Ok(Ok(answer)) => {
-                    self.failed.forgive(&target.node_id);
+                    self.failed.record_success(&target.node_id);
                     return Ok(answer);
                 }
                 Ok(Err(error)) => error,
@@ -337,7 +340,7 @@ impl Router {
             {
                 counters.stale_responses.inc();
             }
-            trip.go_on(target, error).await?;
+            retry.handle_failure(target, error).await?;
         }
     }
 }

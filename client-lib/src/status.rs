@@ -1,4 +1,4 @@
-//! What the library knows about itself, for status pages and alarms.
+//! The client's state and counters, for status pages and alerts.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -10,98 +10,99 @@ use tokio::time::Instant;
 
 use crate::current::{EpochRef, SnapshotRefused};
 
-/// Where the held snapshot came from.
+/// Where the current snapshot came from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Source {
-    /// Nothing is held.
+    /// The client has no snapshot.
     #[default]
     None,
-    /// The last good file of an earlier run.
+    /// A snapshot file on disk.
     Disk,
     /// A server's stream.
     Stream(Endpoint),
 }
 
-/// The alarm: one epoch was seen with two checksums (EPOCH-UNIQUE is broken).
+/// A snapshot fork: one epoch was seen with two checksums, which violates EPOCH-UNIQUE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fork {
-    /// Which epoch.
+    /// The forked epoch.
     pub epoch: Epoch,
-    /// What is held.
+    /// The checksum of the client's snapshot.
     pub held: Checksum,
-    /// What else was seen; absent when a server only said that it knows another.
+    /// The conflicting checksum. `None` if a server reported the mismatch without sending its snapshot.
     pub found: Option<Checksum>,
-    /// Who showed it.
+    /// The server that has the conflicting snapshot.
     pub endpoint: Endpoint,
 }
 
-/// A picture of the client at one moment. Counters count from its start.
+/// The client's state at one moment. Counters start at zero when the client starts.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Status {
-    /// What everything is routed by; absent before the first snapshot.
+    /// The current snapshot's epoch. `None` before the first snapshot.
     pub epoch: Option<Epoch>,
-    /// Its generation.
+    /// The current snapshot's generation.
     pub generation: Option<Generation>,
-    /// Its checksum.
+    /// The current snapshot's checksum.
     pub checksum: Option<Checksum>,
-    /// Where it came from.
+    /// Where the current snapshot came from.
     pub source: Source,
-    /// How old the knowledge is that it is the newest: since a server that follows its leader
-    /// last said so; for a snapshot from disk since the file was written.
+    /// Time since a server in contact with the leader confirmed the snapshot as current. For a snapshot
+    /// loaded from disk, the age of the file.
     pub age: Option<Duration>,
     /// The server whose stream is open.
     pub endpoint: Option<Endpoint>,
-    /// How long that server had not heard from a leader when it last spoke.
+    /// How long that server had been without leader contact, as of its last progress message.
     pub server_behind: Duration,
     /// Streams opened.
     pub connect_count: u64,
-    /// Snapshots taken.
+    /// Snapshots accepted.
     pub accepted_count: u64,
-    /// Snapshots refused: damaged, foreign, without sense, forked.
+    /// Snapshots rejected as corrupt, invalid, forked or from another ring or cluster.
     pub refused_count: u64,
-    /// Snapshots passed over as not newer than the held one.
+    /// Snapshots ignored because they were not newer than the current one.
     pub ignored_count: u64,
-    /// Streams given up because nothing came within the silence deadline.
+    /// Streams closed by the idle timeout.
     pub silent_count: u64,
-    /// Refreshes begun; callers that wanted the same epoch share one.
+    /// Refreshes started. Callers that want the same epoch share one.
     pub refresh_count: u64,
-    /// Files refused at start and kept aside.
+    /// Snapshot files rejected as corrupt.
     pub damaged_file_count: u64,
     /// Snapshots that could not be written to disk.
     pub cache_failed_count: u64,
     /// The newest snapshot on disk.
     pub cached: Option<EpochRef>,
-    /// What went wrong last, if anything ever did.
+    /// The most recent error, if any.
     pub last_error: Option<String>,
-    /// The last watch stream that ended did so in the TLS handshake.
+    /// Whether the last watch stream to end failed in the TLS handshake.
     pub handshake_failed: bool,
-    /// Set once, and for good: somebody must look.
+    /// The first fork detected. It is never cleared, and needs an operator's attention.
     pub fork: Option<Fork>,
     /// A server reported that the ring does not exist, and no watch stream has opened since.
     pub ring_unknown: bool,
 }
 
-/// The writable side of [`Status`]; cold paths only.
+/// The shared, writable state behind [`Status`]. It takes a lock, so lookups must not use it.
 #[derive(Debug, Default)]
-pub(crate) struct Board(Mutex<Inner>);
+pub(crate) struct StatusCell(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     status: Status,
     confirmed: Option<Confirmed>,
-    /// Whether the server of the stream has said how far behind it is.
-    has_spoken: bool,
-    /// When a snapshot came before it had: new, until it says otherwise.
+    /// Whether the current stream's server has reported its lag.
+    lag_reported: bool,
+    /// The arrival time of a snapshot that preceded the server's first lag report. Until that report, the
+    /// snapshot is assumed to be fresh.
     assumed: Option<Instant>,
 }
 
-/// When what is held was the newest, as far as anybody has said.
+/// The last time at which the snapshot was known to be current.
 #[derive(Clone, Copy, Debug)]
 enum Confirmed {
-    /// So long before the instant: the clock may not reach as far back.
+    /// The duration before the instant. Not subtracted, because `Instant` may not reach that far back.
     Stream(Instant, Duration),
-    /// By the clock of the machine, as an earlier process wrote it.
+    /// The file's wall-clock modification time.
     File(SystemTime),
 }
 
@@ -115,8 +116,8 @@ impl Confirmed {
 }
 
 impl Inner {
-    /// A server said that what is held was the newest `behind` ago. What was known of a later moment
-    /// stays known: also an epoch that came since is newer than that.
+    /// Records that the snapshot was current `behind` ago, unless a more recent confirmation exists. An
+    /// earlier snapshot's confirmation still counts, because its successor is at least as fresh.
     fn confirm(&mut self, behind: Duration) {
         let known = self.confirmed.map(Confirmed::age);
         if known.is_none_or(|known| behind <= known) {
@@ -131,7 +132,7 @@ impl Inner {
     }
 }
 
-impl Board {
+impl StatusCell {
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -152,8 +153,8 @@ impl Board {
         change(&mut self.inner().status);
     }
 
-    /// Something went wrong that the user may want to know.
-    pub(crate) fn trouble(&self, error: impl ToString) {
+    /// Records `error` as the most recent error.
+    pub(crate) fn record_error(&self, error: impl ToString) {
         self.inner().status.last_error = Some(error.to_string());
     }
 
@@ -175,8 +176,8 @@ impl Board {
         let mut inner = self.inner();
         Self::hold(&mut inner, held, Source::Stream(from.clone()));
         inner.status.accepted_count += 1;
-        // Who has not heard of its leader for an hour, or of its upstream, sends what is as old.
-        if inner.has_spoken {
+        // A snapshot is only as fresh as its sender's last contact with the leader or upstream server.
+        if inner.lag_reported {
             let behind = inner.status.server_behind;
             inner.confirm(behind);
         } else {
@@ -184,15 +185,15 @@ impl Board {
         }
     }
 
-    /// A stream was opened.
+    /// Records a new watch stream.
     pub(crate) fn opened(&self, endpoint: &Endpoint) {
         let mut inner = self.inner();
         inner.status.endpoint = Some(endpoint.clone());
         inner.status.connect_count += 1;
         inner.status.ring_unknown = false;
         inner.status.server_behind = Duration::ZERO;
-        inner.has_spoken = false;
-        // The server before this one did not contradict.
+        inner.lag_reported = false;
+        // The previous server never reported a lag, so its snapshot counts as fresh on arrival.
         if let Some(assumed) = inner.assumed.take() {
             inner.confirm(assumed.elapsed());
         }
@@ -217,12 +218,12 @@ impl Board {
         }
     }
 
-    /// The server says that it has heard of no leader for so long, and, if `newest`, that nothing newer than
-    /// what is held was committed before.
-    pub(crate) fn told(&self, behind: Duration, newest: bool) {
+    /// Records a progress message. `behind` is the time since the server's last leader contact. `newest`
+    /// means that the server had the client's epoch as of that contact.
+    pub(crate) fn record_progress(&self, behind: Duration, newest: bool) {
         let mut inner = self.inner();
         inner.status.server_behind = behind;
-        inner.has_spoken = true;
+        inner.lag_reported = true;
         if inner.assumed.take().is_some() || newest {
             inner.confirm(behind);
         }

@@ -1,10 +1,10 @@
-//! The task that keeps the newest snapshot held: one stream at a time, for ever.
+//! The background task that keeps the snapshot current, using one watch stream at a time.
 //!
 //! ```text
-//!   pick an endpoint (random; those that failed lately last)
-//!     -> Watch(ring, have = what is held)       bounded by the connect timeout
-//!     -> Full, Delta: offer, keep, report       any event counts as life
-//!     -> silence, Bye, refusal, break           pause (full jitter), pick again
+//!   pick an endpoint (random; recently failed ones last)
+//!     -> Watch(ring, have = current epoch)      bounded by the connect timeout
+//!     -> Full, Delta: apply, cache, report      any event resets the idle timeout
+//!     -> timeout, Bye, rejection, error         back off (full jitter), pick again
 //! ```
 
 use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
@@ -20,11 +20,11 @@ use tokio::{
 use tonic::{Status as Answer, Streaming, codec::CompressionEncoding, transport::Channel};
 
 use crate::{
-    chance::Chance,
     config::{Config, parse_endpoint},
     current::{Current, EpochRef, SnapshotRefused},
     endpoints::Endpoints,
-    status::Board,
+    random::Random,
+    status::StatusCell,
 };
 
 mod outage;
@@ -33,32 +33,32 @@ mod report;
 use outage::Outage;
 use report::{Reports, message};
 
-/// Most endpoints taken from one Bye.
+/// The most redirect hints accepted from one `Bye` message.
 const MAX_HINTS: usize = 16;
-/// Servers that may be cut off while the others have a leader: two of five. Whoever met more of them in a
-/// row has met a control plane that elects, and must not run from server to server meanwhile.
-const MOST_WITHOUT_LEADER: usize = 2;
-/// The least time between two changes of server doubles so often, for epochs that nobody has.
-const MOST_DOUBLED: u32 = 6;
+/// The largest minority that can be cut off from a leader: two of five servers. After more leaderless
+/// servers in a row, the client assumes an election and stops switching servers.
+const MAX_LEADERLESS_SERVERS: usize = 2;
+/// How many times the interval between server switches may double while no server has the wanted epoch.
+const MAX_INTERVAL_DOUBLINGS: u32 = 6;
 
 type WatchClient = v1::watch_client::WatchClient<Channel>;
 
-/// Everything the task owns or shares.
+/// The watch task's state.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) config: Config,
     pub(crate) endpoints: Endpoints,
     pub(crate) current: Arc<Current>,
-    pub(crate) board: Arc<Board>,
-    pub(crate) chance: Arc<Chance>,
-    /// The newest epoch that somebody wants; [`crate::Client::refresh`] raises it, and it is forgotten
-    /// once another server is asked for it.
+    pub(crate) status_cell: Arc<StatusCell>,
+    pub(crate) random: Arc<Random>,
+    /// The highest epoch requested through [`crate::Client::refresh`]. Reset when the task switches
+    /// servers to get it.
     pub(crate) wanted: watch::Sender<Epoch>,
-    /// Where accepted snapshots go to be kept on disk.
+    /// Sends accepted snapshots to the disk cache writer.
     pub(crate) keep: Option<watch::Sender<Option<(EpochRef, v1::SnapshotBytes)>>>,
 }
 
-/// Why a stream is over.
+/// Why a watch stream ended.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("is unreachable: {0}")]
@@ -75,7 +75,7 @@ enum End {
     Bye {
         reason: v1::bye::Reason,
         hints: Vec<Endpoint>,
-        /// When the server wants this watcher back, at itself or another.
+        /// The delay that the server requests before the client reconnects to any server.
         retry_after: Duration,
     },
     #[error("sent a snapshot that was refused")]
@@ -107,46 +107,47 @@ fn bye(reason: v1::bye::Reason) -> &'static str {
     }
 }
 
-/// What one stream was good for.
+/// What one stream delivered, which determines the next backoff.
 #[derive(Debug, Default)]
-struct Worth {
-    spoke: bool,
+struct StreamActivity {
+    responded: bool,
     /// The server sent an event that did not end the stream.
     served: bool,
     accepted: bool,
 }
 
-/// What survives from stream to stream.
+/// State that persists across streams.
 #[derive(Debug)]
-struct Memory {
-    /// Asks for a full snapshot, whatever is held.
+struct ReconnectState {
+    /// Whether to request a full snapshot instead of a delta.
     without_base: bool,
-    /// When the server was last changed for a wanted epoch.
-    chased: Option<Instant>,
-    /// How often that was done since anything newer came.
-    chased_in_vain: u32,
-    /// Servers in a row that sent this reader away, as they had lost their leader.
-    sent_away: usize,
-    /// So did every one that is known: the next is asked to keep it.
+    /// When the task last switched servers to get a wanted epoch.
+    last_switch: Option<Instant>,
+    /// The number of such switches since the last accepted snapshot.
+    fruitless_switches: u32,
+    /// Consecutive servers that closed the stream because they had no leader.
+    leaderless_servers: usize,
+    /// Whether to ask the next server to keep the stream open even without a leader.
     patient: bool,
     /// Generation and log index of the newest server list.
     servers_version: (u64, u64),
 }
 
-impl Memory {
-    /// One more server is without a leader, and named so many others.
-    fn was_sent_away(&mut self, known: usize, hints: usize) {
-        self.sent_away += 1;
-        self.patient = self.sent_away >= known.max(hints + 1).min(MOST_WITHOUT_LEADER + 1);
+impl ReconnectState {
+    /// Records a stream closed by a leaderless server, which suggested `hints` other servers.
+    fn record_leaderless(&mut self, known: usize, hints: usize) {
+        self.leaderless_servers += 1;
+        self.patient =
+            self.leaderless_servers >= known.max(hints + 1).min(MAX_LEADERLESS_SERVERS + 1);
     }
 }
 
 impl Drop for Watcher {
     /// Only a client that outlives its runtime can observe this.
     fn drop(&mut self) {
-        self.board.update(|status| status.endpoint = None);
-        self.board
-            .trouble("the watch has stopped because its tokio runtime shut down");
+        self.status_cell.update(|status| status.endpoint = None);
+        self.status_cell
+            .record_error("the watch has stopped because its tokio runtime shut down");
     }
 }
 
@@ -160,9 +161,9 @@ impl Watcher {
             .is_err()
         {
             // The panic hook has reported it. Logging here could panic again.
-            self.board.update(|status| status.endpoint = None);
-            self.board
-                .trouble("the watch task panicked and was restarted");
+            self.status_cell.update(|status| status.endpoint = None);
+            self.status_cell
+                .record_error("the watch task panicked and was restarted");
             sleep(self.config.backoff_cap).await;
         }
     }
@@ -171,11 +172,11 @@ impl Watcher {
         let mut outage = Outage::default();
         let mut backoff = Backoff::new(self.config.backoff_base, self.config.backoff_cap);
         let (mut queue, mut hints) = (VecDeque::new(), VecDeque::new());
-        let mut memory = Memory {
+        let mut state = ReconnectState {
             without_base: false,
-            chased: None,
-            chased_in_vain: 0,
-            sent_away: 0,
+            last_switch: None,
+            fruitless_switches: 0,
+            leaderless_servers: 0,
             patient: false,
             servers_version: (0, 0),
         };
@@ -190,11 +191,11 @@ impl Watcher {
                 }
             };
             let begun = Instant::now();
-            let mut worth = Worth::default();
-            let end = self.follow(&endpoint, &mut worth, &mut memory).await;
+            let mut activity = StreamActivity::default();
+            let end = self.follow(&endpoint, &mut activity, &mut state).await;
             self.note_end(&endpoint, &end);
             let ring = self.current.ring();
-            if worth.served {
+            if activity.served {
                 outage.clear();
                 let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
                 tracing::info!(%ring, %endpoint, %epoch, why = %end, "watch ended");
@@ -204,28 +205,29 @@ impl Watcher {
                 tracing::debug!(%ring, %endpoint, why = %end, "watch failed");
             }
 
-            // A server that answers and sends nothing of use must not be asked ten times a
-            // second: only use, or a long life, brings the pauses back to the base.
-            let lived = worth.spoke && begun.elapsed() >= self.config.backoff_cap;
+            // Reset the backoff only after an accepted snapshot or a long-lived stream. Otherwise a
+            // server that responds with nothing useful would be polled ten times a second.
+            let lived = activity.responded && begun.elapsed() >= self.config.backoff_cap;
             let refused = matches!(end, End::Refused);
-            if worth.accepted || (lived && !refused) {
+            if activity.accepted || (lived && !refused) {
                 backoff.reset();
             }
             let reason = match &end {
                 End::Bye { reason, .. } => Some(*reason),
                 _ => None,
             };
-            // One that kept us for long without being asked to had a leader.
-            if lived && !(memory.patient && reason == Some(v1::bye::Reason::Behind)) {
-                (memory.sent_away, memory.patient) = (0, false);
+            // A server that kept the stream open this long had a leader, unless the request was
+            // `patient`.
+            if lived && !(state.patient && reason == Some(v1::bye::Reason::Behind)) {
+                (state.leaderless_servers, state.patient) = (0, false);
             }
-            if worth.spoke {
+            if activity.responded {
                 queue.clear();
                 hints.clear();
             }
-            // Hints of a hinted server are not followed: two that name each other would keep
-            // everybody from the rest of the list.
-            let mut pause = self.chance.up_to(backoff.next_ceiling());
+            // Ignore hints from a server that was itself reached by a hint. Otherwise two servers that
+            // point to each other would keep the client from trying the rest.
+            let mut pause = self.random.up_to(backoff.next_ceiling());
             if let End::Bye {
                 reason,
                 hints: given,
@@ -233,7 +235,7 @@ impl Watcher {
             } = end
             {
                 if reason == v1::bye::Reason::Behind {
-                    memory.was_sent_away(self.endpoints.len(), given.len());
+                    state.record_leaderless(self.endpoints.len(), given.len());
                 }
                 pause = pause.max(retry_after.min(self.config.backoff_cap));
                 if !by_hint {
@@ -245,8 +247,8 @@ impl Watcher {
     }
 
     fn note_end(&self, endpoint: &Endpoint, end: &End) {
-        self.endpoints.note_bad(endpoint);
-        self.board.update(|status| {
+        self.endpoints.record_failure(endpoint);
+        self.status_cell.update(|status| {
             status.endpoint = None;
             status.ring_unknown |= match end {
                 End::Bye { reason, .. } => *reason == v1::bye::Reason::UnknownRing,
@@ -261,14 +263,19 @@ impl Watcher {
                 End::Broken(answer) if crate::security::handshake_failure(answer).is_some()
             );
         });
-        // A refusal already said what was wrong with the snapshot.
+        // A rejected snapshot has already recorded a more specific error.
         if !matches!(end, End::Refused) {
-            self.board.trouble(format!("{endpoint} {end}"));
+            self.status_cell.record_error(format!("{endpoint} {end}"));
         }
     }
 
-    /// One stream, from dialling to its end.
-    async fn follow(&mut self, endpoint: &Endpoint, worth: &mut Worth, memory: &mut Memory) -> End {
+    /// Opens one stream and reads it until it ends.
+    async fn follow(
+        &mut self,
+        endpoint: &Endpoint,
+        activity: &mut StreamActivity,
+        state: &mut ReconnectState,
+    ) -> End {
         let channel = match self.config.dial.snapshot_channel(endpoint) {
             Ok(channel) => channel,
             Err(error) => return error.into(),
@@ -277,42 +284,42 @@ impl Watcher {
         if self.config.compress {
             client = client.accept_compressed(CompressionEncoding::Gzip);
         }
-        let held = self.current.held().filter(|_| !memory.without_base);
+        let held = self.current.held().filter(|_| !state.without_base);
         let cluster_id = self.current.cluster_id();
         let request = v1::WatchRequest {
             ring: self.current.ring().to_string(),
             have: held.map(message),
             watcher: self.config.name.clone(),
-            patient: memory.patient,
+            patient: state.patient,
             list_servers: true,
             cluster_id: cluster_id
                 .map(|id| convert::id128_bytes(id.0))
                 .unwrap_or_default(),
             ..v1::WatchRequest::default()
         };
-        // A black hole behind a listening port connects and never answers: the same bound
-        // holds for connecting and for the first answer together.
+        // An unresponsive server may still accept connections, so one timeout covers both the connection
+        // and the first response.
         let patience = self.config.dial.setup_timeout();
         let stream = match timeout(patience, client.watch(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(answer)) => return End::Broken(answer),
             Err(_) => return End::NoAnswer(patience),
         };
-        self.board.opened(endpoint);
+        self.status_cell.opened(endpoint);
         tracing::info!(ring = %self.current.ring(), %endpoint, "watching");
         let reports = Reports {
             client,
             endpoint: endpoint.clone(),
             current: Arc::clone(&self.current),
-            board: Arc::clone(&self.board),
+            status_cell: Arc::clone(&self.status_cell),
             watcher: self.config.name.clone(),
-            chance: Arc::clone(&self.chance),
+            random: Arc::clone(&self.random),
             patience,
             readers: self.config.readers.clone(),
         };
         tokio::select! {
             biased;
-            end = self.read(stream, endpoint, worth, memory) => end,
+            end = self.read(stream, endpoint, activity, state) => end,
             never = reports.send() => match never {},
         }
     }
@@ -321,29 +328,29 @@ impl Watcher {
         &mut self,
         mut stream: Streaming<v1::WatchEvent>,
         endpoint: &Endpoint,
-        worth: &mut Worth,
-        memory: &mut Memory,
+        activity: &mut StreamActivity,
+        state: &mut ReconnectState,
     ) -> End {
         let silence = self.config.silence;
         let mut silent_at = Instant::now() + silence;
         let mut wants = self.wanted.subscribe();
-        let mut chase_at = self.chase_at(memory);
+        let mut switch_at = self.switch_at(state);
         loop {
             let event = tokio::select! {
                 biased;
                 event = timeout_at(silent_at, stream.message()) => event,
                 Ok(()) = wants.changed() => {
-                    chase_at = chase_at.or_else(|| self.chase_at(memory));
+                    switch_at = switch_at.or_else(|| self.switch_at(state));
                     continue;
                 }
-                () = until(chase_at) => {
-                    chase_at = None;
-                    // Forgotten whatever comes of it: an epoch that nobody has must not stand before
-                    // those that are really there.
+                () = until(switch_at) => {
+                    switch_at = None;
+                    // Always reset the wanted epoch, so that a bogus high value cannot mask later
+                    // refreshes for real epochs.
                     let wanted = self.wanted.send_replace(Epoch(0));
                     if self.lacks(wanted) {
-                        memory.chased = Some(Instant::now());
-                        memory.chased_in_vain += 1;
+                        state.last_switch = Some(Instant::now());
+                        state.fruitless_switches += 1;
                         return End::Late(wanted);
                     }
                     continue;
@@ -358,29 +365,31 @@ impl Watcher {
             silent_at = Instant::now() + silence;
             // Servers that cannot serve the ring send their list too.
             let is_list = matches!(event.event, Some(v1::watch_event::Event::Servers(_)));
-            if !worth.spoke && !is_list {
-                worth.spoke = true;
-                self.endpoints.note_good(endpoint);
+            if !activity.responded && !is_list {
+                activity.responded = true;
+                self.endpoints.record_success(endpoint);
             }
-            if let Some(end) = self.take(event, endpoint, worth, memory) {
+            if let Some(end) = self.take(event, endpoint, activity, state) {
                 return end;
             }
-            worth.served |= !is_list;
+            activity.served |= !is_list;
         }
     }
 
-    /// When to look for another server, if an epoch is wanted that this one may not have. Not more often
-    /// than the interval, which doubles while nothing newer comes of it: that is what a node's claims
-    /// cost at most, even if they are nonsense.
-    fn chase_at(&self, memory: &Memory) -> Option<Instant> {
+    /// Returns when to switch servers if a wanted epoch has not arrived. Switches are rate-limited by an
+    /// interval that doubles while they yield nothing, which bounds the cost of a node's bogus epoch.
+    fn switch_at(&self, state: &ReconnectState) -> Option<Instant> {
         let wanted = *self.wanted.borrow();
         if !self.lacks(wanted) || self.endpoints.len() < 2 {
             return None;
         }
         let patient = Instant::now() + self.config.refresh_patience;
-        let doubled = memory.chased_in_vain.saturating_sub(1).min(MOST_DOUBLED);
+        let doubled = state
+            .fruitless_switches
+            .saturating_sub(1)
+            .min(MAX_INTERVAL_DOUBLINGS);
         let interval = self.config.refresh_interval * (1 << doubled);
-        let spaced = memory.chased.map(|last| last + interval);
+        let spaced = state.last_switch.map(|last| last + interval);
         Some(spaced.map_or(patient, |spaced| spaced.max(patient)))
     }
 
@@ -388,41 +397,41 @@ impl Watcher {
         wanted > self.current.held().map_or(Epoch(0), |held| held.epoch)
     }
 
-    /// One event; answers why the stream is over, if it is.
+    /// Handles one event. Returns the reason if it ends the stream.
     fn take(
         &self,
         event: v1::WatchEvent,
         endpoint: &Endpoint,
-        worth: &mut Worth,
-        memory: &mut Memory,
+        activity: &mut StreamActivity,
+        state: &mut ReconnectState,
     ) -> Option<End> {
         match event.event? {
             v1::watch_event::Event::Full(bytes) => {
-                memory.without_base = false;
+                state.without_base = false;
                 let offered = self.current.offer(&bytes);
                 let offered = offered.map(|held| (held, bytes));
-                return self.offered(offered, endpoint, worth, memory);
+                return self.offered(offered, endpoint, activity, state);
             }
             v1::watch_event::Event::Delta(delta) => {
                 let offered = self.current.offer_delta(&delta);
                 let refused = offered.as_ref().err();
-                memory.without_base = refused.is_some_and(|error| !error.is_old_news());
-                return self.offered(offered, endpoint, worth, memory);
+                state.without_base = refused.is_some_and(|error| !error.is_old_news());
+                return self.offered(offered, endpoint, activity, state);
             }
             v1::watch_event::Event::Progress(progress) => {
                 let behind = Duration::from_millis(progress.behind_ms);
                 let theirs = (Generation(progress.generation), Epoch(progress.epoch));
                 let held = self.current.held();
                 let is_held = held.is_some_and(|held| held.order() == theirs);
-                self.board.told(behind, is_held);
+                self.status_cell.record_progress(behind, is_held);
             }
-            v1::watch_event::Event::Servers(list) => return self.learn(&list, memory),
+            v1::watch_event::Event::Servers(list) => return self.learn(&list, state),
             v1::watch_event::Event::Bye(bye) => {
                 let hints = bye.try_endpoints.iter().take(MAX_HINTS);
                 let hints = hints.filter_map(|hint| parse_endpoint(hint).ok());
                 let mut hints: Vec<Endpoint> = hints.collect();
-                // Everybody is told the same, and must not go to the same place.
-                self.chance.shuffle(&mut hints);
+                // All clients get the same hints. Shuffle them to spread the load.
+                self.random.shuffle(&mut hints);
                 return Some(End::Bye {
                     reason: bye.reason(),
                     hints,
@@ -434,7 +443,7 @@ impl Watcher {
     }
 
     /// Learns the servers, or ends a stream from another cluster or an older history.
-    fn learn(&self, list: &v1::ServerList, memory: &mut Memory) -> Option<End> {
+    fn learn(&self, list: &v1::ServerList, state: &mut ReconnectState) -> Option<End> {
         let found = convert::cluster_id("cluster_id", &list.cluster_id).ok()?;
         if let Some(expected) = self.current.cluster_id().filter(|own| *own != found) {
             return Some(End::OtherCluster { found, expected });
@@ -448,8 +457,8 @@ impl Watcher {
             self.config.dial.learn_revocations(revocations);
         }
         let version = (list.generation, list.log_index);
-        if version >= memory.servers_version {
-            memory.servers_version = version;
+        if version >= state.servers_version {
+            state.servers_version = version;
             self.endpoints
                 .learn(list.endpoints.iter().map(String::as_str));
         }
@@ -460,15 +469,15 @@ impl Watcher {
         &self,
         offered: Result<(EpochRef, v1::SnapshotBytes), SnapshotRefused>,
         endpoint: &Endpoint,
-        worth: &mut Worth,
-        memory: &mut Memory,
+        activity: &mut StreamActivity,
+        state: &mut ReconnectState,
     ) -> Option<End> {
         let ring = self.current.ring();
         match offered {
             Ok((held, bytes)) => {
-                worth.accepted = true;
-                memory.chased_in_vain = 0;
-                self.board.accepted(held, endpoint);
+                activity.accepted = true;
+                state.fruitless_switches = 0;
+                self.status_cell.accepted(held, endpoint);
                 tracing::debug!(%ring, %endpoint, epoch = %held.epoch, checksum = ?held.checksum,
                     "applied a snapshot");
                 if let Some(keep) = &self.keep {
@@ -477,7 +486,7 @@ impl Watcher {
                 None
             }
             Err(refused) => {
-                self.board.refused(&refused, endpoint);
+                self.status_cell.refused(&refused, endpoint);
                 let epoch = self.current.held().map_or(Epoch(0), |held| held.epoch);
                 if refused.is_old_news() {
                     tracing::debug!(%ring, %endpoint, %epoch, "skipped a snapshot that is not newer");
@@ -495,7 +504,7 @@ impl Watcher {
     }
 }
 
-/// Waits for the instant; for ever without one.
+/// Sleeps until `at`, or forever if it is `None`.
 async fn until(at: Option<Instant>) {
     match at {
         Some(at) => sleep_until(at).await,

@@ -1,4 +1,4 @@
-//! The hot path asks nobody for memory: counted, not believed.
+//! Checks with a counting allocator that lookups do not allocate.
 
 #![allow(
     clippy::unwrap_used,
@@ -69,7 +69,7 @@ async fn a_lookup_allocates_nothing() {
     assert_eq!(client.lookup(b"key").unwrap().owner().handle, owner);
     assert_eq!(ALLOCATIONS.get() - before, 0);
     assert!(sum > 20_000, "every list has two members");
-    // The counter counts.
+    // Check that the allocator does count allocations.
     drop(std::hint::black_box(Box::new(sum)));
     assert_eq!(ALLOCATIONS.get() - before, 1);
 }

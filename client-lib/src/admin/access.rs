@@ -5,8 +5,8 @@ use annulus_proto::v1;
 use super::{AdminClient, AdminError, Read, wire};
 
 impl AdminClient {
-    /// A client whose changes enter the audit trail with `reason`. It shares this client's
-    /// connections. Servers refuse a reason with control characters or more than 256 bytes.
+    /// Returns a client that records `reason` in the audit trail with each mutation. It shares this
+    /// client's connections. Servers reject a reason with control characters or more than 256 bytes.
     #[must_use]
     pub fn with_reason(&self, reason: &str) -> Self {
         Self {

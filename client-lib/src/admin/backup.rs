@@ -3,7 +3,7 @@
 use annulus_proto::v1;
 use tokio::time::timeout;
 
-use super::{AdminClient, AdminError, Manner, Read};
+use super::{AdminClient, AdminError, CallMode, Read};
 use crate::explain;
 
 impl AdminClient {
@@ -15,7 +15,7 @@ impl AdminClient {
     pub async fn save_backup(&self, read: Read) -> Result<Vec<u8>, AdminError> {
         let request = v1::SaveBackupRequest { mode: read.into() };
         let (endpoint, mut chunks) = self
-            .ask(Manner::Read, request, |mut wire, request| {
+            .ask(CallMode::Read, request, |mut wire, request| {
                 Box::pin(async move { wire.save_backup(request).await })
             })
             .await?;
@@ -28,7 +28,7 @@ impl AdminClient {
                 Err(_) => break format!("sent nothing for {:?}", self.config.deadline),
             }
         };
-        self.endpoints.note_bad(&endpoint);
+        self.endpoints.record_failure(&endpoint);
         let reason = format!("the backup stopped after {} bytes: {reason}", bytes.len());
         Err(AdminError::Unavailable {
             tried: vec![(endpoint, reason)],

@@ -24,7 +24,7 @@ pub struct ErrorDetails {
     pub metadata: BTreeMap<String, String>,
     /// The endpoints whose last attempt failed in the TLS handshake.
     pub handshake_failed: BTreeSet<Endpoint>,
-    /// Those of them whose certificate is valid, but is not a control-plane server's.
+    /// The endpoints in `handshake_failed` whose certificate is valid but lacks the server role.
     pub wrong_role: BTreeSet<Endpoint>,
 }
 
@@ -33,7 +33,7 @@ pub struct ErrorDetails {
 pub struct ErrorLog(Arc<Mutex<VecDeque<(AdminError, ErrorDetails)>>>);
 
 impl ErrorLog {
-    /// The details of the latest call that failed with `error`. Empty if it had none.
+    /// Returns the details of the latest call that failed with `error`, or empty details if it had none.
     #[must_use]
     pub fn details(&self, error: &AdminError) -> ErrorDetails {
         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -54,14 +54,14 @@ impl ErrorLog {
 }
 
 impl AdminClient {
-    /// The details of an error that this client or a clone returned. Ask soon after the call: see
-    /// [`ErrorLog`] for the limit.
+    /// Returns the details of an error from this client or a clone. Call this soon after the failure,
+    /// because the [`ErrorLog`] is bounded.
     #[must_use]
     pub fn error_details(&self, error: &AdminError) -> ErrorDetails {
         self.errors.details(error)
     }
 
-    /// The same client, recording details in `log`, which several clients may share.
+    /// Makes the client record details in `log`, which several clients may share.
     #[must_use]
     pub fn with_error_log(mut self, log: ErrorLog) -> Self {
         self.errors = log;

@@ -1,4 +1,4 @@
-//! What an operator's call came to, by what one would do about it.
+//! Admin errors, classified by how the caller should react.
 
 use annulus_proto::{grpc, v1};
 use annulus_ring::Endpoint;
@@ -6,43 +6,43 @@ use tonic::{Code, Status};
 
 use crate::explain;
 
-/// Why an admin call has no answer.
+/// Why an admin call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// The rules say no; nothing was changed, and trying again changes nothing.
+    /// The control plane rejected the request. Nothing changed, and a retry will not help.
     #[error("refused: {message} ({name})")]
     Refused {
         /// The rejection's name, such as `NotRegistered`.
         name: String,
-        /// A sentence that says what to do next.
+        /// An explanation, with the next step to take.
         message: String,
     },
-    /// The request itself makes no sense; nothing was changed.
+    /// The request is malformed. Nothing changed.
     #[error("invalid: {message}")]
     Invalid {
-        /// What is wrong with it.
+        /// What is wrong with the request.
         message: String,
     },
-    /// No server could take it; nothing was changed.
+    /// No server could handle the request. Nothing changed.
     #[error("unavailable: {}", list(tried))]
     Unavailable {
-        /// Every server asked, and what it met last.
+        /// Each server that was tried, with its last error.
         tried: Vec<(Endpoint, String)>,
     },
-    /// It was sent, and nobody said what came of it. With the same request id it can be asked
-    /// again; without, look at the status first.
+    /// The request was sent, but its outcome is unknown. It is safe to retry with the same request ID.
+    /// Otherwise, check the status first.
     #[error("outcome unknown: {}", list(tried))]
     Unknown {
-        /// Every server asked, and what it met last.
+        /// Each server that was tried, with its last error.
         tried: Vec<(Endpoint, String)>,
     },
-    /// A server's answer is damaged.
+    /// A server's response is corrupt.
     #[error("{endpoint} returned an invalid response: {what}")]
     Broken {
-        /// Whose.
+        /// The server that sent the response.
         endpoint: Endpoint,
-        /// What is wrong with it.
+        /// What is wrong with the response.
         what: String,
     },
 }
@@ -72,7 +72,7 @@ const UNSUPPORTED: &str =
     "does not support this call (an older version, or not a control-plane server)";
 
 impl AdminError {
-    /// Whether some endpoint lacks the call, so that an older call may still work.
+    /// Whether some server lacks this RPC, so that falling back to an older RPC may work.
     pub(super) fn met_old_server(&self) -> bool {
         matches!(self, Self::Unavailable { tried } if tried.iter().any(|(_, reason)| reason == UNSUPPORTED))
     }
@@ -84,77 +84,78 @@ impl AdminError {
     }
 }
 
-/// The name of the refusal that counts only when every server says so.
+/// A rejection that is final only if every server returns it.
 pub(super) const NOT_INITIALISED: &str = "NotInitialised";
 
 const QUOTAS: [&str; 3] = ["RateLimited", "TooManyConnections", "TooManyStreams"];
 
 /// What one server's failure means for the call.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// The answer is no, wherever it is asked.
+pub(super) enum Outcome {
+    /// Every server would return this error, so the call ends.
     Final(AdminError),
     /// Access control or a quota refused this attempt, which says nothing about earlier attempts.
     Denied(AdminError),
     /// The TLS handshake failed, so nothing was sent.
     NoHandshake { why: String, wrong_role: bool },
-    /// This server did nothing; another may.
+    /// This server did not run the request. Another server may succeed.
     NotDone(String),
     /// This server is running but did nothing, for example during an election.
     NotNow(String),
-    /// This server did nothing, as it belongs to no founded cluster, or does not know yet.
+    /// This server did not run the request, because it knows of no initialized cluster.
     NotInitialised(String),
-    /// This server may have done it.
+    /// This server may have applied the request.
     MayBeDone(String),
 }
 
-/// The one table from a status to its meaning.
-pub(super) fn judge(status: &Status) -> Verdict {
+/// Classifies a gRPC status.
+pub(super) fn classify(status: &Status) -> Outcome {
     if crate::security::handshake_failure(status).is_some() {
-        return Verdict::NoHandshake {
+        return Outcome::NoHandshake {
             why: explain::status(status),
             wrong_role: crate::security::is_wrong_role(status),
         };
     }
     if explain::is_no_grpc(status) {
         let why = explain::status(status);
-        return Verdict::NotDone(format!("not a gRPC server ({why})"));
+        return Outcome::NotDone(format!("not a gRPC server ({why})"));
     }
     if explain::is_transport(status) {
         let why = explain::status(status);
         return if explain::never_sent(status) {
-            Verdict::NotDone(why)
+            Outcome::NotDone(why)
         } else {
-            Verdict::MayBeDone(why)
+            Outcome::MayBeDone(why)
         };
     }
     let message = status.message().to_owned();
     let cause = grpc::cause(status);
     match (status.code(), cause) {
         (Code::Unavailable, Some(cause)) if cause.name == NOT_INITIALISED => {
-            Verdict::NotInitialised(cause.message)
+            Outcome::NotInitialised(cause.message)
         }
         // Only an operator ends a recovery, so retrying would not help.
         (Code::Unavailable, Some(v1::Refused { name, message })) if name == "Recovering" => {
-            Verdict::Final(AdminError::Refused { name, message })
+            Outcome::Final(AdminError::Refused { name, message })
         }
-        // By the servers' own table: no leader, no quorum, stopping. Nothing was appended.
-        (Code::Unavailable, Some(_)) => Verdict::NotNow(explain::status(status)),
+        // The servers use this code for no leader, no quorum and shutdown. Nothing was appended to the
+        // log.
+        (Code::Unavailable, Some(_)) => Outcome::NotNow(explain::status(status)),
         (Code::Unavailable, None) | (Code::ResourceExhausted, None) => {
-            Verdict::NotDone(explain::status(status))
+            Outcome::NotDone(explain::status(status))
         }
-        (Code::DeadlineExceeded, _) => Verdict::MayBeDone(explain::status(status)),
+        (Code::DeadlineExceeded, _) => Outcome::MayBeDone(explain::status(status)),
         (_, Some(v1::Refused { name, message }))
             if explain::is_denied(status) || QUOTAS.contains(&name.as_str()) =>
         {
-            Verdict::Denied(AdminError::Refused { name, message })
+            Outcome::Denied(AdminError::Refused { name, message })
         }
-        // Whatever else names its cause was decided before anything was proposed.
+        // Any other named rejection was decided before the request was proposed to Raft.
         (_, Some(v1::Refused { name, message })) => {
-            Verdict::Final(AdminError::Refused { name, message })
+            Outcome::Final(AdminError::Refused { name, message })
         }
         (Code::InvalidArgument | Code::OutOfRange, None) => {
-            Verdict::Final(AdminError::Invalid { message })
+            Outcome::Final(AdminError::Invalid { message })
         }
         (
             Code::FailedPrecondition
@@ -165,9 +166,9 @@ pub(super) fn judge(status: &Status) -> Verdict {
             None,
         ) => {
             let name = format!("{:?}", status.code());
-            Verdict::Final(AdminError::Refused { name, message })
+            Outcome::Final(AdminError::Refused { name, message })
         }
-        (Code::Unimplemented, None) => Verdict::NotDone(UNSUPPORTED.to_owned()),
+        (Code::Unimplemented, None) => Outcome::NotDone(UNSUPPORTED.to_owned()),
         (
             Code::Ok
             | Code::Cancelled
@@ -176,7 +177,7 @@ pub(super) fn judge(status: &Status) -> Verdict {
             | Code::Internal
             | Code::DataLoss,
             None,
-        ) => Verdict::MayBeDone(explain::status(status)),
+        ) => Outcome::MayBeDone(explain::status(status)),
     }
 }
 
@@ -195,8 +196,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_read_from_the_details() {
-        let refused = Verdict::Final(AdminError::Refused {
+    fn rejection_name_is_read_from_the_status_details() {
+        let refused = Outcome::Final(AdminError::Refused {
             name: "NotRegistered".into(),
             message: "start it".into(),
         });
@@ -207,38 +208,38 @@ mod tests {
             Code::ResourceExhausted,
             Code::Aborted,
         ] {
-            assert_eq!(judge(&with_details(code)), refused, "{code:?}");
+            assert_eq!(classify(&with_details(code)), refused, "{code:?}");
         }
         let bare = Status::failed_precondition("text");
-        let Verdict::Final(AdminError::Refused { name, message }) = judge(&bare) else {
+        let Outcome::Final(AdminError::Refused { name, message }) = classify(&bare) else {
             panic!("{bare:?} is a refusal without a name");
         };
         assert_eq!((&*name, &*message), ("FailedPrecondition", "text"));
     }
 
     #[test]
-    fn kinds_are_kept_apart() {
-        let invalid = judge(&Status::invalid_argument("empty id"));
+    fn status_codes_distinguish_invalid_unapplied_and_unknown_outcomes() {
+        let invalid = classify(&Status::invalid_argument("empty id"));
         assert_eq!(
             invalid,
-            Verdict::Final(AdminError::Invalid {
+            Outcome::Final(AdminError::Invalid {
                 message: "empty id".into()
             })
         );
-        // Even with details: a server without a leader has refused nothing.
+        // `Unavailable` stays retryable even with details: a leaderless server has rejected nothing.
         assert!(matches!(
-            judge(&with_details(Code::Unavailable)),
-            Verdict::NotNow(_)
+            classify(&with_details(Code::Unavailable)),
+            Outcome::NotNow(_)
         ));
         assert!(matches!(
-            judge(&Status::unimplemented("")),
-            Verdict::NotDone(_)
+            classify(&Status::unimplemented("")),
+            Outcome::NotDone(_)
         ));
         let proposed = with_details(Code::DeadlineExceeded);
-        assert!(matches!(judge(&proposed), Verdict::MayBeDone(_)));
+        assert!(matches!(classify(&proposed), Outcome::MayBeDone(_)));
         for code in [Code::Unknown, Code::Internal, Code::Aborted] {
             let bare = Status::new(code, "text");
-            assert!(matches!(judge(&bare), Verdict::MayBeDone(_)), "{code:?}");
+            assert!(matches!(classify(&bare), Outcome::MayBeDone(_)), "{code:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One call over several servers: overlapping tries, pauses, and what is known at the end.
+//! Runs one admin call across several servers, with hedged attempts and backoff.
 
 use std::{
     any::Any,
@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 use super::{
     AdminClient, AdminError, ErrorDetails, ErrorLog, Wire,
-    error::{NOT_INITIALISED, Verdict, judge},
+    error::{NOT_INITIALISED, Outcome, classify},
     pauses::Pauses,
 };
 use crate::deadline::Deadline;
@@ -28,19 +28,19 @@ pub(super) type Pending<T> = BoxFuture<'static, Result<T, Status>>;
 type AnyResponse = Box<dyn Any + Send>;
 type Call<'a> = dyn Fn(Wire, Request<()>) -> Pending<AnyResponse> + Send + Sync + 'a;
 
-/// How a call may be spread and repeated.
+/// How a call may be hedged and retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manner {
-    /// Changes nothing: over all servers, until the deadline if one of them is running.
+pub(super) enum CallMode {
+    /// A read. Tries all servers, and retries until the deadline if one of them is running.
     Read,
-    /// Has a request id: over all servers, again and again until the deadline.
+    /// A mutation with a request ID. Retries on all servers until the deadline.
     Mutation,
-    /// Has none: one server after another until one was certainly reached.
+    /// A mutation without a request ID. Tries servers in turn until one may have received it.
     Once,
 }
 
-impl Manner {
-    /// How often every server is asked. A read against a dead cluster should say so soon.
+impl CallMode {
+    /// How many times each server is tried. A read against a dead cluster should fail quickly.
     fn rounds(self, tried: &Tried) -> usize {
         match self {
             Self::Read if !tried.running => 3,
@@ -56,57 +56,57 @@ impl Manner {
     }
 }
 
-/// The connection has a timer of its own for the deadline that a request carries; ours says more.
-const AFTER_OURS: Duration = Duration::from_millis(50);
+/// Added to the gRPC timeout so that the client's own timer, which gives a better error, fires first.
+const GRPC_TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 
-/// What every server met last, and whether one may have done it.
+/// Each server's last error, and whether any server may have applied the request.
 #[derive(Debug, Default)]
 struct Tried {
     last: BTreeMap<Endpoint, String>,
     may_be_done: bool,
     /// A server responded that it cannot serve the call yet.
     running: bool,
-    /// Those whose last word was that the cluster is not initialised.
+    /// Servers whose last response said that the cluster is not initialized.
     not_initialised: BTreeSet<Endpoint>,
     /// Servers whose last attempt failed in the TLS handshake.
     no_handshake: BTreeSet<Endpoint>,
-    /// Those of them that are not control-plane servers.
+    /// The servers in `no_handshake` whose certificate lacks the server role.
     wrong_role: BTreeSet<Endpoint>,
 }
 
 impl Tried {
-    fn note(&mut self, endpoint: Endpoint, verdict: Verdict) {
+    fn note(&mut self, endpoint: Endpoint, outcome: Outcome) {
         self.not_initialised.remove(&endpoint);
         self.no_handshake.remove(&endpoint);
         self.wrong_role.remove(&endpoint);
-        let why = match verdict {
-            Verdict::NotDone(why) => why,
-            Verdict::NotNow(why) => {
+        let why = match outcome {
+            Outcome::NotDone(why) => why,
+            Outcome::NotNow(why) => {
                 self.running = true;
                 why
             }
-            Verdict::MayBeDone(why) => {
+            Outcome::MayBeDone(why) => {
                 self.may_be_done = true;
                 why
             }
-            Verdict::NotInitialised(why) => {
+            Outcome::NotInitialised(why) => {
                 self.not_initialised.insert(endpoint.clone());
                 why
             }
-            Verdict::NoHandshake { why, wrong_role } => {
+            Outcome::NoHandshake { why, wrong_role } => {
                 if wrong_role {
                     self.wrong_role.insert(endpoint.clone());
                 }
                 self.no_handshake.insert(endpoint.clone());
                 why
             }
-            Verdict::Final(error) | Verdict::Denied(error) => error.to_string(),
+            Outcome::Final(error) | Outcome::Denied(error) => error.to_string(),
         };
         tracing::debug!(%endpoint, why, self.may_be_done, "an admin call failed");
         self.last.insert(endpoint, why);
     }
 
-    /// The refusal, when all servers were asked and all of them say so.
+    /// Returns the `NotInitialised` rejection if every server gave it.
     fn not_initialised(&self, servers: usize) -> Option<AdminError> {
         let all = self.not_initialised.len() == servers && !self.may_be_done;
         let message = self.last.values().next().filter(|_| all)?.clone();
@@ -114,11 +114,15 @@ impl Tried {
         Some(AdminError::Refused { name, message })
     }
 
-    fn into_error(self, manner: Manner, log: &ErrorLog) -> AdminError {
+    fn into_error(self, mode: CallMode, log: &ErrorLog) -> AdminError {
         let tried = self.last.into_iter().collect();
-        let error = match manner {
-            Manner::Mutation | Manner::Once if self.may_be_done => AdminError::Unknown { tried },
-            Manner::Read | Manner::Mutation | Manner::Once => AdminError::Unavailable { tried },
+        let error = match mode {
+            CallMode::Mutation | CallMode::Once if self.may_be_done => {
+                AdminError::Unknown { tried }
+            }
+            CallMode::Read | CallMode::Mutation | CallMode::Once => {
+                AdminError::Unavailable { tried }
+            }
         };
         let details = ErrorDetails {
             handshake_failed: self.no_handshake,
@@ -134,7 +138,7 @@ impl AdminClient {
     /// Calls servers until one answers, and returns its endpoint with the response.
     pub(super) async fn ask<Q: Clone + Send + Sync, A: Send + 'static>(
         &self,
-        manner: Manner,
+        mode: CallMode,
         request: Q,
         method: Method<Q, A>,
     ) -> Result<(Endpoint, A), AdminError> {
@@ -144,8 +148,8 @@ impl AdminClient {
                 .map_ok(|response| Box::new(response.into_inner()) as AnyResponse)
                 .boxed()
         };
-        let (endpoint, response) = self.ask_any(manner, &call).await?;
-        if manner != Manner::Read {
+        let (endpoint, response) = self.ask_any(mode, &call).await?;
+        if mode != CallMode::Read {
             self.mutations.fetch_add(1, Ordering::Relaxed);
         }
         Ok((
@@ -157,14 +161,14 @@ impl AdminClient {
     /// Not generic, so that it is compiled once instead of once per RPC.
     async fn ask_any(
         &self,
-        manner: Manner,
+        mode: CallMode,
         call: &Call<'_>,
     ) -> Result<(Endpoint, AnyResponse), AdminError> {
         let deadline = Deadline::from(self.config.deadline);
         let started = Instant::now();
         let mut pauses = Pauses::new(self.config.pause);
         let mut tried = Tried::default();
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut busy: Vec<Endpoint> = Vec::new();
         let mut queue = VecDeque::from(self.endpoints.order());
         let mut rounds = 1;
@@ -172,53 +176,55 @@ impl AdminClient {
         loop {
             tokio::select! {
                 biased;
-                Some((endpoint, made)) = under_way.next(), if !under_way.is_empty() => {
+                Some((endpoint, made)) = in_flight.next(), if !in_flight.is_empty() => {
                     busy.retain(|one| *one != endpoint);
-                    let verdict = match made {
+                    let outcome = match made {
                         Ok(answer) => return Ok((endpoint, answer)),
-                        Err(Verdict::Final(error)) => return Err(error),
-                        // A refusal promises that nothing was changed.
-                        Err(Verdict::Denied(error))
-                            if manner == Manner::Read || (busy.is_empty() && !tried.may_be_done) =>
+                        Err(Outcome::Final(error)) => return Err(error),
+                        // `Refused` means that nothing changed, so return it only if no other attempt can
+                        // have succeeded.
+                        Err(Outcome::Denied(error))
+                            if mode == CallMode::Read || (busy.is_empty() && !tried.may_be_done) =>
                         {
                             return Err(error);
                         }
-                        Err(verdict) => verdict,
+                        Err(outcome) => outcome,
                     };
-                    // A read that the deadline cut short says less than the previous response.
-                    let cut_short = manner == Manner::Read && deadline.left().is_zero();
+                    // If the deadline interrupted a read, keep the server's earlier, more informative
+                    // error.
+                    let cut_short = mode == CallMode::Read && deadline.left().is_zero();
                     if !(cut_short && tried.last.contains_key(&endpoint)) {
-                        tried.note(endpoint, verdict);
+                        tried.note(endpoint, outcome);
                     }
-                    if manner == Manner::Once && tried.may_be_done {
-                        return Err(tried.into_error(manner, &self.errors));
+                    if mode == CallMode::Once && tried.may_be_done {
+                        return Err(tried.into_error(mode, &self.errors));
                     }
-                    // `init` answers when every server that it reaches knows, so asking again would
-                    // get the same answer.
+                    // `init` returns only after every reachable server knows the cluster, so a retry
+                    // would get the same rejection.
                     if let Some(error) = tried.not_initialised(self.endpoints.all().len()) {
                         return Err(error);
                     }
                     if !queue.is_empty() {
                         next_at = Some(Instant::now());
-                    } else if next_at.is_none() && rounds < manner.rounds(&tried) {
+                    } else if next_at.is_none() && rounds < mode.rounds(&tried) {
                         let ceiling = pauses.next_ceiling(started.elapsed(), tried.running);
-                        next_at = Some(Instant::now() + self.chance.up_to(ceiling));
-                    } else if next_at.is_none() && under_way.is_empty() {
-                        return Err(tried.into_error(manner, &self.errors));
+                        next_at = Some(Instant::now() + self.random.up_to(ceiling));
+                    } else if next_at.is_none() && in_flight.is_empty() {
+                        return Err(tried.into_error(mode, &self.errors));
                     }
                 }
                 () = until(next_at) => {
-                    // A repeated try that may not even connect in time would only blur what is
-                    // known about the outcome.
+                    // Skip a retry that may not have time to connect. Its timeout would turn a definite
+                    // failure into an unknown outcome.
                     let connect = self.config.dial.setup_timeout();
-                    let reserve = match manner {
+                    let reserve = match mode {
                         _ if !tried.running => 2 * connect,
-                        Manner::Read => Duration::ZERO,
+                        CallMode::Read => Duration::ZERO,
                         _ => (2 * connect).min(self.config.deadline / 4),
                     };
                     if (rounds > 1 || queue.is_empty()) && deadline.left() <= reserve {
-                        if under_way.is_empty() {
-                            return Err(tried.into_error(manner, &self.errors));
+                        if in_flight.is_empty() {
+                            return Err(tried.into_error(mode, &self.errors));
                         }
                         queue.clear();
                         (rounds, next_at) = (usize::MAX, None);
@@ -227,45 +233,45 @@ impl AdminClient {
                     if queue.is_empty() {
                         rounds += 1;
                         queue = self.endpoints.order().into();
-                        // A server that has not answered yet is not asked twice at a time.
+                        // Allow only one attempt in flight per server.
                         queue.retain(|endpoint| !busy.contains(endpoint));
                     }
                     if let Some(endpoint) = queue.pop_front() {
                         busy.push(endpoint.clone());
-                        under_way.push(self.attempt(endpoint, call, deadline));
+                        in_flight.push(self.attempt(endpoint, call, deadline));
                     }
-                    // `Once` must not have two servers at it.
-                    let overlap = manner != Manner::Once && !queue.is_empty();
+                    // A call without a request ID must never run on two servers at once.
+                    let overlap = mode != CallMode::Once && !queue.is_empty();
                     next_at = overlap.then(|| Instant::now() + self.config.patience);
                 }
                 () = sleep_until(deadline.at()) => {
                     for endpoint in busy {
                         let why = format!("no answer within {:?}", self.config.deadline);
                         self.give_up_on(&endpoint);
-                        if manner != Manner::Read || !tried.last.contains_key(&endpoint) {
-                            tried.note(endpoint, Verdict::MayBeDone(why));
+                        if mode != CallMode::Read || !tried.last.contains_key(&endpoint) {
+                            tried.note(endpoint, Outcome::MayBeDone(why));
                         }
                     }
-                    return Err(tried.into_error(manner, &self.errors));
+                    return Err(tried.into_error(mode, &self.errors));
                 }
             }
         }
     }
 
-    /// One try at one server.
+    /// Makes one attempt on one server.
     async fn attempt(
         &self,
         endpoint: Endpoint,
         call: &Call<'_>,
         deadline: Deadline,
-    ) -> (Endpoint, Result<AnyResponse, Verdict>) {
+    ) -> (Endpoint, Result<AnyResponse, Outcome>) {
         let wire = match self.wire(&endpoint) {
             Ok(wire) => wire,
-            Err(error) => return (endpoint, Err(Verdict::NotDone(error.to_string()))),
+            Err(error) => return (endpoint, Err(Outcome::NotDone(error.to_string()))),
         };
         let until = deadline.within(self.config.try_timeout);
-        // The server ends what it does in time to say what it knows: an answer that comes after we
-        // stopped listening is an unknown outcome.
+        // The request carries a timeout so that the server can respond in time. A later response would
+        // leave the outcome unknown.
         let mut request = Request::new(());
         request
             .metadata_mut()
@@ -274,45 +280,45 @@ impl AdminClient {
             let value = MetadataValue::from_bytes(reason.as_bytes());
             request.metadata_mut().insert_bin(REASON_METADATA, value);
         }
-        request.set_timeout(until.saturating_duration_since(Instant::now()) + AFTER_OURS);
+        request.set_timeout(until.saturating_duration_since(Instant::now()) + GRPC_TIMEOUT_MARGIN);
         let made = match timeout_at(until, call(wire, request)).await {
             Ok(Ok(answer)) => {
-                self.endpoints.note_good(&endpoint);
+                self.endpoints.record_success(&endpoint);
                 Ok(answer)
             }
             Ok(Err(status)) => {
-                let verdict = judge(&status);
-                match &verdict {
-                    Verdict::Final(error) | Verdict::Denied(error) => {
-                        self.endpoints.note_good(&endpoint);
+                let outcome = classify(&status);
+                match &outcome {
+                    Outcome::Final(error) | Outcome::Denied(error) => {
+                        self.endpoints.record_success(&endpoint);
                         let details = ErrorDetails {
                             metadata: error_metadata(&status),
                             ..ErrorDetails::default()
                         };
                         self.errors.record(error, details);
                     }
-                    Verdict::NotDone(_)
-                    | Verdict::NotNow(_)
-                    | Verdict::NoHandshake { .. }
-                    | Verdict::NotInitialised(_)
-                    | Verdict::MayBeDone(_) => {
+                    Outcome::NotDone(_)
+                    | Outcome::NotNow(_)
+                    | Outcome::NoHandshake { .. }
+                    | Outcome::NotInitialised(_)
+                    | Outcome::MayBeDone(_) => {
                         self.give_up_on(&endpoint);
                     }
                 }
-                Err(verdict)
+                Err(outcome)
             }
             Err(_) => {
                 self.give_up_on(&endpoint);
                 let limit = self.config.try_timeout.min(self.config.deadline);
-                Err(Verdict::MayBeDone(format!("no answer within {limit:?}")))
+                Err(Outcome::MayBeDone(format!("no answer within {limit:?}")))
             }
         };
         (endpoint, made)
     }
 
-    /// Asks it last next time, over a new connection: the old one may be half open.
+    /// Moves `endpoint` to the end of the order and drops its connection, which may be half open.
     fn give_up_on(&self, endpoint: &Endpoint) {
-        self.endpoints.note_bad(endpoint);
+        self.endpoints.record_failure(endpoint);
         self.channels().remove(endpoint);
     }
 }

@@ -14,7 +14,7 @@ impl AdminClient {
         &self,
         mut request: v1::DeleteRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::delete_ring).await
     }
 
@@ -27,7 +27,7 @@ impl AdminClient {
         &self,
         mut request: v1::ForgetNodeRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::forget_node).await
     }
 
@@ -39,7 +39,7 @@ impl AdminClient {
         &self,
         mut request: v1::SetRetentionRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::set_retention).await
     }
 }

@@ -1,11 +1,11 @@
-//! Plans, and why things are as they are.
+//! Plans, and calls that explain a ring's state.
 
 use annulus_proto::v1;
 
 use super::{AdminClient, AdminError, wire};
 
 impl AdminClient {
-    /// Computes what a set of changes would make of a ring, and keeps it; the answer has its number.
+    /// Computes and stores a plan for a set of changes. The response contains the plan's ID.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -13,11 +13,11 @@ impl AdminClient {
         &self,
         mut request: v1::MakePlanRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::make_plan).await
     }
 
-    /// Commits a plan: all of its changes, to its very target, or nothing.
+    /// Commits a plan atomically: all of its changes, with exactly the planned placement.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -25,11 +25,11 @@ impl AdminClient {
         &self,
         mut request: v1::PlanRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::commit_plan).await
     }
 
-    /// Keeps a plan no longer.
+    /// Deletes a stored plan.
     ///
     /// # Errors
     /// As [`Self::create_ring`].
@@ -37,11 +37,11 @@ impl AdminClient {
         &self,
         mut request: v1::PlanRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::drop_plan).await
     }
 
-    /// The kept plans of a ring.
+    /// Lists a ring's stored plans.
     ///
     /// # Errors
     /// As [`Self::ring`].
@@ -52,10 +52,10 @@ impl AdminClient {
         self.read(request, wire::list_plans).await
     }
 
-    /// One plan with what it would do.
+    /// Returns one plan and its effects.
     ///
     /// # Errors
-    /// As [`Self::ring`]; [`AdminError::Refused`] for a plan that is not kept.
+    /// As [`Self::ring`]; [`AdminError::Refused`] for an unknown plan.
     pub async fn plan(
         &self,
         request: v1::GetPlanRequest,
@@ -63,7 +63,7 @@ impl AdminClient {
         self.read(request, wire::get_plan).await
     }
 
-    /// Where a key or a range lives, since when, and what moved it.
+    /// Explains where a key or slot is placed, since when, and which change moved it there.
     ///
     /// # Errors
     /// As [`Self::ring`].
@@ -74,10 +74,10 @@ impl AdminClient {
         self.read(request, wire::explain_range).await
     }
 
-    /// What a change moves, where it is, what it waits for.
+    /// Explains what a change moves, its current step and what it is waiting for.
     ///
     /// # Errors
-    /// As [`Self::ring`]; [`AdminError::Refused`] for a change that is not remembered.
+    /// As [`Self::ring`]; [`AdminError::Refused`] for an unknown change.
     pub async fn explain_change(
         &self,
         request: v1::ExplainChangeRequest,
@@ -85,7 +85,7 @@ impl AdminClient {
         self.read(request, wire::explain_change).await
     }
 
-    /// What copies that losers keep still wait for.
+    /// Explains why retained replicas have not been deleted yet.
     ///
     /// # Errors
     /// As [`Self::ring`].

@@ -26,7 +26,7 @@ impl AdminClient {
         &self,
         mut request: v1::AdoptRingRequest,
     ) -> Result<v1::MutationResponse, AdminError> {
-        self.draw(&mut request.request_id);
+        self.ensure_request_id(&mut request.request_id);
         self.mutate(request, wire::adopt_ring).await
     }
 }

@@ -1,4 +1,4 @@
-//! C46, step 2: lookups while rings are swapped.
+//! Lookups during concurrent snapshot updates, and rejection of corrupt snapshots.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -23,7 +23,8 @@ mod rings;
 const READERS: usize = 16;
 const SWAPS: u64 = 10_000;
 
-/// Every member's zone names the epoch it is from, and the lists of neighbouring epochs differ.
+/// Checks that a route comes from a single epoch. Each zone names its epoch, and adjacent epochs have
+/// different replica sets.
 fn check<'a>(epoch: Epoch, members: impl Iterator<Item = &'a Member>, owner: u64) {
     let mut count = 0;
     for (at, member) in (0..).zip(members) {
@@ -43,7 +44,7 @@ fn check<'a>(epoch: Epoch, members: impl Iterator<Item = &'a Member>, owner: u64
 }
 
 #[test]
-fn c46_lookups_see_one_ring_while_ten_thousand_are_swapped() {
+fn each_lookup_sees_one_epoch_during_ten_thousand_updates() {
     let mut previous = Checksum::default();
     let messages: Vec<_> = (1..=SWAPS)
         .map(|epoch| {
@@ -84,7 +85,7 @@ fn c46_lookups_see_one_ring_while_ten_thousand_are_swapped() {
                     );
                     check(epoch, cached.members(), u64::from(cached.slot.0) + epoch.0);
                     looked_up.fetch_add(1, Ordering::Relaxed);
-                    // The swapping thread shares the processors with sixteen of these.
+                    // Yield so that the sixteen readers do not starve the writer thread.
                     thread::yield_now();
                 }
             });
@@ -92,7 +93,7 @@ fn c46_lookups_see_one_ring_while_ten_thousand_are_swapped() {
         for message in &messages[1..] {
             current.offer(message).unwrap();
         }
-        // All of them got their turn.
+        // Make sure that the readers have had time to run.
         while looked_up.load(Ordering::Relaxed) < 10 * SWAPS {
             thread::yield_now();
         }
@@ -102,9 +103,10 @@ fn c46_lookups_see_one_ring_while_ten_thousand_are_swapped() {
 }
 
 #[test]
-fn offers_at_once_leave_the_newest() {
+fn concurrent_updates_leave_the_newest_snapshot() {
     let current = Current::new(RingName::new(rings::RING).unwrap(), None);
-    // Even epochs only: no predecessor is held, so any order of arrival is legal.
+    // Use only even epochs. Without a predecessor there is no checksum chain to check, so any order is
+    // valid.
     let messages: Vec<_> = (1..=64)
         .map(|half| rings::seal(&rings::ring(half * 2)))
         .collect();
@@ -121,7 +123,7 @@ fn offers_at_once_leave_the_newest() {
     assert_eq!(current.swap().load_full().unwrap().epoch(), Epoch(128));
 }
 
-/// What a link, a disk or a careless program may do to a message.
+/// Corrupts the bytes of a message at random, as a network or disk fault might.
 fn damage(message: &[u8], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = message.to_vec();
     let at = random.random_range(0..bytes.len());
@@ -146,7 +148,7 @@ fn damage(message: &[u8], random: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// Takes a message apart into what it is made of and mixes that up: sections, ids, numbers.
+/// Corrupts a message's structure: swaps, drops, duplicates or substitutes a section or the checksum.
 fn confuse(
     base: &v1::SnapshotBytes,
     other: &v1::SnapshotBytes,
@@ -168,9 +170,9 @@ fn confuse(
 const DAMAGES: u64 = 10_000;
 
 #[test]
-fn c46_ten_thousand_damaged_snapshots_and_deltas_are_refused() {
+fn ten_thousand_corrupt_snapshots_and_deltas_are_rejected() {
     let ring = RingName::new(rings::RING).unwrap();
-    // Wide enough for a delta to be worth sending.
+    // Use enough slots that a delta is smaller than a full snapshot.
     let mut old = rings::ring(1);
     let mut slots = SlotTable::empty(12, 2);
     for slot in slots.slots() {
@@ -201,7 +203,7 @@ fn c46_ten_thousand_damaged_snapshots_and_deltas_are_refused() {
         } else {
             Some(confuse(&second, &third, &mut random))
         };
-        // Some damage is none: a part that was exchanged for an equal one.
+        // A mutation may leave the message intact, for example by swapping two equal parts.
         match sent {
             Some(sent) if sent == second || sent == first => unharmed += 1,
             Some(sent) => assert!(current.offer(&sent).is_err(), "snapshot, seed {seed}"),

@@ -1,4 +1,4 @@
-//! The vectors of snapshots, deltas and refusals, answered by this client's own door.
+//! Runs the shared test vectors for snapshots, deltas and rejections against this client.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -43,7 +43,7 @@ fn snapshots() -> BTreeMap<String, Value> {
     cases("snapshots.json").into_iter().map(named).collect()
 }
 
-/// Holds the snapshot, if one is given.
+/// Creates a `Current` that starts from the snapshot `held`, if given.
 fn holding(ring: &Value, cluster: &Value, held: Option<&Value>) -> Current {
     let cluster_id = cluster.as_str().map(|text| {
         let number = u128::from_str_radix(text, 16).unwrap();
@@ -69,7 +69,7 @@ fn kind(refused: &SnapshotRefused) -> &'static str {
 }
 
 #[test]
-fn every_snapshot_of_the_vectors_is_taken_and_routes_as_written() {
+fn snapshot_vectors_are_accepted_and_route_keys_as_expected() {
     for (name, case) in snapshots() {
         let header = &case["header"];
         let current = holding(&header["ring"], &header["cluster"], Some(&case));
@@ -93,7 +93,7 @@ fn every_snapshot_of_the_vectors_is_taken_and_routes_as_written() {
 }
 
 #[test]
-fn every_delta_of_the_vectors_leads_to_a_snapshot_that_is_taken() {
+fn delta_vectors_produce_the_expected_snapshots() {
     let snapshots = snapshots();
     for case in cases("deltas.json") {
         let (base, to) = (
@@ -114,7 +114,7 @@ fn every_delta_of_the_vectors_leads_to_a_snapshot_that_is_taken() {
 }
 
 #[test]
-fn every_refusal_of_the_vectors_changes_nothing_and_is_named() {
+fn invalid_vectors_are_rejected_with_the_expected_reason_and_change_nothing() {
     let snapshots = snapshots();
     for case in cases("refusals.json") {
         let name = &case["name"];

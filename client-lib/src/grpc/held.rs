@@ -1,4 +1,4 @@
-//! A request that is held in memory, whole, so that it can be sent more than once.
+//! A request buffered in memory, so that it can be retried.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use tower::{Service, ServiceExt as _};
 
 use crate::router::CallError;
 
-/// Longer requests are refused before they are sent.
+/// The maximum request size. Larger requests are rejected before sending.
 pub const MAX_REQUEST_BYTES: usize = 4 << 20;
 
-/// A gRPC request with one message, taken in whole.
+/// A buffered gRPC request with one message.
 #[derive(Clone, Debug)]
 pub struct Held {
     parts: Parts,
@@ -26,7 +26,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Reads it to its end.
+    /// Buffers the whole body of `request`.
     ///
     /// # Errors
     /// `OUT_OF_RANGE` beyond [`MAX_REQUEST_BYTES`].
@@ -41,29 +41,29 @@ impl Held {
         Ok(Self { parts, body })
     }
 
-    /// Its headers, to be stamped anew.
+    /// Returns the headers, so that each attempt can update its stamp.
     pub fn headers_mut(&mut self) -> &mut HeaderMap {
         &mut self.parts.headers
     }
 
-    /// Says how long whoever gets it has.
+    /// Sets the `grpc-timeout` header to `left`.
     pub fn allow(&mut self, left: Duration) {
-        // Eight digits are the most that gRPC allows; a day is as good as for ever.
+        // gRPC allows at most eight digits, so cap the timeout at one day.
         let left = left.as_millis().clamp(1, 86_400_000);
         let left = HeaderValue::from_str(&format!("{left}m"));
         let headers = self.headers_mut();
         headers.insert("grpc-timeout", left.expect("digits are plain text"));
     }
 
-    /// Sends it.
+    /// Sends the request over `channel`.
     ///
     /// # Errors
-    /// [`CallError::Unavailable`] where it certainly never left, else [`CallError::Unknown`].
+    /// [`CallError::Unavailable`] if the request was certainly not sent, else [`CallError::Unknown`].
     pub async fn send(self, channel: Channel) -> Result<http::Response<Body>, CallError> {
         self.call(channel).await
     }
 
-    /// Sends it over a channel that notices the wrong party.
+    /// Sends the request over a channel that reconnects when the wrong node responds.
     ///
     /// # Errors
     /// As [`Self::send`].

@@ -1,4 +1,4 @@
-//! What all requests of a router together may send again.
+//! The retry budget shared by all requests of a router.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -7,22 +7,22 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Bounds what a router sends again because nodes did not answer, all its requests together: a ring that is
-/// sick gets little more than was asked of it, and not [`super::RouterConfig::max_tries`] times as much.
-/// Beyond it a request pauses as ever, but the try that would have followed is left out.
+/// Limits a router's retries to unresponsive nodes, so that an unhealthy ring receives little more than
+/// the original load instead of [`super::RouterConfig::max_tries`] times as much. When the budget is
+/// exhausted, a request still backs off but skips the attempt.
 ///
-/// What a node *refused*, being at another epoch or within a hand-over, is asked again at no charge: it
-/// costs the node nothing, and with every change of the ring all requests meet it at once.
+/// Retries after an epoch mismatch or a handover are free. Those rejections are cheap for the node, and
+/// every ring change causes many at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryBudget {
-    /// So many for a hundred requests. Default 20.
+    /// Retries allowed per 100 requests. Default 20.
     pub percent: u32,
-    /// And so many a second besides, for programs that ask seldom. Default 10.
+    /// Additional retries allowed per second, for programs with little traffic. Default 10.
     pub per_second: u32,
 }
 
 impl Default for RetryBudget {
-    /// As Finagle's retry budget has them.
+    /// The defaults of Finagle's retry budget.
     fn default() -> Self {
         Self {
             percent: 20,
@@ -31,44 +31,44 @@ impl Default for RetryBudget {
     }
 }
 
-/// What is saved counts for so long: a quiet hour buys no storm.
-const SAVED: Duration = Duration::from_secs(10);
+/// The bucket holds this much time's worth of retries, so a long idle period cannot fund a retry storm.
+const BURST_WINDOW: Duration = Duration::from_secs(10);
 
-/// A bucket of retries: requests fill it, and time does.
+/// A token bucket of retries, refilled by new requests and by time.
 #[derive(Debug)]
-pub(super) struct Purse {
+pub(super) struct RetryBucket {
     budget: RetryBudget,
-    /// Retries left, as of when.
+    /// The retries left, and when that number was computed.
     left: Mutex<(f64, Instant)>,
 }
 
-impl Purse {
+impl RetryBucket {
     pub(super) fn new(budget: RetryBudget) -> Self {
-        let left = f64::from(budget.per_second) * SAVED.as_secs_f64();
+        let left = f64::from(budget.per_second) * BURST_WINDOW.as_secs_f64();
         Self {
             budget,
             left: Mutex::new((left, Instant::now())),
         }
     }
 
-    /// A request is made for the first time.
+    /// Credits the budget for a new request.
     pub(super) fn deposit(&self) {
         self.change(f64::from(self.budget.percent) / 100.0);
     }
 
-    /// Whether there is one retry left; it is taken.
+    /// Takes one retry. Returns false if none is left.
     pub(super) fn withdraw(&self) -> bool {
         self.change(-1.0)
     }
 
-    /// Whether it can be paid; else nothing is changed.
+    /// Adds `by` to the balance. Returns false instead if the balance would become negative.
     fn change(&self, by: f64) -> bool {
         let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
         let (saved, then) = *left;
         let now = Instant::now();
         let per_second = f64::from(self.budget.per_second);
-        // Room for one whole retry, however little there is for each request.
-        let most = per_second * SAVED.as_secs_f64() + 1.0;
+        // The extra 1.0 lets fractional deposits add up to a whole retry even if `per_second` is 0.
+        let most = per_second * BURST_WINDOW.as_secs_f64() + 1.0;
         let earned = per_second * now.duration_since(then).as_secs_f64();
         let has = (saved + earned).min(most);
         let paid = has + by >= 0.0;
@@ -82,16 +82,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn requests_and_time_pay_for_retries() {
-        let purse = Purse::new(RetryBudget::default());
+    async fn retry_budget_refills_with_requests_and_time() {
+        let retry_bucket = RetryBucket::new(RetryBudget::default());
         let all = || {
-            std::iter::repeat_with(|| purse.withdraw())
+            std::iter::repeat_with(|| retry_bucket.withdraw())
                 .take_while(|paid| *paid)
                 .count()
         };
         assert_eq!(all(), 100, "what ten seconds would have brought");
         assert_eq!(all(), 0);
-        (0..51).for_each(|_| purse.deposit());
+        (0..51).for_each(|_| retry_bucket.deposit());
         assert_eq!(all(), 10, "a fifth of the requests");
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(all(), 10);
@@ -101,6 +101,6 @@ mod tests {
             percent: 0,
             per_second: 0,
         };
-        assert!(!Purse::new(none).withdraw());
+        assert!(!RetryBucket::new(none).withdraw());
     }
 }

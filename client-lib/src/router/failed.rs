@@ -1,4 +1,4 @@
-//! Which data nodes did not answer lately.
+//! Tracks data nodes that recently failed to respond.
 
 use std::{
     collections::BTreeMap,
@@ -12,20 +12,20 @@ use std::{
 use annulus_ring::NodeId;
 use tokio::time::Instant;
 
-/// Nodes that did not answer lately, so that the next request does not pay for it again. It
-/// changes only who of a list is asked first: never who is in it.
+/// Nodes that recently failed to respond, so that later requests try them last. This affects only the
+/// order within a replica set, never its members.
 #[derive(Debug, Default)]
 pub(super) struct FailedNodes {
-    /// Whether anybody is remembered: the usual case takes no lock.
+    /// Whether `nodes` is non-empty, so that the common case takes no lock.
     any: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, (u32, Instant)>>,
 }
 
 impl FailedNodes {
-    /// First and longest time that a failed node is asked last.
-    const SHUNNED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-    /// More are not remembered; a ring in which so many fail has other troubles.
-    const MOST: usize = 1_024;
+    /// Initial and maximum time for which a failed node is tried last.
+    const FAILURE_PENALTY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+    /// The most nodes to track, which bounds memory in a mass failure.
+    const MAX_TRACKED: usize = 1_024;
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, (u32, Instant)>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
@@ -34,19 +34,19 @@ impl FailedNodes {
     pub(super) fn remember(&self, node: &NodeId) {
         let now = Instant::now();
         let mut nodes = self.nodes();
-        if nodes.len() >= Self::MOST {
+        if nodes.len() >= Self::MAX_TRACKED {
             nodes.retain(|_, (_, until)| *until > now);
         }
-        if nodes.len() < Self::MOST || nodes.contains_key(node) {
+        if nodes.len() < Self::MAX_TRACKED || nodes.contains_key(node) {
             let (times, until) = nodes.entry(node.clone()).or_insert((0, now));
-            let (first, longest) = Self::SHUNNED;
+            let (first, longest) = Self::FAILURE_PENALTY;
             *until = now + first.saturating_mul(1 << (*times).min(16)).min(longest);
             *times += 1;
             self.any.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn forgive(&self, node: &NodeId) {
+    pub(super) fn record_success(&self, node: &NodeId) {
         if self.any.load(Ordering::Relaxed) {
             let mut nodes = self.nodes();
             nodes.remove(node);

@@ -1,4 +1,4 @@
-//! Requests in flight at each node, for choices that go by them.
+//! Counts in-flight requests per node, for load-based replica selection.
 
 use std::{
     collections::BTreeMap,
@@ -7,15 +7,15 @@ use std::{
 
 use annulus_ring::{Epoch, Generation, NodeId, Snapshot};
 
-/// What this router's own requests weigh on nodes; it knows nothing of others'.
+/// The load that this router puts on each node. Other clients' requests are not visible.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     in_flight: Mutex<BTreeMap<NodeId, u64>>,
-    /// The sum of all weights, and of which snapshot: a request must not go through ten thousand members.
+    /// The total member weight, cached per snapshot so that a request need not sum over all members.
     weights: Mutex<((Generation, Epoch), u64)>,
 }
 
-/// One request in flight; over when dropped.
+/// Counts one request as in flight until dropped.
 #[derive(Debug)]
 pub(super) struct InFlight {
     loads: Arc<Loads>,
@@ -40,7 +40,7 @@ impl Loads {
         in_flight.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Of all members together.
+    /// Returns the total weight of all members.
     pub(super) fn weights(&self, snapshot: &Snapshot) -> u64 {
         let place = (snapshot.generation, snapshot.epoch);
         let mut known = self.weights.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Tells servers what is applied here.
+//! Reports the client's applied epoch to the server.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -13,9 +13,9 @@ use tokio::{
 
 use super::WatchClient;
 use crate::{
-    chance::Chance,
     current::{Current, EpochRef},
-    status::{Board, Fork},
+    random::Random,
+    status::{Fork, StatusCell},
 };
 
 pub(super) fn message(held: EpochRef) -> v1::EpochRef {
@@ -27,22 +27,22 @@ pub(super) fn message(held: EpochRef) -> v1::EpochRef {
     }
 }
 
-/// Tells the server of a stream what is applied, newest only: for adoption, and so that it can
-/// notice a fork that this side cannot see.
+/// Reports the latest applied epoch to the stream's server. The server uses it to track client lag and to
+/// detect forks that the client cannot see.
 pub(super) struct Reports {
     pub(super) client: WatchClient,
     pub(super) endpoint: Endpoint,
     pub(super) current: Arc<Current>,
-    pub(super) board: Arc<Board>,
+    pub(super) status_cell: Arc<StatusCell>,
     pub(super) watcher: String,
-    pub(super) chance: Arc<Chance>,
+    pub(super) random: Arc<Random>,
     pub(super) patience: Duration,
     pub(super) readers: Option<Readers>,
 }
 
 type Readers = watch::Receiver<BTreeMap<Epoch, u32>>;
 
-/// Comes back when others act by this one's ring than before.
+/// Resolves when a relay's downstream client counts change.
 async fn moved(readers: &mut Option<Readers>) {
     let changed = match readers {
         Some(readers) => readers.changed().await.ok(),
@@ -53,10 +53,11 @@ async fn moved(readers: &mut Option<Readers>) {
     }
 }
 
-/// Everybody has a new epoch at once; nobody waits for the word of it.
-const WITHIN: Duration = Duration::from_secs(1);
-/// What was said is said again within so long: how old the news is changes on a quiet ring, too.
-const AGAIN: Duration = Duration::from_secs(60);
+/// Reports are spread over this interval, because all clients get an epoch at once and reports are not
+/// urgent.
+const REPORT_JITTER: Duration = Duration::from_secs(1);
+/// The longest time between reports. The snapshot's age changes even when the ring does not.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 fn whole_ms(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
@@ -65,10 +66,10 @@ fn whole_ms(age: Duration) -> u64 {
 impl Reports {
     pub(super) async fn send(mut self) -> std::convert::Infallible {
         let mut epochs = self.current.epochs();
-        // What was held before this stream is news to this server.
+        // Report the existing snapshot too, because this server has not heard about it.
         epochs.mark_changed();
-        let mut lost = Backoff::new(WITHIN, AGAIN);
-        let mut again = Instant::now() + AGAIN;
+        let mut lost = Backoff::new(REPORT_JITTER, REPORT_INTERVAL);
+        let mut again = Instant::now() + REPORT_INTERVAL;
         loop {
             tokio::select! {
                 biased;
@@ -76,17 +77,17 @@ impl Reports {
                 () = moved(&mut self.readers) => {}
                 () = sleep_until(again) => {}
             }
-            sleep(self.chance.up_to(WITHIN)).await;
+            sleep(self.random.up_to(REPORT_JITTER)).await;
             let held = *epochs.borrow_and_update();
             let Some(held) = held else { continue };
-            // On a quiet ring no other epoch brings the word of this one: whoever is not heard would
-            // count as slow for ever, and nobody would learn that everybody has it.
+            // Retry a failed report. On an idle ring no later epoch triggers one, so the client would
+            // appear to lag forever.
             again = Instant::now();
             again += if self.report(held).await {
                 lost.reset();
-                AGAIN / 2 + self.chance.up_to(AGAIN / 2)
+                REPORT_INTERVAL / 2 + self.random.up_to(REPORT_INTERVAL / 2)
             } else {
-                self.chance.up_to(lost.next_ceiling())
+                self.random.up_to(lost.next_ceiling())
             };
         }
         std::future::pending().await
@@ -106,25 +107,25 @@ impl Reports {
             .collect()
     }
 
-    /// Whether it was taken.
+    /// Sends one report. Returns whether the server accepted it.
     async fn report(&mut self, held: EpochRef) -> bool {
         let request = v1::ReportAppliedRequest {
             ring: self.current.ring().to_string(),
             watcher: self.watcher.clone(),
             applied: Some(message(held)),
             readers: self.readers(),
-            age_ms: self.board.age().map(whole_ms),
+            age_ms: self.status_cell.age().map(whole_ms),
         };
         let (ring, endpoint) = (self.current.ring(), &self.endpoint);
         match timeout(self.patience, self.client.report_applied(request)).await {
             Ok(Ok(response)) if response.get_ref().fork => {
                 tracing::error!(%ring, %endpoint, epoch = %held.epoch, checksum = ?held.checksum,
                     "FORK: the server has a different checksum for this epoch");
-                self.board.trouble(format!(
+                self.status_cell.record_error(format!(
                     "FORK: {endpoint} has epoch {} with a checksum other than {}",
                     held.epoch, held.checksum
                 ));
-                self.board.update(|status| {
+                self.status_cell.update(|status| {
                     status.fork.get_or_insert(Fork {
                         epoch: held.epoch,
                         held: held.checksum,

@@ -1,4 +1,4 @@
-//! C55, the library's part: an admin client against sick servers.
+//! The admin client against slow, dead and misbehaving servers.
 
 use std::{
     sync::{
@@ -22,12 +22,12 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::{
     rings::{RING, bytes, damaged},
-    stub::{NOBODY, black_hole, nobody, until},
+    stub::{CLOSED_ENDPOINT, black_hole, closed_port, until},
 };
 
 type Join = dyn Fn(usize) -> Result<v1::MutationResponse, Status> + Send + Sync;
 
-/// A server whose every answer is made by a closure given the number of the call.
+/// A stub admin server that responds through a closure, which receives the call's number.
 #[derive(Clone)]
 struct Admin {
     calls: Arc<AtomicUsize>,
@@ -456,10 +456,10 @@ fn join() -> v1::JoinNodeRequest {
 }
 
 #[tokio::test]
-async fn c55_a_black_hole_in_the_list_costs_no_more_than_the_patience() {
+async fn unresponsive_server_delays_a_call_only_by_the_hedging_delay() {
     let (_keep, hole) = black_hole().await;
     let (_, good, _server) = Admin::start(done).await;
-    // Whichever is asked first.
+    // Vary the seed so that each server is tried first in some run.
     for seed in 0..6 {
         let client = client(&[&hole, &good], seed);
         let begun = Instant::now();
@@ -480,7 +480,7 @@ async fn c55_a_black_hole_in_the_list_costs_no_more_than_the_patience() {
     }
 }
 
-/// Speaks HTTP, 1.1 and 2, and answers everything with a page.
+/// Starts an HTTP/1.1 and HTTP/2 server that returns a page for every request.
 async fn web_server() -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -491,7 +491,7 @@ async fn web_server() -> (String, JoinHandle<()>) {
     )
 }
 
-/// Speaks HTTP/1.1 only, and takes the preface of HTTP/2 for a bad request.
+/// Starts an HTTP/1.1-only server, which rejects the HTTP/2 preface as a bad request.
 async fn old_web_server() -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -509,7 +509,7 @@ async fn old_web_server() -> (String, JoinHandle<()>) {
 }
 
 #[tokio::test]
-async fn c55_a_port_of_something_else_is_passed_and_named() {
+async fn endpoint_of_another_service_is_skipped_and_named_in_the_error() {
     let (_, good, _server) = Admin::start(done).await;
     let webs = [web_server().await, old_web_server().await];
     for (web, _server) in &webs {
@@ -530,7 +530,7 @@ async fn c55_a_port_of_something_else_is_passed_and_named() {
         assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
     }
 
-    // A gRPC server that is none of ours.
+    // A gRPC server without the admin service.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let other = listener.local_addr().unwrap().to_string();
     let serving = tonic::transport::Server::builder()
@@ -544,9 +544,9 @@ async fn c55_a_port_of_something_else_is_passed_and_named() {
 }
 
 #[tokio::test]
-async fn c55_with_nobody_up_everybody_is_named() {
-    let held = [nobody(), nobody(), nobody()];
-    let places = held.each_ref().map(|nobody| nobody.endpoint());
+async fn error_lists_every_endpoint_when_all_servers_are_down() {
+    let held = [closed_port(), closed_port(), closed_port()];
+    let places = held.each_ref().map(|closed_port| closed_port.endpoint());
     let endpoints = places;
     let client = client(&endpoints, 0);
     for error in [
@@ -575,7 +575,7 @@ async fn c55_with_nobody_up_everybody_is_named() {
 }
 
 #[tokio::test]
-async fn c55_a_read_without_quorum_says_so_and_a_local_one_answers() {
+async fn without_quorum_a_linearizable_read_fails_and_a_local_read_succeeds() {
     let (_, address, _server) = Admin::start(done).await;
     let client = client(&[&address], 0);
     let error = client.cluster_status(Read::Linearizable).await.unwrap_err();
@@ -584,7 +584,7 @@ async fn c55_a_read_without_quorum_says_so_and_a_local_one_answers() {
 }
 
 #[tokio::test]
-async fn c55_a_server_that_never_answers_leaves_the_outcome_open() {
+async fn mutation_outcome_is_unknown_when_the_server_never_responds() {
     let (_keep, hole) = black_hole().await;
     let client = client(&[&hole], 0).with_deadline(Duration::from_millis(300));
     let error = client.join_node(join()).await.unwrap_err();
@@ -592,14 +592,14 @@ async fn c55_a_server_that_never_answers_leaves_the_outcome_open() {
         panic!("{error:?}")
     };
     assert!(tried[0].1.contains("no answer within 300ms"), "{error}");
-    // A read has no outcome.
+    // A read changes nothing, so its timeout is `Unavailable` instead of `Unknown`.
     let error = client.cluster_status(Read::Local).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { .. }), "{error:?}");
 }
 
 #[tokio::test]
-async fn a_connection_that_never_comes_up_did_nothing() {
-    // Packets to it vanish: the connector never ends, so the connect timeout has to.
+async fn connect_timeout_is_reported_as_unavailable_not_unknown() {
+    // Simulate dropped packets: the connector never finishes, so the connect timeout must fire.
     let dial = Dial::new(
         DialSettings {
             connect_timeout: Duration::from_millis(50),
@@ -617,7 +617,7 @@ async fn a_connection_that_never_comes_up_did_nothing() {
         dial,
         ..AdminConfig::new(vec!["192.0.2.1:7000".parse().unwrap()])
     };
-    // Asked once, so the answer is that of one connect timeout.
+    // `init_cluster` is not retried, so it fails after one connect timeout.
     let client = AdminClient::start(config).unwrap();
     let error = client
         .init_cluster([(1, "192.0.2.1:7000".parse().unwrap())])
@@ -627,7 +627,7 @@ async fn a_connection_that_never_comes_up_did_nothing() {
 }
 
 #[tokio::test]
-async fn a_long_lived_client_follows_a_name_to_another_server() {
+async fn long_lived_client_follows_a_dns_change() {
     let (wrong, stale, _first) = Admin::start(done).await;
     let (right, address, _second) = Admin::start(done).await;
     let resolved = Arc::new(Mutex::new(stale));
@@ -658,7 +658,7 @@ async fn a_long_lived_client_follows_a_name_to_another_server() {
 }
 
 #[tokio::test]
-async fn a_mutation_is_repeated_under_one_id() {
+async fn mutation_retries_reuse_the_request_id() {
     let (admin, address, _server) = Admin::start(|call| match call {
         0 => Err(Status::unavailable("no leader yet")),
         1 => Err(Status::deadline_exceeded(
@@ -674,10 +674,10 @@ async fn a_mutation_is_repeated_under_one_id() {
     assert_eq!(ids.len(), 3);
     assert_eq!(ids[0].len(), 16);
     assert!(ids.iter().all(|id| *id == ids[0]));
-    // The next one is another.
+    // The next mutation gets a new request ID.
     client.join_node(join()).await.unwrap();
     assert_ne!(admin.ids.lock().unwrap()[3], ids[0]);
-    // A caller's own id stays.
+    // A request ID supplied by the caller is kept.
     let own = client.request_id();
     client
         .join_node(v1::JoinNodeRequest {
@@ -690,12 +690,12 @@ async fn a_mutation_is_repeated_under_one_id() {
 }
 
 #[tokio::test]
-async fn a_mutation_that_stays_open_is_unknown_even_if_the_last_server_was_down() {
+async fn timed_out_mutation_stays_unknown_when_later_attempts_cannot_connect() {
     let (admin, address, server) =
         Admin::start(|_| Err(Status::deadline_exceeded("proposed, and not committed"))).await;
-    let nobody = nobody();
+    let closed_port = closed_port();
     let client =
-        client(&[&address, nobody.endpoint()], 0).with_deadline(Duration::from_millis(500));
+        client(&[&address, closed_port.endpoint()], 0).with_deadline(Duration::from_millis(500));
     let call = tokio::spawn(async move { client.join_node(join()).await });
     until("it was proposed", || admin.calls() > 0).await;
     server.abort();
@@ -719,7 +719,7 @@ async fn only_successful_mutations_are_counted() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final_and_keeps_its_name() {
+async fn rejection_is_not_retried_and_keeps_its_name() {
     let (admin, address, _server) = Admin::start(|_| {
         let cause = v1::Refused {
             name: "NotRegistered".into(),
@@ -733,7 +733,7 @@ async fn a_refusal_is_final_and_keeps_its_name() {
         ))
     })
     .await;
-    let error = client(&[&address, NOBODY], 0)
+    let error = client(&[&address, CLOSED_ENDPOINT], 0)
         .join_node(join())
         .await
         .unwrap_err();
@@ -746,7 +746,7 @@ async fn a_refusal_is_final_and_keeps_its_name() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_no_server_belongs_to_is_told_at_once_and_by_name() {
+async fn uninitialized_cluster_is_reported_without_retries() {
     let not_yet = || {
         let (name, message) = ("NotInitialised".into(), "run `annulus cluster init`".into());
         let details = v1::Refused { name, message }.encode_to_vec().into();
@@ -756,14 +756,14 @@ async fn a_cluster_that_no_server_belongs_to_is_told_at_once_and_by_name() {
             details,
         ))
     };
-    // One that does not know may be one that was not told: another does.
+    // One uninitialized server does not fail the call if another server knows the cluster.
     let (_, ignorant, _one) = Admin::start(move |_| not_yet()).await;
     let (_, knowing, _two) = Admin::start(done).await;
     client(&[&ignorant, &knowing], 0)
         .join_node(join())
         .await
         .unwrap();
-    // Nobody knows of a cluster: each is asked once.
+    // If no server knows a cluster, each is tried only once.
     let (admin, address, _three) = Admin::start(move |_| not_yet()).await;
     let patient = client(&[&address], 0).with_deadline(Duration::from_secs(600));
     let error = patient.join_node(join()).await.unwrap_err();
@@ -778,10 +778,10 @@ async fn a_cluster_that_no_server_belongs_to_is_told_at_once_and_by_name() {
 }
 
 #[tokio::test]
-async fn init_is_asked_of_one_server_only() {
+async fn cluster_init_is_not_retried_once_a_server_received_it() {
     let (slow, slow_at, _one) =
         Admin::start(|_| Err(Status::deadline_exceeded("voters did not answer"))).await;
-    let dead = nobody();
+    let dead = closed_port();
     let servers = || [(1, "127.0.0.1:7000".parse().unwrap())];
     for seed in 0..4 {
         let client = client(&[dead.endpoint(), &slow_at], seed);
@@ -800,7 +800,7 @@ async fn init_is_asked_of_one_server_only() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_verified_before_it_is_believed() {
+async fn admin_client_rejects_a_corrupt_snapshot() {
     let ring = RingName::new(RING).unwrap();
     let (_, good, _one) = Admin::start(done).await;
     let snapshot = client(&[&good], 0)

@@ -1,4 +1,4 @@
-//! What programs are told when the ring moves.
+//! Change notifications and range callbacks.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ fn node(name: &str) -> NodeId {
 }
 
 #[tokio::test]
-async fn every_change_names_what_was_and_what_is() {
+async fn each_change_carries_the_old_and_new_snapshot() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
     let mut changes = client.changes();
@@ -39,7 +39,7 @@ async fn every_change_names_what_was_and_what_is() {
     assert_eq!(moved.lost.difference(&before), RangeSet::empty());
     assert_eq!(second.ranges(&node("nobody")), Ranges::default());
 
-    // Two epochs while nobody reads: one change.
+    // Two epochs that arrive between reads are merged into one change.
     stub.send(Event::Full(bytes(3)));
     stub.send(Event::Full(bytes(4)));
     at_epoch(&client, 4).await;
@@ -54,12 +54,12 @@ async fn every_change_names_what_was_and_what_is() {
 }
 
 #[test]
-fn the_reason_is_the_most_telling_one() {
+fn change_reason_is_the_most_significant_difference() {
     use annulus_client::Change;
     use annulus_ring::{Availability, Generation, Handle, Lookup, Slot, Snapshot};
 
     let ring = crate::rings::ring;
-    let told = |old: &Snapshot, new: &Snapshot| {
+    let reason = |old: &Snapshot, new: &Snapshot| {
         let compile = |one: &Snapshot| Arc::new(Lookup::compile(Arc::new(one.clone())).unwrap());
         let change = Change {
             from: Some(compile(old)),
@@ -70,27 +70,27 @@ fn the_reason_is_the_most_telling_one() {
     let steady = ring(1);
     let mut down = steady.clone();
     down.members[0].availability = Availability::Down;
-    assert_eq!(told(&steady, &down), Reason::Members);
+    assert_eq!(reason(&steady, &down), Reason::Members);
     let mut restored = down.clone();
     restored.generation = Generation(1);
-    assert_eq!(told(&steady, &restored), Reason::Restored);
+    assert_eq!(reason(&steady, &restored), Reason::Restored);
     let moving = crate::rings::moving(2, Step::Copying);
     let id = TransitionId(1);
-    assert_eq!(told(&steady, &moving), Reason::Moving(id, Step::Copying));
-    assert_eq!(told(&moving, &ring(3)), Reason::Moved(id));
-    // The transition came and went while nobody looked: more than the order of a list is another.
+    assert_eq!(reason(&steady, &moving), Reason::Moving(id, Step::Copying));
+    assert_eq!(reason(&moving, &ring(3)), Reason::Moved(id));
+    // A reordered replica set is a handover. A new member implies a transition that the client missed.
     let mut after = steady.clone();
     let lists = &mut after.layout.slots;
     let list = lists.list(Slot(0)).to_vec();
     lists.set(Slot(0), &[list[1], list[0]]);
-    assert_eq!(told(&steady, &after), Reason::HandOver);
+    assert_eq!(reason(&steady, &after), Reason::HandOver);
     let newcomer = (0..3).map(Handle).find(|one| !list.contains(one)).unwrap();
     after.layout.slots.set(Slot(0), &[list[0], newcomer]);
-    assert_eq!(told(&steady, &after), Reason::MovedUnseen);
+    assert_eq!(reason(&steady, &after), Reason::MovedUnseen);
 }
 
 #[tokio::test]
-async fn a_program_is_called_back_for_the_ranges_of_its_node() {
+async fn range_callback_reports_what_a_node_gains_and_loses() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
     let held = Arc::new(Mutex::new(RangeSet::empty()));
@@ -102,7 +102,7 @@ async fn a_program_is_called_back_for_the_ranges_of_its_node() {
             *held = held.union(&ranges.gained).difference(&ranges.lost);
         })
     };
-    // Whatever was told in sum is what the ring says.
+    // The callback's accumulated gains and losses must equal the node's ranges in the last snapshot.
     let mut last = client.changes();
     at_epoch(&client, 1).await;
     for epoch in 2..6 {

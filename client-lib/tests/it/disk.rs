@@ -1,4 +1,4 @@
-//! C46, step 3, and starting with nobody up.
+//! The disk cache: corrupt files, and starting while all servers are down.
 
 use std::{fs, path::Path};
 
@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use crate::{
     rings::{bytes, damaged},
-    stub::{Event, NOBODY, Stub, at_epoch, builder, until},
+    stub::{CLOSED_ENDPOINT, Event, Stub, at_epoch, builder, until},
 };
 
 fn file(dir: &Path) -> std::path::PathBuf {
@@ -17,13 +17,16 @@ fn file(dir: &Path) -> std::path::PathBuf {
 }
 
 fn alone(dir: &Path) -> Client {
-    builder([NOBODY]).cache_dir(dir).connect_lazy().unwrap()
+    builder([CLOSED_ENDPOINT])
+        .cache_dir(dir)
+        .connect_lazy()
+        .unwrap()
 }
 
 #[tokio::test]
-async fn a_client_starts_from_its_file_with_nobody_up() {
+async fn client_starts_from_its_disk_cache_while_all_servers_are_down() {
     let dir = tempfile::tempdir().unwrap();
-    // A folder that does not exist yet.
+    // The cache directory does not exist yet.
     let dir = dir.path().join("deep/er");
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1)), Event::Full(bytes(2))]).await;
     let client = builder([&*stub.endpoint()])
@@ -48,14 +51,14 @@ async fn a_client_starts_from_its_file_with_nobody_up() {
     stub.stop();
 
     let client = alone(&dir);
-    // At once: no waiting, no server.
+    // The lookup works immediately, without a server.
     let route = client.lookup(b"key").unwrap();
     assert_eq!(route.epoch(), Epoch(2));
     let status = client.status();
     assert_eq!((status.source, status.accepted_count), (Source::Disk, 0));
     assert!(status.age.is_some());
 
-    // With servers back it asks for what is newer than the file.
+    // Once a server is up, the client resumes the watch from the cached epoch.
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(3))]).await;
     let client = builder([&*stub.endpoint()])
         .cache_dir(&dir)
@@ -69,7 +72,7 @@ async fn a_client_starts_from_its_file_with_nobody_up() {
 const NEWER: &[&str] = &["unknown hash", "unknown layout", "unknown format"];
 
 #[tokio::test]
-async fn a_newer_file_is_reported_as_newer_and_stays_in_place() {
+async fn cache_file_from_a_newer_version_is_reported_and_left_in_place() {
     let cases = damaged(2);
     for name in NEWER {
         let dir = tempfile::tempdir().unwrap();
@@ -95,7 +98,7 @@ async fn a_newer_file_is_reported_as_newer_and_stays_in_place() {
 }
 
 #[tokio::test]
-async fn c46_a_damaged_file_is_refused_counted_and_kept_aside() {
+async fn corrupt_cache_file_is_rejected_counted_and_moved_aside() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut files: Vec<(String, Vec<u8>)> = damaged(2)
@@ -109,7 +112,7 @@ async fn c46_a_damaged_file_is_refused_counted_and_kept_aside() {
     files.push(("noise".into(), vec![0xff; 4_096]));
     for (name, content) in files {
         fs::write(file(dir), &content).unwrap();
-        let client = builder([NOBODY])
+        let client = builder([CLOSED_ENDPOINT])
             .cache_dir(dir)
             .cluster_id(ClusterId(7))
             .connect_lazy()
@@ -130,7 +133,7 @@ async fn c46_a_damaged_file_is_refused_counted_and_kept_aside() {
         );
     }
 
-    // The next good one takes its place.
+    // The next good snapshot replaces the corrupt file.
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(2))]).await;
     let client = builder([&*stub.endpoint()])
         .cache_dir(dir)
@@ -141,7 +144,7 @@ async fn c46_a_damaged_file_is_refused_counted_and_kept_aside() {
 }
 
 #[tokio::test]
-async fn a_damaged_stream_never_reaches_the_file() {
+async fn corrupt_snapshot_is_never_written_to_the_disk_cache() {
     let dir = tempfile::tempdir().unwrap();
     let (_, damage, _) = damaged(2).remove(0);
     let stub = Stub::start(move |_, count| match count {
@@ -160,9 +163,9 @@ async fn a_damaged_stream_never_reaches_the_file() {
 }
 
 #[tokio::test]
-async fn a_folder_that_cannot_be_written_is_told_and_hinders_nothing() {
+async fn unwritable_cache_directory_is_reported_and_lookups_still_work() {
     let dir = tempfile::tempdir().unwrap();
-    // A file where the folder should be.
+    // Put a file at the cache directory's path.
     let place = dir.path().join("taken");
     fs::write(&place, b"").unwrap();
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;

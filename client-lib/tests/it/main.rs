@@ -6,12 +6,11 @@
 )]
 
 mod admin;
-mod alone;
 mod changes;
-mod damage;
+mod corruption;
 mod disk;
 mod metrics;
-mod own_ring;
+mod offline;
 mod panics;
 mod rings;
 mod router;
@@ -19,4 +18,5 @@ mod servers;
 mod stalls;
 mod stub;
 mod tls;
+mod unreachable_owner;
 mod watch;

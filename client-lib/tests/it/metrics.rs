@@ -7,7 +7,7 @@ use annulus_ring::Epoch;
 
 use crate::{
     router::{cut_off, router},
-    stub::{NOBODY, builder},
+    stub::{CLOSED_ENDPOINT, builder},
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -60,7 +60,7 @@ async fn routed_requests_are_counted_and_their_lookups_sampled() {
 
 #[tokio::test]
 async fn a_client_without_a_snapshot_has_no_age_or_latency() {
-    let text = Metrics::text(&[builder([NOBODY]).connect_lazy().unwrap()]);
+    let text = Metrics::text(&[builder([CLOSED_ENDPOINT]).connect_lazy().unwrap()]);
     assert_eq!(value(&text, "epoch", ""), Some(0.0));
     assert_eq!(value(&text, "snapshot_age_seconds", ""), None);
     assert_eq!(samples(&text, "probe"), Some(0.0));

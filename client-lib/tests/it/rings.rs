@@ -1,4 +1,4 @@
-//! Small rings for tests, and every way in which the bytes of one can be wrong.
+//! Small test rings, and corrupt variants of their snapshots.
 
 use annulus_proto::{snapshot::encode, v1};
 use annulus_ring::{
@@ -12,8 +12,8 @@ use sha2::{Digest, Sha256};
 pub const RING: &str = "cache";
 pub const BITS: u8 = 2;
 
-/// Nodes a, b and c; every slot has two replicas and the owner that `epoch` picks, so that
-/// neighbouring epochs agree on no list. Every member's zone names the epoch.
+/// A ring of nodes a, b and c with two replicas per slot. Owners rotate with `epoch`, so adjacent epochs
+/// differ in every slot. Each member's zone names the epoch.
 pub fn ring(epoch: u64) -> Snapshot {
     let mut slots = SlotTable::empty(BITS, 2);
     for slot in slots.slots() {
@@ -40,7 +40,7 @@ pub fn ring(epoch: u64) -> Snapshot {
     }
 }
 
-/// The same with a transition that gives slot 0 another list.
+/// [`ring`] with a transition that changes the replica set of slot 0.
 pub fn moving(epoch: u64, step: Step) -> Snapshot {
     let mut snapshot = ring(epoch);
     let list = snapshot.layout.slots.list(Slot(0));
@@ -93,7 +93,7 @@ pub fn seal(snapshot: &Snapshot) -> v1::SnapshotBytes {
     (&encode(snapshot)).into()
 }
 
-/// Puts the right checksum on changed sections, as a server with a bug would.
+/// Recomputes the checksum of modified sections, as a buggy server would.
 pub fn reseal(mut message: v1::SnapshotBytes) -> v1::SnapshotBytes {
     let mut hasher = Sha256::new();
     hasher.update(b"annulus snapshot\0");
@@ -107,8 +107,7 @@ pub fn reseal(mut message: v1::SnapshotBytes) -> v1::SnapshotBytes {
     message
 }
 
-/// C46, steps 1 and 3: what must be refused in place of [`bytes`] at `epoch`, with the word by
-/// which the refusal is known.
+/// Corrupt variants of [`bytes`] at `epoch`, as (name, message, text expected in the error).
 pub fn damaged(epoch: u64) -> Vec<(&'static str, v1::SnapshotBytes, &'static str)> {
     let good = || bytes(epoch);
     let changed = |change: fn(&mut Snapshot)| {

@@ -1,5 +1,4 @@
-//! C42 and C47, step 1 (the other steps are in `watch`), with stub data nodes: closures that answer
-//! as the case says.
+//! The router's retries, hints and replica selection, with closures as stub data nodes.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +15,7 @@ use prost::Message as _;
 
 use crate::{
     rings::{bytes, chained, seal},
-    stub::{Event, NOBODY, Stub, at_epoch, builder},
+    stub::{CLOSED_ENDPOINT, Event, Stub, at_epoch, builder},
 };
 
 const KEY: &[u8] = b"key";
@@ -26,11 +25,11 @@ const ANY: CallKind = CallKind {
     repeatable: true,
 };
 
-/// A client at epoch 2 whose control plane is gone; C42, step 6, for every test that uses it.
+/// A client at epoch 2 that cannot reach the control plane, and so cannot refresh.
 pub fn cut_off() -> Client {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cache.snapshot"), bytes(2).encode_to_vec()).unwrap();
-    let client = builder([NOBODY])
+    let client = builder([CLOSED_ENDPOINT])
         .cache_dir(dir.path())
         .connect_lazy()
         .unwrap();
@@ -38,7 +37,7 @@ pub fn cut_off() -> Client {
     client
 }
 
-/// Short waits: the ring cannot be refreshed anyway.
+/// A router with short waits, since its snapshot cannot be refreshed anyway.
 pub fn router(client: Client) -> Router {
     let config = RouterConfig {
         pause: (Duration::from_millis(2), Duration::from_millis(20)),
@@ -48,7 +47,7 @@ pub fn router(client: Client) -> Router {
     Router::new(client, config)
 }
 
-/// Notes who was asked.
+/// Records the target of each attempt.
 #[derive(Clone, Default)]
 struct Asked(Arc<Mutex<Vec<Target>>>);
 
@@ -98,9 +97,9 @@ fn not_owner(epoch: u64, owner: Option<&str>) -> CallError {
     }
 }
 
-/// Step 1: always "not owner, epoch newer than yours". Step 6: nobody to refresh from.
+/// The node always responds "not owner" with a newer epoch, and the client cannot refresh.
 #[tokio::test]
-async fn c42_always_newer_ends_in_an_error_with_both_epochs() {
+async fn persistently_stale_request_fails_with_both_epochs() {
     let (asked, error) = always(&router(cut_off()), |_| not_owner(9, None)).await;
     let Error::Stale {
         held: Epoch(2),
@@ -120,9 +119,9 @@ async fn c42_always_newer_ends_in_an_error_with_both_epochs() {
     assert_eq!(asked.nodes().len(), 8);
 }
 
-/// Step 2: "not owner, epoch older than yours".
+/// The node responds "not owner" with an older epoch than the client's.
 #[tokio::test]
-async fn c42_an_older_node_never_takes_the_client_back() {
+async fn lagging_node_never_lowers_the_clients_epoch() {
     let client = cut_off();
     let (asked, error) = always(&router(client.clone()), |_| not_owner(1, Some("b"))).await;
     assert!(
@@ -157,9 +156,9 @@ async fn c42_an_older_node_never_takes_the_client_back() {
     );
 }
 
-/// Steps 3, 4 and 5: hints in a circle, at itself, at a stranger.
+/// Covers hints that form a cycle, name the hinting node itself, or name a non-member.
 #[tokio::test]
-async fn c42_hints_never_loop() {
+async fn owner_hints_never_cause_a_redirect_loop() {
     let client = cut_off();
     let owner = client.lookup(KEY).unwrap().owner().node_id.clone();
     let other = if owner.as_str() == "a" { "b" } else { "a" };
@@ -196,7 +195,7 @@ async fn c42_hints_never_loop() {
 }
 
 #[tokio::test]
-async fn c42_a_retry_goes_where_the_refreshed_ring_says() {
+async fn retry_goes_to_the_owner_in_the_refreshed_snapshot() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
     at_epoch(&client, 1).await;
@@ -237,7 +236,7 @@ async fn c42_a_retry_goes_where_the_refreshed_ring_says() {
 }
 
 #[tokio::test]
-async fn c42_what_may_have_run_is_not_sent_again() {
+async fn request_with_unknown_outcome_is_retried_only_if_idempotent() {
     let client = cut_off();
     let lost = |_: &Target| CallError::Unknown("connection reset".into());
     let (asked, error) = always(&router(client.clone()), lost).await;
@@ -248,7 +247,7 @@ async fn c42_what_may_have_run_is_not_sent_again() {
     );
     assert!(!error.is_retryable());
 
-    // Repeatable, it is; and the end still says that it may have been done.
+    // An idempotent request is retried, and the final error still reports the unknown outcome.
     let asked = Asked::default();
     let kind = CallKind {
         repeatable: true,
@@ -269,7 +268,7 @@ async fn c42_what_may_have_run_is_not_sent_again() {
         "{error:?}"
     );
 
-    // Not reached is not run: tried again, whatever the request.
+    // A request that never reached the node is retried even if it is not idempotent.
     let refused = |_: &Target| CallError::Unavailable("connection refused".into());
     let (asked, error) = always(&router(client), refused).await;
     assert_eq!(asked.nodes().len(), 8);
@@ -277,7 +276,7 @@ async fn c42_what_may_have_run_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn c42_the_deadline_holds_whatever_nodes_answer() {
+async fn request_ends_at_its_deadline_when_nodes_reject_or_hang() {
     let client = cut_off();
     let endless = RouterConfig {
         max_tries: 1_000_000.try_into().unwrap(),
@@ -294,7 +293,7 @@ async fn c42_the_deadline_holds_whatever_nodes_answer() {
     assert!(tries < 200, "a busy loop: {tries} tries");
     assert!(begun.elapsed() < DEADLINE);
 
-    // An attempt that hangs is cut at the deadline, and may have been done.
+    // A hanging attempt is cancelled at the deadline, with an unknown outcome.
     let called = router.call(KEY, Duration::from_millis(50), |_| {
         std::future::pending::<Result<(), CallError>>()
     });
@@ -306,7 +305,7 @@ async fn c42_the_deadline_holds_whatever_nodes_answer() {
 }
 
 #[tokio::test]
-async fn a_final_answer_is_final() {
+async fn permanent_node_error_is_not_retried() {
     let (asked, error) = always(&router(cut_off()), |_| {
         CallError::Failed("key too long".into())
     })
@@ -316,9 +315,9 @@ async fn a_final_answer_is_final() {
     assert!(error.to_string().contains("key too long"));
 }
 
-/// Step 1 for a thousand requests: together they are no multiple of the load.
+/// A thousand failing requests must not multiply the load on the nodes.
 #[tokio::test]
-async fn c42_a_sick_ring_gets_little_more_than_was_asked_of_it() {
+async fn retry_budget_limits_extra_load_on_unavailable_nodes() {
     let router = router(cut_off());
     let mut requests = tokio::task::JoinSet::new();
     for _ in 0..1_000 {
@@ -334,14 +333,14 @@ async fn c42_a_sick_ring_gets_little_more_than_was_asked_of_it() {
     let stats = router.stats();
     assert!(stats.tries > 1_000, "it does try again: {stats:?}");
     assert!(stats.tries <= 1_400, "{stats:?}");
-    // What nodes refuse because the ring moves costs them nothing, and is asked again.
+    // Retries after a handover rejection do not need the exhausted budget.
     let (asked, _) = always(&router, |_| CallError::Sealed).await;
     assert_eq!(asked.nodes().len(), 8);
 }
 
-/// C47, step 1: one member of the list is a black hole.
+/// One replica accepts requests but never responds.
 #[tokio::test]
-async fn c47_a_silent_member_is_paid_for_once() {
+async fn unresponsive_replica_is_tried_last_after_one_timeout() {
     let client = cut_off();
     let router = router(client.clone());
     let silent = client.lookup(KEY).unwrap().owner().node_id.clone();
@@ -363,12 +362,12 @@ async fn c47_a_silent_member_is_paid_for_once() {
         assert_ne!(answered, silent);
         cut += asked.nodes().len() - 1;
     }
-    // Forgiven after a second and asked again by chance, so now and then, but not each time.
+    // The penalty expires after a second, so a few requests may try the unresponsive node again.
     assert!((1..=10).contains(&cut), "{cut} of 40 requests paid");
 }
 
 #[tokio::test]
-async fn any_member_may_answer_and_all_of_them_do() {
+async fn stale_reads_spread_over_all_replicas() {
     let client = cut_off();
     let router = router(client.clone());
     let mut answered = BTreeSet::new();
@@ -399,12 +398,13 @@ async fn a_routed_call_can_be_spawned() {
     );
 }
 
-/// Who is asked first of [`KEY`]'s two members, with so many requests already under way to its owner.
+/// Returns which of [`KEY`]'s two replicas get tried first while its owner has `to_the_owner` requests in
+/// flight.
 async fn first_asked(choice: Choice, zones: [&str; 3], to_the_owner: usize) -> BTreeSet<NodeId> {
     first_asked_of(|_| 1, choice, zones, to_the_owner).await
 }
 
-/// The same where members have other weights.
+/// Like [`first_asked`], with custom member weights.
 async fn first_asked_of(
     weight: impl Fn(&NodeId) -> u32,
     choice: Choice,
@@ -426,7 +426,7 @@ async fn first_asked_of(
         ..RouterConfig::default()
     };
     let router = Router::new(client, config);
-    // Reads that never end, at the owner; dropped with this function.
+    // Load the owner with reads that never finish. They are cancelled when this function returns.
     let (begun, mut under_way) = tokio::sync::mpsc::unbounded_channel();
     let mut busy = tokio::task::JoinSet::new();
     for _ in 0..to_the_owner {
@@ -452,7 +452,7 @@ async fn first_asked_of(
 }
 
 #[tokio::test]
-async fn whoever_may_answer_is_chosen_as_the_caller_wishes() {
+async fn replica_is_chosen_by_the_configured_load_balancing_policy() {
     let ring = Lookup::compile(Arc::new(chained(2))).unwrap();
     let route = ring.route(KEY).unwrap();
     let members: Vec<NodeId> = route.members().map(|one| one.node_id.clone()).collect();
@@ -473,11 +473,11 @@ async fn whoever_may_answer_is_chosen_as_the_caller_wishes() {
         first_asked(Choice::LeastLoaded, zones, 1).await,
         alone(second)
     );
-    // Three nodes and a quarter more than the mean: with 9 + 1 requests no one takes more than 5.
+    // With three nodes, a bound of 1.25 x the mean and 9 + 1 requests, each node's capacity is 5.
     let bound = Choice::Bounded(Bound::new(5, 4).unwrap());
     assert_eq!(first_asked(bound.clone(), zones, 0).await, alone(owner));
     assert_eq!(first_asked(bound.clone(), zones, 9).await, alone(second));
-    // With four times the weight of each of the others it may have all of five requests.
+    // An owner with four times the weight of each other node has capacity for all five requests.
     let heavy = |node: &NodeId| if node == owner { 4 } else { 1 };
     assert_eq!(first_asked_of(heavy, bound, zones, 4).await, alone(owner));
 }

@@ -5,7 +5,7 @@ use annulus_ring::{Generation, Snapshot};
 
 use crate::{
     rings::{bytes, ring, seal},
-    stub::{Event, NOBODY, Stub, at_epoch, builder, until},
+    stub::{CLOSED_ENDPOINT, Event, Stub, at_epoch, builder, until},
 };
 
 fn servers(cluster: u128, generation: u64, log_index: u64, endpoint: &str) -> Event {
@@ -23,7 +23,7 @@ async fn a_client_fails_over_to_the_newest_server_list() {
     let new = Stub::start(|_, _| vec![Event::Full(bytes(2))]).await;
     let events = [
         servers(7, 0, 9, &new.endpoint()),
-        servers(7, 0, 8, NOBODY),
+        servers(7, 0, 8, CLOSED_ENDPOINT),
         Event::Full(bytes(1)),
     ];
     let old = Stub::start(move |_, _| events.to_vec()).await;
@@ -33,7 +33,7 @@ async fn a_client_fails_over_to_the_newest_server_list() {
     at_epoch(&client, 2).await;
     assert_eq!(new.requests()[0].cluster_id, id128_bytes(7));
 
-    let second = builder([NOBODY]).connect_lazy().unwrap();
+    let second = builder([CLOSED_ENDPOINT]).connect_lazy().unwrap();
     second.learn_servers_from(&client);
     at_epoch(&second, 2).await;
 }

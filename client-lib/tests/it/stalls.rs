@@ -1,8 +1,7 @@
-//! C46, step 2: a lookup waits for nothing while rings are swapped.
+//! Lookups never block while snapshots are replaced.
 //!
-//! By the clock alone a lookup that waited cannot be told from one whose thread had no processor, so the
-//! system is asked: whoever waits for a lock leaves the processor of its own accord, and whoever spins is on
-//! it for long.
+//! Wall-clock time cannot distinguish a blocked lookup from a descheduled thread, so the test uses kernel
+//! statistics. Waiting for a lock shows as a voluntary context switch, and spinning shows as CPU time.
 
 #![cfg(target_os = "linux")]
 
@@ -25,10 +24,10 @@ use crate::{
 };
 
 const SWAPS: u64 = 2_000;
-/// Between two looks at the thread's own time, which cost more than a lookup.
+/// Lookups between two readings of the thread's CPU time, since a reading costs more than a lookup.
 const LOOKUPS: u32 = 50;
 
-/// How often this thread has left the processor to wait for something.
+/// Returns this thread's number of voluntary context switches.
 fn waits() -> u64 {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap();
     let line = status
@@ -42,39 +41,39 @@ fn waits() -> u64 {
         .unwrap()
 }
 
-/// For how long the thread that opened its `schedstat` has been on one. Allocates nothing: threads wait for
-/// each other's allocations, and this is asked all the time.
-fn worked(schedstat: &fs::File) -> Duration {
+/// Returns the CPU time of the thread that opened `schedstat`. Does not allocate, because allocator
+/// contention would add context switches.
+fn cpu_time(schedstat: &fs::File) -> Duration {
     let mut text = [0; 64];
     let read = schedstat.read_at(&mut text, 0).unwrap();
     let times = std::str::from_utf8(&text[..read]).unwrap();
     Duration::from_nanos(times.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// What one thread met between `begun` and `over`: waits, times that [`LOOKUPS`] took
-/// a millisecond of work, epochs passed.
-fn look(client: &Client, begun: &AtomicU32, over: &AtomicBool) -> (u64, u64, u64) {
+/// Looks keys up until `over` is set. Returns the voluntary context switches, the batches of [`LOOKUPS`]
+/// that took over 1 ms of CPU time, and the epochs that passed.
+fn measure_lookups(client: &Client, begun: &AtomicU32, over: &AtomicBool) -> (u64, u64, u64) {
     let lookup = |number: u32| client.lookup(&number.to_be_bytes()).unwrap().epoch();
     let schedstat = fs::File::open("/proc/thread-self/schedstat").unwrap();
-    // The first registers the thread.
+    // The first lookup registers the thread with arc-swap.
     let first = lookup(0);
     let (waited, mut slow, mut last) = (waits(), 0, first);
     begun.fetch_add(1, Ordering::Relaxed);
     while !over.load(Ordering::Relaxed) {
-        let before = worked(&schedstat);
+        let before = cpu_time(&schedstat);
         for number in 0..LOOKUPS {
             let epoch = lookup(number);
             assert!(epoch >= last, "{epoch} after {last}");
             last = epoch;
         }
-        slow += u64::from(worked(&schedstat) - before > Duration::from_millis(1));
+        slow += u64::from(cpu_time(&schedstat) - before > Duration::from_millis(1));
     }
     (waits() - waited, slow, last.0 - first.0)
 }
 
 #[tokio::test]
-async fn c46_lookups_do_not_stall_while_rings_are_swapped() {
-    // Every other epoch: where one is missing, nobody asks for the checksum of the one before.
+async fn lookups_do_not_stall_during_snapshot_updates() {
+    // Send only even epochs, so that the client does not check the previous epoch's checksum.
     let sent = |epoch: u64| Event::Full(seal(&ring(epoch * 2)));
     let (busy, quiet) = (
         Stub::start(move |_, _| vec![sent(1)]).await,
@@ -88,7 +87,9 @@ async fn c46_lookups_do_not_stall_while_rings_are_swapped() {
         at_epoch(&client, 2).await;
         clients.push(client.clone());
         let shared = Arc::clone(&shared);
-        threads.push(thread::spawn(move || look(&client, &shared.0, &shared.1)));
+        threads.push(thread::spawn(move || {
+            measure_lookups(&client, &shared.0, &shared.1)
+        }));
     }
     until("both threads to look up", || {
         shared.0.load(Ordering::Relaxed) == 2
@@ -102,9 +103,8 @@ async fn c46_lookups_do_not_stall_while_rings_are_swapped() {
     let [swapped, still] = [0, 1].map(|_| threads.remove(0).join().unwrap());
     println!("(waits, milliseconds of work, epochs): {swapped:?}, without swaps {still:?}");
     assert!(swapped.2 > SWAPS, "rings were swapped meanwhile");
-    // To ask the system makes a thread wait now and then, and the machine's host takes processors away, which
-    // counts as work: both threads meet that alike. What each swap cost its readers would come on top, a hundred
-    // times as often as is allowed here.
+    // Reading the statistics sometimes blocks, and time stolen by a hypervisor counts as CPU time. Both
+    // threads see this noise. A stall on every swap would exceed the allowance a hundredfold.
     let most = |noise: u64| SWAPS / 100 + 3 * noise;
     assert!(
         swapped.0 < most(still.0),

@@ -1,4 +1,4 @@
-//! A Watch server on loopback that says what the test tells it to.
+//! A stub Watch server on loopback that sends scripted events.
 
 use std::{
     future::Future,
@@ -26,8 +26,8 @@ pub type Event = v1::watch_event::Event;
 type Sent = Result<v1::WatchEvent, Status>;
 type Greeting = dyn Fn(&v1::WatchRequest, usize) -> Vec<Event> + Send + Sync;
 
-/// How long a test waits for what must happen.
-const LONG: Duration = Duration::from_secs(20);
+/// The timeout for conditions that a test expects to become true.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone)]
 pub struct Stub {
@@ -62,7 +62,7 @@ impl Stub {
         Self::listen(TcpListener::bind("127.0.0.1:0").await.unwrap(), greeting)
     }
 
-    /// The same, behind a port that was open before.
+    /// Like [`Self::start`], on an existing listener.
     pub fn listen(
         listener: TcpListener,
         greeting: impl Fn(&v1::WatchRequest, usize) -> Vec<Event> + Send + Sync + 'static,
@@ -70,7 +70,7 @@ impl Stub {
         Self::serve(listener, &Gate::default(), Box::new(greeting))
     }
 
-    /// Apart from the above, which is compiled for every greeting.
+    /// Not generic, so that it is compiled once instead of once per closure.
     pub fn serve(listener: TcpListener, gate: &Gate, greeting: Box<Greeting>) -> Self {
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State {
@@ -121,7 +121,7 @@ impl Stub {
         lock(&self.state.requests).clone()
     }
 
-    /// Epochs that watchers said they applied, in order.
+    /// Returns the epochs that clients reported as applied, in order.
     pub fn reported(&self) -> Vec<u64> {
         let reports = lock(&self.state.reports);
         reports
@@ -134,7 +134,7 @@ impl Stub {
         self.state.knows_fork.store(true, Ordering::Relaxed);
     }
 
-    /// Takes no notice of the next so many reports.
+    /// Makes the next `count` reports fail.
     pub fn lose_reports(&self, count: u32) {
         self.state.loses.store(count, Ordering::Relaxed);
     }
@@ -183,43 +183,43 @@ impl v1::watch_server::Watch for Handler {
     }
 }
 
-/// A place where nothing ever listens, below the ports that tests are given.
-pub const NOBODY: &str = "127.0.0.1:1";
+/// An address on which nothing listens. Its port is below the ephemeral range.
+pub const CLOSED_ENDPOINT: &str = "127.0.0.1:1";
 
-/// A port that nobody listens at: held, so that no other test gets it, and refused.
-pub struct Nobody {
+/// A port that is bound but not listening, so connections are refused and no other test can take it.
+pub struct ClosedPort {
     socket: TcpSocket,
     address: String,
 }
 
-impl Nobody {
+impl ClosedPort {
     pub fn endpoint(&self) -> &str {
         &self.address
     }
 
-    /// From now on somebody does.
+    /// Starts listening on the port.
     pub fn listen(self) -> TcpListener {
         self.socket.listen(64).unwrap()
     }
 }
 
-pub fn nobody() -> Nobody {
+pub fn closed_port() -> ClosedPort {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = socket.local_addr().unwrap().to_string();
-    Nobody { socket, address }
+    ClosedPort { socket, address }
 }
 
-/// A port at which connections come up and nothing is ever answered.
+/// Opens a port that accepts connections and never responds.
 pub async fn black_hole() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     (listener, address)
 }
 
-/// Waits for a condition; names it when it does not come true.
+/// Waits for `condition`, and panics with `what` on a timeout.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "in vain: {what}");
         sleep(Duration::from_millis(2)).await;
@@ -235,12 +235,12 @@ pub async fn at_epoch(client: &Client, epoch: u64) {
     }
 }
 
-/// The value, unless it takes too long.
+/// Awaits `future`, or returns `None` on a timeout.
 pub async fn within<T>(future: impl Future<Output = T>) -> Option<T> {
-    tokio::time::timeout(LONG, future).await.ok()
+    tokio::time::timeout(WAIT_TIMEOUT, future).await.ok()
 }
 
-/// A client with pauses short enough for tests.
+/// A client builder with a short backoff for tests.
 pub fn builder<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> annulus_client::Builder {
     Client::builder(crate::rings::RING)
         .endpoints(endpoints)

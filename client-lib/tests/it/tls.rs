@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     rings::bytes,
-    stub::{Event, Stub, at_epoch, builder, nobody, until},
+    stub::{Event, Stub, at_epoch, builder, closed_port, until},
 };
 
 fn credentials(dir: &Path, identity: &str) -> Tls {
@@ -73,7 +73,7 @@ async fn snapshots_come_only_from_servers_and_relays() {
 #[tokio::test]
 async fn node_channels_inherit_tls_and_expect_a_node_of_the_ring() {
     let dir = tempfile::tempdir().unwrap();
-    let server = nobody();
+    let server = closed_port();
     let client = builder([server.endpoint()]).tls(credentials(dir.path(), "client/app"));
     let channels = Channels::new(client.connect_lazy().unwrap().node_dial(Dial::default()));
     let call = async |identity| {

@@ -1,4 +1,4 @@
-//! Streams: resume, order, silence, byes, refreshes.
+//! Watch streams: resumption, ordering, idle timeouts, redirects and refreshes.
 
 use std::time::Duration;
 
@@ -8,7 +8,9 @@ use annulus_ring::{ClusterId, Epoch, Generation, Snapshot};
 
 use crate::{
     rings::{bytes, chained, ring, seal},
-    stub::{Event, NOBODY, Stub, at_epoch, black_hole, builder, nobody, until, within},
+    stub::{
+        CLOSED_ENDPOINT, Event, Stub, at_epoch, black_hole, builder, closed_port, until, within,
+    },
 };
 
 fn progress(epoch: u64) -> Event {
@@ -28,7 +30,7 @@ fn bye(reason: v1::bye::Reason, try_endpoints: Vec<String>) -> Event {
 }
 
 #[tokio::test]
-async fn a_reader_resumes_from_what_it_has() {
+async fn reconnected_watch_resumes_from_the_current_epoch() {
     let stub = Stub::start(|request, _| match &request.have {
         None => vec![Event::Full(bytes(1))],
         Some(_) => vec![Event::Full(bytes(2))],
@@ -54,7 +56,7 @@ async fn a_reader_resumes_from_what_it_has() {
         (have.generation, have.epoch, have.checksum),
         (0, 1, bytes(1).checksum)
     );
-    // The first one only if the connection lasted until its turn came.
+    // Epoch 1 may go unreported, because its stream can close before the report is due.
     until("the newest epoch is reported", || {
         stub.reported().last() == Some(&2)
     })
@@ -62,11 +64,11 @@ async fn a_reader_resumes_from_what_it_has() {
 }
 
 #[tokio::test]
-async fn newest_wins_and_epochs_only_rise() {
+async fn client_ignores_older_epochs_and_generations() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(3))]).await;
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
     at_epoch(&client, 3).await;
-    // Older, the same, then a newer one over a gap: only the last is taken, on one stream.
+    // Send older and equal epochs, then skip ahead. Only the last is accepted, and the stream stays open.
     for epoch in [2, 3, 1, 7] {
         stub.send(Event::Full(bytes(epoch)));
     }
@@ -81,7 +83,7 @@ async fn newest_wins_and_epochs_only_rise() {
         (2, 3, 0)
     );
     assert_eq!(stub.requests().len(), 1);
-    // A restored backup: a newer generation may count from a lower epoch.
+    // After a restore, the new generation may start at a lower epoch.
     let restored = Snapshot {
         generation: Generation(1),
         ..ring(2)
@@ -98,8 +100,8 @@ async fn newest_wins_and_epochs_only_rise() {
 }
 
 #[tokio::test]
-async fn a_half_open_stream_is_noticed_within_the_silence_deadline() {
-    // The first server greets and then says nothing; its connection stays up.
+async fn half_open_stream_is_detected_by_the_idle_timeout() {
+    // The server sends one snapshot and then nothing, but keeps the connection open.
     let silent = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*silent.endpoint()])
         .silence(Duration::from_millis(300))
@@ -119,7 +121,7 @@ async fn a_half_open_stream_is_noticed_within_the_silence_deadline() {
 }
 
 #[tokio::test]
-async fn any_event_counts_as_life() {
+async fn progress_messages_reset_the_idle_timeout() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()])
         .silence(Duration::from_secs(2))
@@ -127,7 +129,7 @@ async fn any_event_counts_as_life() {
         .unwrap();
     at_epoch(&client, 1).await;
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
-    // Longer than the silence deadline, with progress only.
+    // Send only progress messages, for longer than the idle timeout.
     for _ in 0..30 {
         ticks.tick().await;
         stub.send(progress(1));
@@ -137,11 +139,11 @@ async fn any_event_counts_as_life() {
     assert!(client.status().age.unwrap() < Duration::from_secs(2));
 }
 
-/// C47, steps 2 and 3.
+/// One endpoint never responds and another refuses connections.
 #[tokio::test]
-async fn c47_dead_endpoints_cost_no_more_than_the_connect_timeout() {
+async fn dead_endpoints_cost_no_more_than_the_connect_timeout() {
     let (_keep, hole) = black_hole().await;
-    let dead = nobody();
+    let dead = closed_port();
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     for seed in 0..6 {
         let settings = DialSettings {
@@ -157,9 +159,9 @@ async fn c47_dead_endpoints_cost_no_more_than_the_connect_timeout() {
     }
 }
 
-/// C47, step 4: whoever comes back is asked again, each of the ten times.
+/// Restarts a server ten times, and checks that clients reconnect to it each time.
 #[tokio::test]
-async fn c47_a_server_that_restarts_is_not_shunned_for_good() {
+async fn clients_reconnect_to_a_restarted_server() {
     let greeting = |_: &v1::WatchRequest, _: usize| vec![Event::Full(bytes(1))];
     let mut stubs = Vec::new();
     for _ in 0..3 {
@@ -179,7 +181,7 @@ async fn c47_a_server_that_restarts_is_not_shunned_for_good() {
         let place = round % stubs.len();
         stubs[place].stop();
         let listener = loop {
-            // The old one closes when its task is gone.
+            // The port is free only after the old server's task has ended.
             match tokio::net::TcpListener::bind(&endpoints[place]).await {
                 Ok(listener) => break listener,
                 Err(_) => tokio::task::yield_now().await,
@@ -201,8 +203,8 @@ async fn c47_a_server_that_restarts_is_not_shunned_for_good() {
 }
 
 #[tokio::test]
-async fn c47_a_client_that_starts_first_finds_the_server_later() {
-    let place = nobody();
+async fn client_started_before_its_server_connects_later() {
+    let place = closed_port();
     let client = builder([place.endpoint()]).connect_lazy().unwrap();
     until("the attempt failed", || {
         client.status().last_error.is_some()
@@ -217,11 +219,10 @@ async fn c47_a_client_that_starts_first_finds_the_server_later() {
     at_epoch(&client, 1).await;
 }
 
-/// C47, steps 3 and 4: clients that were there before the three servers, and where they are in the end.
 #[tokio::test]
-async fn c47_clients_that_start_first_spread_over_three_servers() {
+async fn clients_started_before_the_servers_spread_over_all_three() {
     const CLIENTS: usize = 24;
-    let places = [nobody(), nobody(), nobody()];
+    let places = [closed_port(), closed_port(), closed_port()];
     let endpoints: Vec<String> = places.iter().map(|one| one.endpoint().to_owned()).collect();
     let clients: Vec<_> = (0..CLIENTS as u64)
         .map(|seed| {
@@ -240,7 +241,7 @@ async fn c47_clients_that_start_first_spread_over_three_servers() {
     }
     let spread = stubs.each_ref().map(|stub| stub.requests().len());
     assert_eq!(spread.iter().sum::<usize>(), CLIENTS, "one stream each");
-    // Eight each are to be expected; less than two by chance once in some thousand runs, and seeds are fixed.
+    // The expected count is eight each. Fewer than two is very unlikely, and the seeds are fixed.
     assert!(spread.iter().all(|count| *count >= 2), "{spread:?}");
 }
 
@@ -265,7 +266,7 @@ async fn lookups_go_on_without_a_control_plane() {
 }
 
 #[tokio::test]
-async fn bye_sends_the_reader_elsewhere() {
+async fn client_follows_the_redirect_hint_of_a_closing_server() {
     let other = Stub::start(|_, _| vec![Event::Full(bytes(2))]).await;
     let place = other.endpoint();
     for reason in [
@@ -281,7 +282,7 @@ async fn bye_sends_the_reader_elsewhere() {
             ]
         })
         .await;
-        // The other server is known from the hint alone.
+        // The client knows the other server only from the hint.
         let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
         at_epoch(&client, 2).await;
         assert_eq!(stub.requests().len(), 1, "{reason:?}");
@@ -289,8 +290,8 @@ async fn bye_sends_the_reader_elsewhere() {
 }
 
 #[tokio::test]
-async fn servers_that_hint_at_each_other_keep_nobody() {
-    let (left, right) = (nobody(), nobody());
+async fn servers_that_redirect_to_each_other_do_not_trap_a_client() {
+    let (left, right) = (closed_port(), closed_port());
     let ping_pong = |to: &str| {
         let to = to.to_owned();
         move |_: &v1::WatchRequest, _| vec![bye(v1::bye::Reason::Behind, vec![to.clone()])]
@@ -323,7 +324,7 @@ async fn an_unknown_ring_is_named_in_status() {
 }
 
 #[tokio::test]
-async fn a_delta_is_answered_by_asking_for_everything() {
+async fn invalid_delta_makes_the_client_request_a_full_snapshot() {
     let stub = Stub::start(|request, count| match (&request.have, count) {
         (None, 0) => vec![Event::Full(bytes(1)), Event::Delta(v1::Delta::default())],
         (None, _) => vec![Event::Full(bytes(2))],
@@ -336,7 +337,7 @@ async fn a_delta_is_answered_by_asking_for_everything() {
 }
 
 #[tokio::test]
-async fn the_same_epoch_with_other_bytes_is_the_alarm() {
+async fn same_epoch_with_another_checksum_is_reported_as_a_fork() {
     let stub = Stub::start(|_, count| match count {
         0 => vec![Event::Full(bytes(2))],
         _ => vec![progress(2)],
@@ -356,7 +357,7 @@ async fn the_same_epoch_with_other_bytes_is_the_alarm() {
     assert_eq!(fork.found.unwrap().0[..], seal(&other).checksum[..]);
     assert_eq!(client.held().unwrap().checksum, fork.held);
     assert_eq!(client.status().refused_count, 1);
-    // A successor of the other history does not follow from ours.
+    // The next epoch of the forked history does not chain from the client's checksum.
     until("the reader is back", || stub.requests().len() == 2).await;
     stub.send(Event::Full(seal(&Snapshot {
         previous_checksum: fork.found.unwrap(),
@@ -370,7 +371,7 @@ async fn the_same_epoch_with_other_bytes_is_the_alarm() {
 }
 
 #[tokio::test]
-async fn a_fork_that_only_the_server_sees_is_an_alarm_too() {
+async fn fork_detected_by_the_server_appears_in_client_status() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     stub.knows_fork();
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();
@@ -380,7 +381,7 @@ async fn a_fork_that_only_the_server_sees_is_an_alarm_too() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_refused_for_the_life_of_the_client() {
+async fn snapshots_from_another_cluster_are_rejected() {
     let stranger = seal(&Snapshot {
         cluster_id: ClusterId(8),
         ..ring(9)
@@ -406,13 +407,12 @@ async fn another_cluster_is_refused_for_the_life_of_the_client() {
     assert_eq!(client.held().unwrap().epoch, Epoch(1));
 }
 
-/// C41, step 5.
 #[tokio::test]
-async fn c41_one_refresh_for_however_many_stale_answers() {
-    // `late` has epoch 1 only; `good` has 2 as well, and is asked because a node has it.
+async fn concurrent_waits_for_a_newer_epoch_share_one_refresh() {
+    // The only running server stays at epoch 1 until the test sends epoch 2.
     let late = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
-    let nobody = nobody();
-    let client = builder([&*late.endpoint(), nobody.endpoint()])
+    let closed_port = closed_port();
+    let client = builder([&*late.endpoint(), closed_port.endpoint()])
         .refresh(Duration::from_millis(20), Duration::from_millis(20))
         .connect_lazy()
         .unwrap();
@@ -439,14 +439,14 @@ async fn c41_one_refresh_for_however_many_stale_answers() {
         );
     }
     assert_eq!(client.status().refresh_count, 1);
-    // An epoch that is held already, or nonsense, starts nothing.
+    // Neither an epoch that the client already has nor an impossible one starts a refresh.
     client.refresh(Epoch(1));
     client.refresh(Epoch(u64::MAX));
     assert_eq!(client.status().refresh_count, 1);
 }
 
 #[tokio::test]
-async fn a_server_that_lags_behind_the_nodes_is_left() {
+async fn client_switches_away_from_a_server_that_lags_behind_the_nodes() {
     let late = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let good = Stub::start(|_, _| vec![Event::Full(bytes(2))]).await;
     for seed in 0..4 {
@@ -477,15 +477,15 @@ async fn the_watch_ends_with_the_last_handle() {
     let second = epochs.wait_for(|held| held.is_some_and(|held| held.epoch == Epoch(2)));
     within(second).await.unwrap().unwrap();
     drop(reader);
-    // The sender of epochs is gone when the task is.
+    // The epoch channel closes when the watch task ends.
     within(async { while epochs.changed().await.is_ok() {} })
         .await
         .unwrap();
 }
 
-/// C41: whoever is sent away by a server that stops goes to any of the others.
+/// The clients of a stopping server spread over the servers that it suggests.
 #[tokio::test]
-async fn c41_readers_sent_away_spread_over_the_servers_that_are_named() {
+async fn redirected_clients_spread_over_the_suggested_servers() {
     let greeting = |_: &v1::WatchRequest, _: usize| vec![Event::Full(bytes(2))];
     let (left, right) = (Stub::start(greeting).await, Stub::start(greeting).await);
     let named = vec![left.endpoint(), right.endpoint()];
@@ -509,7 +509,7 @@ async fn c41_readers_sent_away_spread_over_the_servers_that_are_named() {
 }
 
 #[tokio::test]
-async fn an_epoch_that_nobody_has_does_not_end_refreshes_for_good() {
+async fn refresh_for_a_bogus_epoch_does_not_block_later_refreshes() {
     let first = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let second = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let endpoints = [first.endpoint(), second.endpoint()];
@@ -520,7 +520,7 @@ async fn an_epoch_that_nobody_has_does_not_end_refreshes_for_good() {
         .unwrap();
     at_epoch(&client, 1).await;
     let asked = || first.requests().len() + second.requests().len();
-    // A confused node, or one that still counts as before a backup was restored.
+    // Simulate a faulty node, or one that still has an epoch from before a restore.
     client.refresh(Epoch(1_000_000_000_000_000_000));
     until("another server is asked for it", || asked() == 2).await;
     until("that one is watched", || client.status().endpoint.is_some()).await;
@@ -529,7 +529,7 @@ async fn an_epoch_that_nobody_has_does_not_end_refreshes_for_good() {
     assert_eq!(client.status().refresh_count, 2);
 }
 
-/// What a server sends first that has not heard of a leader for so long.
+/// The first progress message of a server whose last leader contact was `behind` ago.
 fn late(behind: Duration) -> Event {
     Event::Progress(v1::Progress {
         behind_ms: behind.as_millis() as u64,
@@ -538,7 +538,7 @@ fn late(behind: Duration) -> Event {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_as_old_as_the_news_of_whoever_sends_it() {
+async fn snapshot_age_includes_the_senders_lag() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let relay = Stub::start(|_, _| vec![late(HOUR), Event::Full(bytes(1))]).await;
     let dir = tempfile::tempdir().unwrap();
@@ -554,7 +554,7 @@ async fn a_snapshot_is_as_old_as_the_news_of_whoever_sends_it() {
         ..v1::Progress::default()
     }));
     until("it is confirmed", || client.age().unwrap() < HOUR).await;
-    // What was known stays known when somebody says that he has not heard of it lately.
+    // A later report of high lag does not erase a more recent confirmation.
     relay.send(late(HOUR));
     relay.send(Event::Progress(v1::Progress {
         epoch: 1,
@@ -567,8 +567,8 @@ async fn a_snapshot_is_as_old_as_the_news_of_whoever_sends_it() {
     .await;
     assert!(client.age().unwrap() < HOUR, "{:?}", client.age());
     drop(client);
-    // On disk it has not become younger.
-    let later = builder([NOBODY])
+    // The cached file keeps the age that the snapshot had when it was written.
+    let later = builder([CLOSED_ENDPOINT])
         .cache_dir(dir.path())
         .connect_lazy()
         .unwrap();
@@ -576,7 +576,7 @@ async fn a_snapshot_is_as_old_as_the_news_of_whoever_sends_it() {
 }
 
 #[tokio::test]
-async fn a_reader_whom_every_server_sent_away_asks_to_be_kept() {
+async fn client_asks_to_stay_connected_when_no_server_has_a_leader() {
     let sent_away = |request: &v1::WatchRequest, _: usize| match request.patient {
         true => vec![Event::Full(bytes(1))],
         false => vec![bye(v1::bye::Reason::Behind, Vec::new())],
@@ -592,7 +592,7 @@ async fn a_reader_whom_every_server_sent_away_asks_to_be_kept() {
 }
 
 #[tokio::test]
-async fn a_lost_report_is_repeated_on_a_quiet_ring() {
+async fn lost_epoch_report_is_retried_on_an_idle_ring() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     stub.lose_reports(2);
     let client = builder([&*stub.endpoint()]).connect_lazy().unwrap();

@@ -1,4 +1,4 @@
-//! The one source of chance: jitter, the order of endpoints, request ids.
+//! The client's only source of randomness, for jitter, endpoint order and request IDs.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -7,11 +7,11 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-/// A generator seeded by the system, or by a test that wants the same run twice.
+/// An RNG seeded by the OS, or by a test that needs a reproducible run.
 #[derive(Debug)]
-pub(crate) struct Chance(Mutex<StdRng>);
+pub(crate) struct Random(Mutex<StdRng>);
 
-impl Chance {
+impl Random {
     pub(crate) fn new(seed: Option<u64>) -> Self {
         Self(Mutex::new(
             seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64),
@@ -22,8 +22,8 @@ impl Chance {
         draw(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Uniform in 0 to `ceiling`: "full jitter" (Marc Brooker, Exponential Backoff And Jitter,
-    /// 2015), which spreads a crowd that failed together over the whole interval.
+    /// Returns a uniform delay from 0 to `ceiling`. This "full jitter" (Marc Brooker, Exponential Backoff
+    /// And Jitter, 2015) spreads out clients that failed at the same time.
     pub(crate) fn up_to(&self, ceiling: Duration) -> Duration {
         let nanos = u64::try_from(ceiling.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.with(|rng| rng.random_range(0..=nanos)))
@@ -33,7 +33,7 @@ impl Chance {
         self.with(|rng| items.shuffle(rng));
     }
 
-    /// 16 bytes that nobody else draws.
+    /// Returns a random 16-byte request ID.
     pub(crate) fn id(&self) -> [u8; 16] {
         self.with(|rng| rng.random())
     }
@@ -47,7 +47,7 @@ mod tests {
     fn clients_that_fail_together_retry_at_different_times() {
         let ceiling = Duration::from_millis(1_600);
         let mut delays: Vec<_> = (0..100)
-            .map(|seed| Chance::new(Some(seed)).up_to(ceiling))
+            .map(|seed| Random::new(Some(seed)).up_to(ceiling))
             .collect();
         delays.sort();
         assert!(

@@ -1,5 +1,5 @@
-//! C45: clients that invent their own ring. A member that does not answer one client moves no key:
-//! not for that client, and not for anybody else. All of it without a control plane (step 5).
+//! A client never reassigns keys by itself. A member that one client cannot reach keeps its slots, for
+//! that client and for all others. These tests run without a control plane.
 
 use std::{
     collections::BTreeSet,
@@ -17,19 +17,19 @@ use prost::Message as _;
 
 use crate::{
     rings::{chained, seal},
-    stub::{NOBODY, builder},
+    stub::{CLOSED_ENDPOINT, builder},
 };
 
 const KEYS: usize = 12;
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Two clients that hold the same epoch, and never hear of another one.
+/// Two clients at the same epoch, with no control plane.
 fn cut_off(snapshot: &Snapshot) -> [Client; 2] {
     let bytes = seal(snapshot).encode_to_vec();
     [1, 2].map(|seed| {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cache.snapshot"), &bytes).unwrap();
-        let client = builder([NOBODY])
+        let client = builder([CLOSED_ENDPOINT])
             .cache_dir(dir.path())
             .seed(seed)
             .connect_lazy()
@@ -48,14 +48,15 @@ fn router(client: &Client) -> Router {
     Router::new(client.clone(), config)
 }
 
-/// The list as this client has it, in its order.
+/// Returns the key's replica set according to `client`, in order.
 fn list(client: &Client, key: &[u8]) -> Vec<String> {
     let route = client.lookup(key).unwrap();
     let members = route.members();
     members.map(|member| member.node_id.to_string()).collect()
 }
 
-/// Asks for `key`; the owner answers unless it is silent. Who was asked, and who answered.
+/// Requests `key`, whose owner is unreachable while `silent` is set. Returns the nodes tried and the node
+/// that responded.
 async fn ask(
     router: &Router,
     reach: Reach,
@@ -83,7 +84,7 @@ async fn ask(
     (asked, answer)
 }
 
-/// With `snapshot`, for every key: the owner flaps ten times for one client alone.
+/// Makes each key's owner flap ten times for one of two clients, and checks that routing is unchanged.
 async fn flaps(snapshot: &Snapshot) {
     let [sick, well] = cut_off(snapshot);
     let (sick, well) = (router(&sick), router(&well));
@@ -98,7 +99,7 @@ async fn flaps(snapshot: &Snapshot) {
         for (key, list_before) in keys.iter().zip(&lists) {
             let key = key.as_bytes();
             let owner = &list_before[0];
-            // Writes and exact reads: the owner or nobody.
+            // Writes and linearizable reads go only to the owner.
             let (asked, answer) = ask(&sick, Reach::Owner, key, &silent).await;
             assert_eq!(asked, BTreeSet::from([owner.clone()]), "flap {flap}");
             if silent.load(Ordering::SeqCst) {
@@ -109,7 +110,7 @@ async fn flaps(snapshot: &Snapshot) {
             } else {
                 assert_eq!(&answer.unwrap(), owner);
             }
-            // Other reads: the list or nobody.
+            // Stale reads go only to the replica set.
             let (asked, answer) = ask(&sick, Reach::Any, key, &silent).await;
             assert!(
                 asked.iter().all(|node| list_before.contains(node)),
@@ -122,7 +123,7 @@ async fn flaps(snapshot: &Snapshot) {
                     "{error:?}"
                 ),
             }
-            // The other client knows nothing of it, and both agree.
+            // The other client is unaffected, and both clients keep the same replica set.
             let (asked, answer) = ask(&well, Reach::Owner, key, &never).await;
             assert_eq!(asked, BTreeSet::from([owner.clone()]));
             assert_eq!(&answer.unwrap(), owner);
@@ -135,12 +136,12 @@ async fn flaps(snapshot: &Snapshot) {
 }
 
 #[tokio::test]
-async fn c45_with_two_replicas_only_the_list_is_ever_asked() {
+async fn requests_stay_within_the_replica_set_when_the_owner_is_unreachable() {
     flaps(&chained(2)).await;
 }
 
 #[tokio::test]
-async fn c45_with_one_replica_it_is_an_error_and_no_other_node() {
+async fn request_fails_without_rerouting_when_the_only_replica_is_unreachable() {
     let mut ring = chained(2);
     ring.layout.replication = Replication { rf: 1, w: 1, r: 1 };
     let mut slots = annulus_ring::SlotTable::empty(crate::rings::BITS, 1);

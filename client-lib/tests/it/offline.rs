@@ -1,4 +1,4 @@
-//! Routing without a control plane: by a file, by the file before, and not at all where that is wanted.
+//! Routing without a control plane: snapshot files, the previous cache file and `max_age`.
 
 use std::{fs, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_file_is_enough_and_is_followed() {
+async fn client_routes_by_a_snapshot_file_and_reloads_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("users.snapshot");
     let start = || Client::builder(RING).file(&path).connect_lazy();
@@ -42,7 +42,7 @@ async fn a_file_is_enough_and_is_followed() {
 }
 
 #[tokio::test]
-async fn a_file_beside_a_folder_that_has_the_same_or_a_newer_epoch_is_no_trouble() {
+async fn newer_of_snapshot_file_and_disk_cache_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("exported");
     let cached = dir.path().join(format!("{RING}.snapshot"));
@@ -58,7 +58,7 @@ async fn a_file_beside_a_folder_that_has_the_same_or_a_newer_epoch_is_no_trouble
 }
 
 #[tokio::test]
-async fn the_file_before_serves_where_the_newest_is_damaged() {
+async fn previous_cache_file_is_used_when_the_latest_is_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()])
@@ -80,7 +80,7 @@ async fn the_file_before_serves_where_the_newest_is_damaged() {
     let newest = dir.path().join(format!("{RING}.snapshot"));
     let good = fs::read(&newest).unwrap();
     fs::write(&newest, &good[..good.len() / 2]).unwrap();
-    let client = builder([crate::stub::NOBODY])
+    let client = builder([crate::stub::CLOSED_ENDPOINT])
         .cache_dir(dir.path())
         .connect_lazy()
         .unwrap();
@@ -88,7 +88,7 @@ async fn the_file_before_serves_where_the_newest_is_damaged() {
     assert_eq!(client.status().damaged_file_count, 1);
     drop(client);
 
-    // The next good one is written where the damaged one was; the last good one stays behind it.
+    // The next snapshot replaces the corrupt file, and the previous good file is kept.
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(4))]).await;
     let client = builder([&*stub.endpoint()])
         .cache_dir(dir.path())
@@ -104,7 +104,7 @@ async fn the_file_before_serves_where_the_newest_is_damaged() {
 }
 
 #[tokio::test]
-async fn whoever_sets_a_longest_age_is_refused_beyond_it_and_served_again() {
+async fn lookups_fail_past_max_age_until_a_server_confirms_the_snapshot() {
     let stub = Stub::start(|_, _| vec![Event::Full(bytes(1))]).await;
     let client = builder([&*stub.endpoint()])
         .max_age(Duration::from_millis(200))

@@ -1,4 +1,4 @@
-//! One request on its way: whom to ask now, and what to do after an answer.
+//! The retry loop of one request: which node to try, and what to do after a failure.
 
 use std::time::Duration;
 
@@ -16,25 +16,25 @@ use crate::{
     route::Route,
 };
 
-/// One request on its way.
-pub(super) struct Trip<'a> {
+/// The retry state of one request.
+pub(super) struct RetryState<'a> {
     router: &'a Router,
     kind: CallKind,
     deadline: Deadline,
     backoff: Backoff,
     pub(super) tries: u32,
-    /// Further ones, for which the budget had no room.
+    /// Attempts skipped because the retry budget was exhausted.
     left_out: u32,
-    /// Asked since the last pause or refresh.
+    /// Nodes tried since the last backoff or refresh.
     asked: Vec<NodeId>,
     waited: Epoch,
-    /// Where a node's hint sends the next attempt.
+    /// The node to try next, from another node's owner hint.
     hinted: Option<NodeId>,
-    /// What an attempt left open, if one may have been carried out.
+    /// The error of an earlier attempt that may have been applied.
     unknown: Option<BoxError>,
 }
 
-impl<'a> Trip<'a> {
+impl<'a> RetryState<'a> {
     pub(super) fn new(router: &'a Router, kind: CallKind, deadline: Deadline) -> Self {
         let (first, largest) = router.config.pause;
         Self {
@@ -51,8 +51,7 @@ impl<'a> Trip<'a> {
         }
     }
 
-    /// Whom to ask now: the hinted member, else the first of the list that may serve and was
-    /// not asked yet.
+    /// Chooses the next target: the hinted node if any, otherwise the best untried replica.
     pub(super) async fn target(&mut self, key: &[u8]) -> Result<Target, Error> {
         let client = &self.router.client;
         let route = match client.lookup(key) {
@@ -83,7 +82,7 @@ impl<'a> Trip<'a> {
         })
     }
 
-    /// Members that may serve and were not asked, best first; all of them when all were asked.
+    /// Returns the eligible untried replicas, best first. If all have been tried, returns all of them.
     fn candidates<'r>(&self, route: &'r Route) -> Vec<&'r Member> {
         let mut members: Vec<_> = match self.kind.reach {
             Reach::Owner => return vec![route.owner()],
@@ -106,7 +105,7 @@ impl<'a> Trip<'a> {
         members
     }
 
-    /// Puts first whom the router prefers.
+    /// Orders `members` by the router's load-balancing policy.
     fn choose(&self, route: &Route, members: &mut [&Member]) {
         let Router {
             config,
@@ -116,13 +115,13 @@ impl<'a> Trip<'a> {
         } = self.router;
         match &config.choice {
             Choice::Primary => {}
-            Choice::Random => client.chance().shuffle(members),
+            Choice::Random => client.random().shuffle(members),
             Choice::Nearest(zone) => {
-                client.chance().shuffle(members);
+                client.random().shuffle(members);
                 members.sort_by_key(|member| member.zone != *zone);
             }
             Choice::LeastLoaded => {
-                client.chance().shuffle(members);
+                client.random().shuffle(members);
                 members.sort_by_cached_key(|member| loads.of(&member.node_id));
             }
             Choice::Bounded(bound) => {
@@ -131,8 +130,8 @@ impl<'a> Trip<'a> {
                     let member = lookup.member(handle);
                     member.map_or(0, |member| loads.of(&member.node_id))
                 };
-                // The request to be placed counts as well. Who has four times the weight has four times
-                // the ranges, and may have four times the requests.
+                // Count the new request too. Capacity is proportional to weight, because a heavier node
+                // holds more slots.
                 let (total, weights) = (loads.total() + 1, loads.weights(lookup.snapshot()));
                 let capacity = |handle| {
                     let weight = lookup
@@ -147,25 +146,29 @@ impl<'a> Trip<'a> {
         }
     }
 
-    /// When an attempt is given up, so that `candidates` members fit before the deadline.
+    /// Returns the attempt's deadline, leaving time to try all `candidates` replicas.
     fn cut(&self, candidates: usize) -> Instant {
         if !self.kind.repeatable || candidates < 2 {
             return self.deadline.at();
         }
-        // A list has at most 7 members, so the cast and the division are safe.
+        // A replica set has at most 7 members, so the cast is safe.
         self.deadline
             .within(self.deadline.left() / candidates as u32)
     }
 
-    /// Decides after a failed attempt, and does the waiting. An error ends the request.
-    pub(super) async fn go_on(&mut self, target: Target, error: CallError) -> Result<(), Error> {
+    /// Decides what to do after a failed attempt, and waits if needed. An error ends the request.
+    pub(super) async fn handle_failure(
+        &mut self,
+        target: Target,
+        error: CallError,
+    ) -> Result<(), Error> {
         let client = &self.router.client;
         self.asked.push(target.node_id.clone());
         if matches!(error, CallError::Unavailable(_) | CallError::Unknown(_)) {
             self.router.failed.remember(&target.node_id);
         }
-        let (answer, hint) = self.judge(&error);
-        let pause = client.chance().up_to(self.backoff.next_ceiling());
+        let (answer, hint) = self.classify(&error);
+        let pause = client.random().up_to(self.backoff.next_ceiling());
         let facts = Facts {
             asked: target.stamp.epoch,
             held: client.held().map_or(Epoch(0), |held| held.epoch),
@@ -179,8 +182,8 @@ impl<'a> Trip<'a> {
             pause,
         };
         let mut next = decide(answer, &facts);
-        // Another member is asked at no charge where this one was not reached: it is for such a day that
-        // there are more. One that gave no answer may have too much to do, and the others with it.
+        // Trying another replica after a connection failure is free, since that is what replicas are for.
+        // A timeout is charged, because it may mean that all the replicas are overloaded.
         let is_charged = match answer {
             Answer::Unavailable => !matches!(next, Next::GiveUp | Next::Other),
             Answer::Unknown => next != Next::GiveUp,
@@ -206,14 +209,14 @@ impl<'a> Trip<'a> {
             }
             Next::PauseForNews => {
                 self.asked.clear();
-                self.news(target.stamp.epoch, pause).await;
+                self.wait_for_epoch(target.stamp.epoch, pause).await;
             }
             Next::Await(wanted) => {
                 self.asked.clear();
-                // Half of what is left at most: the rest is for asking again.
+                // Wait for at most half of the remaining time, leaving the rest for the retry.
                 let longest = self.router.config.refresh_wait.min(facts.left / 2);
                 let until = self.deadline.within(longest);
-                // `wanted` is newer than what is held, so it is not 0.
+                // `wanted` is above the client's epoch, so the subtraction cannot underflow.
                 if client
                     .wait_newer_than(Epoch(wanted.0 - 1), until)
                     .await
@@ -232,18 +235,18 @@ impl<'a> Trip<'a> {
         Ok(())
     }
 
-    /// Waits until the router's budget has room for one more try, or a newer epoch says where else to go.
-    /// False when the tries that were left out meanwhile were the last, or time runs out.
+    /// Waits until the budget allows a retry or a newer epoch arrives. Returns false if the skipped
+    /// attempts reach `max_tries` or time runs out.
     async fn may_try_again(&mut self, asked: Epoch) -> bool {
         let client = &self.router.client;
         while !self.router.may_try_again() {
             self.left_out += 1;
-            let pause = client.chance().up_to(self.backoff.next_ceiling());
+            let pause = client.random().up_to(self.backoff.next_ceiling());
             let most = self.router.config.max_tries.get();
             if self.tries + self.left_out >= most || self.deadline.left() <= pause {
                 return false;
             }
-            self.news(asked, pause).await;
+            self.wait_for_epoch(asked, pause).await;
             if client.held().is_some_and(|held| held.epoch > asked) {
                 break;
             }
@@ -251,16 +254,16 @@ impl<'a> Trip<'a> {
         true
     }
 
-    /// Sleeps for `pause`, or until an epoch after `asked` is held.
-    async fn news(&self, asked: Epoch, pause: Duration) {
+    /// Sleeps for `pause`, or until the client has an epoch above `asked`.
+    async fn wait_for_epoch(&self, asked: Epoch, pause: Duration) {
         let mut epochs = self.router.client.epochs();
         let newer = epochs.wait_for(|held| held.is_some_and(|held| held.epoch > asked));
-        // It cannot end otherwise: this router's client keeps the watch.
+        // The channel cannot close, because the router's client keeps its sender alive.
         let _slept = timeout(pause, newer).await;
     }
 
-    /// The answer as the decision wants it, and the hinted member if it is one worth asking.
-    fn judge(&self, error: &CallError) -> (Answer, Option<NodeId>) {
+    /// Converts an error into the input of `decide`. Also returns the hinted owner if it is worth trying.
+    fn classify(&self, error: &CallError) -> (Answer, Option<NodeId>) {
         let answer = match error {
             CallError::Stale { epoch } => Answer::Stale { epoch: *epoch },
             CallError::Behind { epoch } => Answer::Behind { epoch: *epoch },
@@ -285,7 +288,7 @@ impl<'a> Trip<'a> {
         (answer, None)
     }
 
-    /// Members of the slot's list, as held now, that were not asked since the last pause.
+    /// Counts the slot's current replicas that have not been tried since the last backoff.
     fn untried(&self, slot: Slot) -> usize {
         if self.kind.reach == Reach::Owner {
             return 0;
@@ -294,7 +297,7 @@ impl<'a> Trip<'a> {
             return 0;
         };
         if slot.index() >= lookup.snapshot().layout.slots.slot_count() {
-            return 0; // another k since
+            return 0; // The slot count has changed since the lookup.
         }
         let asked = |handle: &&Handle| {
             let member = lookup.member(**handle);
@@ -315,7 +318,7 @@ impl<'a> Trip<'a> {
             ..
         } = target;
         let (held, tries) = (stamp.epoch, self.tries);
-        // An earlier attempt may have been carried out, whatever the last one said.
+        // An earlier attempt may have been applied, even though the last one was not.
         if let (false, Some(source)) = (is_final(&error), self.unknown.take()) {
             return Error::Unknown {
                 node,

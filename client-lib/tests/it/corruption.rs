@@ -1,4 +1,4 @@
-//! C46, step 1: damaged snapshots from a stream.
+//! Corrupt snapshots on a watch stream.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,10 @@ use crate::{
 };
 
 #[tokio::test]
-async fn c46_every_damage_is_refused_counted_and_asked_for_again() {
+async fn corrupt_snapshot_is_rejected_counted_and_requested_again() {
     for (name, damage, word) in damaged(2) {
-        // Good, then damaged; whoever asks again gets the good one.
+        // The first stream sends a good snapshot, then a corrupt one. The test repairs it on the second
+        // stream.
         let stub = Stub::start(move |_, count| match count {
             0 => vec![Event::Full(bytes(1)), Event::Full(damage.clone())],
             _ => vec![],
@@ -47,7 +48,7 @@ async fn c46_every_damage_is_refused_counted_and_asked_for_again() {
 }
 
 #[tokio::test]
-async fn c46_a_server_that_sends_only_damage_is_asked_ever_more_slowly() {
+async fn client_backs_off_from_a_server_that_sends_only_corrupt_snapshots() {
     let (_, damage, _) = damaged(1).remove(0);
     let stub = Stub::start(move |_, _| vec![Event::Full(damage.clone())]).await;
     let begun = Instant::now();
@@ -57,8 +58,8 @@ async fn c46_a_server_that_sends_only_damage_is_asked_ever_more_slowly() {
         .connect_lazy()
         .unwrap();
     until("eight refusals", || client.status().refused_count == 8).await;
-    // The seed draws pauses of this length at least; without growth it would be 8 x 20 ms at
-    // most.
+    // With this seed the delays total over 400 ms. Without exponential growth they would total at most 8
+    // x 20 ms.
     assert!(
         begun.elapsed() > Duration::from_millis(400),
         "{:?}",
@@ -68,7 +69,7 @@ async fn c46_a_server_that_sends_only_damage_is_asked_ever_more_slowly() {
 }
 
 #[tokio::test]
-async fn c46_an_empty_ring_replaces_a_full_one_only_if_valid_and_newer() {
+async fn empty_ring_replaces_a_populated_one_only_if_newer() {
     let empty = |epoch: u64| {
         let mut snapshot = chained(epoch);
         snapshot.members.clear();
@@ -102,10 +103,10 @@ async fn c46_an_empty_ring_replaces_a_full_one_only_if_valid_and_newer() {
     assert!(client.lookup(b"key").is_ok());
 }
 
-/// C57, step 1: a ring as a later version would write it.
+/// Feeds the client snapshots that a later version might write.
 #[tokio::test]
-async fn c57_what_a_later_version_says_is_understood_or_refused_and_never_guessed() {
-    // Fields that nobody here knows, in the header and in a member: the checksum is of all of them.
+async fn unknown_snapshot_fields_are_accepted_but_unknown_values_are_rejected() {
+    // Unknown fields in the header and in a member are accepted, and the checksum covers them.
     let mut wider = bytes(2);
     for section in [0, 1] {
         let mut bytes = wider.sections[section].to_vec();
@@ -137,7 +138,7 @@ async fn c57_what_a_later_version_says_is_understood_or_refused_and_never_guesse
             header(|header| header.layout = 9),
             Some("layout"),
         ),
-        // It is listed for reads, and nobody here could say whether it serves them.
+        // The member is in a replica set, and this version cannot tell whether its state serves reads.
         ("another state", reseal(sleepy), Some("state")),
     ];
     for (what, message, refused) in cases {
