@@ -1,4 +1,4 @@
-//! How a command ends: its exit code, what went wrong, and what to do next.
+//! Exit codes, and failures with a message and a next step.
 
 use std::{fmt, process::ExitCode, sync::Arc};
 
@@ -6,35 +6,35 @@ use annulus_client::AdminError;
 
 use crate::output::{hints, redact::redact};
 
-/// Exit code of a command that did what was asked.
+/// The command succeeded.
 pub const OK: u8 = 0;
-/// Something failed, or data was wrong.
+/// The command failed, possibly in part, or found incorrect data.
 pub const FAILED: u8 = 1;
-/// The command line or a configuration file makes no sense (clap uses the same number).
+/// The command line or a configuration file is invalid. clap uses the same code.
 pub const USAGE: u8 = 2;
-/// The control plane or a node refused: the rules say no, and a retry gets the same answer.
+/// The control plane or a node rejected the request, and would reject a retry too.
 pub const REFUSED: u8 = 3;
-/// Nobody who could answer was reached; nothing was changed; a retry may work.
+/// No server or node could handle the request. Nothing changed, and a retry may succeed.
 pub const UNAVAILABLE: u8 = 4;
-/// It may or may not have happened: look before trying again.
+/// The request may have been applied. Check before retrying.
 pub const UNKNOWN: u8 = 5;
-/// What was asked for is certainly not there.
+/// The requested key does not exist.
 pub const ABSENT: u8 = 6;
 
-/// What kind of end it is.
+/// The kind of failure, which determines the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// [`FAILED`].
+    /// Exits with [`FAILED`].
     Failed,
-    /// [`USAGE`].
+    /// Exits with [`USAGE`].
     Usage,
-    /// [`REFUSED`].
+    /// Exits with [`REFUSED`].
     Refused,
-    /// [`UNAVAILABLE`].
+    /// Exits with [`UNAVAILABLE`].
     Unavailable,
-    /// [`UNKNOWN`].
+    /// Exits with [`UNKNOWN`].
     Unknown,
-    /// [`ABSENT`].
+    /// Exits with [`ABSENT`].
     Absent,
 }
 
@@ -52,7 +52,7 @@ impl Kind {
         }
     }
 
-    /// The word that opens the line on stderr.
+    /// The prefix of the error message.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -79,7 +79,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure of `kind`: what happened, and what the reader should do next.
+    /// Creates a failure from what happened and what the user should do next. Secrets are redacted.
     pub fn new(kind: Kind, message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self {
             kind,
@@ -90,22 +90,22 @@ impl Failure {
         }
     }
 
-    /// [`Kind::Failed`].
+    /// Creates a [`Kind::Failed`] failure.
     pub fn failed(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Failed, message, next)
     }
 
-    /// [`Kind::Usage`].
+    /// Creates a [`Kind::Usage`] failure.
     pub fn usage(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Usage, message, next)
     }
 
-    /// [`Kind::Refused`].
+    /// Creates a [`Kind::Refused`] failure.
     pub fn refused(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Refused, message, next)
     }
 
-    /// A rejection by the control plane, under its reason name.
+    /// Creates a failure for a control-plane rejection named `reason`.
     pub(crate) fn rejected(reason: &str, message: &str, next: &str) -> Self {
         Self {
             reason: Some(reason.to_owned()),
@@ -124,18 +124,18 @@ impl Failure {
         }})
     }
 
-    /// [`Kind::Unavailable`].
+    /// Creates a [`Kind::Unavailable`] failure.
     pub fn unavailable(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Unavailable, message, next)
     }
 
-    /// [`Kind::Unknown`].
+    /// Creates a [`Kind::Unknown`] failure.
     pub fn unknown(message: impl fmt::Display, next: impl fmt::Display) -> Self {
         Self::new(Kind::Unknown, message, next)
     }
 
-    /// Corrects a failure that followed `count` successful mutations. [`UNAVAILABLE`] tells a
-    /// script that nothing was changed, which then holds only for the last call.
+    /// Turns [`UNAVAILABLE`] into [`UNKNOWN`] if `count` mutations already succeeded, because the former
+    /// tells a script that nothing changed.
     pub(crate) fn after_mutations(self, count: u64) -> Self {
         if count == 0 || self.kind != Kind::Unavailable {
             return self;

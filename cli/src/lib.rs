@@ -1,8 +1,8 @@
-//! The `annulus` command: everything that a person does with Annulus from a terminal.
+//! The `annulus` command-line tool.
 //!
-//! Never decides anything: it asks a server or a node, prints what it is told, and ends with an
-//! exit code that scripts can rely on ([`exit`]). Data goes to standard output, talk to standard
-//! error; every error says what to do next.
+//! The CLI makes no decisions of its own. It calls a server or a node, prints the response, and returns
+//! an exit code that scripts can rely on ([`exit`]). Data goes to standard output and diagnostics to
+//! standard error. Every error suggests a next step.
 //!
 //! | Folder | Contents |
 //! |---|---|
@@ -14,9 +14,9 @@
 //! | `logging` | log filter, rate limit and non-blocking standard error |
 //! | `input`, `output` | shared flags and parsers; shared views and progress |
 //!
-//! A new subcommand is one enum variant and one match arm in its command's module.
+//! To add a subcommand, add an enum variant, a match arm and a function to its command's module.
 
-/// Replaces the standard macro in this crate: that one panics when the reader has exited.
+/// Shadows the standard macro, which panics if standard error is a closed pipe.
 macro_rules! eprintln {
     ($($arg:tt)+) => {
         $crate::logging::message(tracing::Level::INFO, &format!($($arg)+))
@@ -50,7 +50,7 @@ use crate::{
     output::{hints, redact::redact},
 };
 
-/// Reads the command line, does what it says, and gives the exit code.
+/// Parses the command line, runs the command and returns the exit code.
 #[must_use]
 pub fn run() -> ExitCode {
     let code = run_command();
@@ -86,7 +86,7 @@ fn run_command() -> ExitCode {
         })
         .map_err(|failure| runtime.block_on(survey::diagnose(&cli.global, failure)))
         .map_err(|failure| failure.after_mutations(cli.global.mutations.load(Ordering::Relaxed)));
-    // A blocking read of standard input may still be waiting: it must not hold up the end.
+    // Do not wait for a blocking read of standard input that may still be pending.
     runtime.shutdown_background();
     end(result, ring_of(&matches), cli.global.output)
 }

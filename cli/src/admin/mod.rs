@@ -20,7 +20,7 @@ use crate::{
 const WATCH_HEAD_START: Duration = Duration::from_millis(300);
 
 impl Global {
-    /// The same options with other servers and another timeout.
+    /// Returns a copy of these options with different endpoints and timeout.
     pub(crate) fn at(&self, endpoints: Vec<String>, timeout: Duration) -> Self {
         Self {
             endpoints,
@@ -59,7 +59,7 @@ impl Global {
         })
     }
 
-    /// Whether the caller's role may read status. Asking regardless would be logged as a denial.
+    /// Whether the caller's role may read status. A forbidden call would be logged as a denial.
     fn may_read_status(&self) -> bool {
         let Ok(Some(tls)) = self.tls.load(None) else {
             return true;
@@ -78,8 +78,8 @@ pub fn read_mode(local: bool) -> Read {
     }
 }
 
-/// Whether every endpoint failed in the TLS handshake for a reason that a watch would meet too.
-/// A relay has the wrong role for admin calls, but can still be watched.
+/// Whether every endpoint failed the TLS handshake in a way that would also fail a watch. A relay has the
+/// wrong role for admin calls, but can still be watched.
 fn cannot_be_watched(error: &AdminError) -> bool {
     let details = failure::ERRORS.details(error);
     matches!(error, AdminError::Unavailable { tried }
@@ -87,8 +87,7 @@ fn cannot_be_watched(error: &AdminError) -> bool {
         && details.wrong_role.is_empty()
 }
 
-/// Waits for the first snapshot of a client's ring; a ring that the control plane does not know
-/// or that is in recovery is not waited for.
+/// Waits for a client's first snapshot. Fails early if the ring is unknown or in recovery.
 pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
     let admin = global.admin()?;
     let refused = async {
@@ -114,7 +113,7 @@ pub async fn first_snapshot(global: &Global, client: &Client) -> Result {
                 ),
             },
             Err(error) if cannot_be_watched(&error) => error,
-            // It is there, or nobody knows: what the client waits for tells.
+            // The ring exists or its state is unknown, so let the client's own wait decide.
             Ok(_) | Err(_) => std::future::pending().await,
         }
     };
@@ -143,7 +142,7 @@ pub fn placement(bytes: &v1::SnapshotBytes) -> Result<(String, Placement)> {
     }
 }
 
-/// The newest snapshot of a ring and its bytes, from whichever server answers.
+/// Fetches a ring's latest snapshot and its bytes. Without a leader, falls back to a stale one.
 pub async fn newest_snapshot(
     global: &Global,
     ring: &RingName,
@@ -156,7 +155,7 @@ pub async fn newest_snapshot(
     {
         Ok((snapshot, bytes)) => Ok((Arc::new(snapshot), bytes)),
         Err(failure) if failure.kind() == Kind::Unavailable => {
-            // Where a key lives is known without a leader too; it only may be old.
+            // A follower can still serve a snapshot, although it may be stale.
             let Ok((snapshot, bytes)) = admin.snapshot_bytes(ring, None, Read::Local).await else {
                 return Err(failure);
             };

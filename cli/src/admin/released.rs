@@ -1,14 +1,14 @@
-//! FALLBACK FOR RELEASED SERVERS: the only place where the CLI reads a server's wording.
+//! Compatibility with released servers. This is the only place where the CLI parses a server's wording.
 //!
-//! Servers without typed conditions and error metadata express these facts only as sentences.
-//! Their wording is frozen, so this file must not follow changes to current messages.
+//! Servers without typed conditions and error metadata express these facts only as sentences. Their
+//! wording is frozen, so this file must not follow changes to current messages.
 
 use std::collections::BTreeMap;
 
 use annulus_membership::{condition::Code, rejection::cause};
 use annulus_proto::v1;
 
-/// The conditions that `annulus check` needs, from a ring's sentences.
+/// Derives the conditions that `annulus check` needs from an old server's status messages.
 pub fn conditions(ring: &v1::RingStatus) -> Vec<v1::Condition> {
     let waits = ring.transition.iter().flat_map(|it| &it.waiting_for);
     waits
@@ -43,7 +43,7 @@ fn condition(sentence: &str) -> Option<v1::Condition> {
     })
 }
 
-/// Adds the metadata that a rejection's server did not send.
+/// Fills in the metadata that an old server omits, by parsing its rejection message.
 pub fn complete_metadata(reason: &str, message: &str, metadata: &mut BTreeMap<String, String>) {
     let slots = message
         .rsplit_once("(slots ")

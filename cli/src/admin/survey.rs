@@ -13,7 +13,7 @@ use crate::{
     output::views::{ClusterView, ServerView},
 };
 
-/// How long a server may take to say that it is there, when it is asked why others were not.
+/// The timeout for probing one server or node.
 pub const PROBE_LIMIT: Duration = Duration::from_millis(1_500);
 
 /// Adds each server's reachability to the failure of an unanswered call. Other failures pass through.
@@ -39,7 +39,7 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
     }
 }
 
-/// Asks every server by itself whether it is there.
+/// Probes each server separately to find out which are reachable.
 pub async fn survey(global: &Global) -> Survey {
     let endpoints: Vec<Endpoint> = global
         .endpoints
@@ -47,11 +47,11 @@ pub async fn survey(global: &Global) -> Survey {
         .filter_map(|text| text.trim().parse().ok())
         .collect();
     let first = probe(global, &endpoints).await;
-    // One without its own data directory knows of no servers, and must not speak for the rest.
+    // Use the best-informed response. A server that lost its data directory lists no servers.
     let known = first.iter().filter_map(|(_, view)| view.as_ref());
     let known = known.max_by_key(|view| (view.servers.len(), view.freshness.applied_index));
     let servers: Vec<ServerView> = known.map(|view| view.servers.clone()).unwrap_or_default();
-    // Servers that were not named as endpoints may be the ones that matter.
+    // Also probe the servers that are not in `--endpoints`, because they count toward the quorum.
     let others: Vec<Endpoint> = servers
         .iter()
         .filter_map(|server| server.endpoint.parse().ok())
@@ -91,21 +91,21 @@ async fn probe(global: &Global, endpoints: &[Endpoint]) -> Vec<(Endpoint, Option
     .await
 }
 
-/// Who is there.
+/// The result of probing every server.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// What the best informed server that answered knows; none answered if absent.
+    /// The local state of the most up-to-date server that responded, if any did.
     pub stale: Option<ClusterView>,
-    /// The cluster's servers, as far as one that answered knows them.
+    /// The cluster's servers, according to the best-informed response.
     servers: Vec<ServerView>,
-    /// Endpoints that gave no answer.
+    /// Endpoints that did not respond.
     pub silent: Vec<String>,
-    /// Endpoints of the cluster's servers whose answer is that they belong to no cluster.
+    /// Endpoints of cluster members that report belonging to no cluster.
     strangers: Vec<String>,
 }
 
 impl Survey {
-    /// Why the call that ended with `error` got no answer.
+    /// Explains why the call that failed with `error` got no response.
     pub fn sentence(&self, error: &AdminError) -> String {
         let error = met(error);
         match &self.stale {
@@ -144,7 +144,7 @@ impl Survey {
         }
     }
 
-    /// Those of the cluster's servers that listen at these endpoints.
+    /// Describes the cluster's servers that listen at `endpoints`.
     fn named(&self, endpoints: &[String]) -> Vec<String> {
         self.servers
             .iter()
@@ -179,7 +179,7 @@ impl Survey {
     }
 }
 
-/// What each server met, without the kind of error, which is said already.
+/// Lists each server's last error, without the error kind, which the caller prints.
 pub(super) fn met(error: &AdminError) -> String {
     match error {
         AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
@@ -195,11 +195,11 @@ pub(super) fn met(error: &AdminError) -> String {
     }
 }
 
-/// What is said of a server that the cluster lists and that knows nothing of it.
+/// The message for a listed server that knows nothing of the cluster.
 const STRANGER: &str = "reports that it belongs to no cluster: it was started without its \
  original data directory";
 
-/// Why no cluster was founded: those of its servers that do not answer, or else what they said.
+/// Explains a failed `cluster init`, naming the unreachable servers or else quoting their errors.
 pub fn not_founded(error: &AdminError, servers: &[(u64, Endpoint)], silent: &[String]) -> Failure {
     if is_handshake(error) {
         return Failure::unavailable(met(error), CHECK_TLS);

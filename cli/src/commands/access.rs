@@ -75,7 +75,8 @@ pub async fn run(global: &Global, command: AccessCommand) -> Result {
     render::print(global.output, &changed)
 }
 
-/// Keeps the text, so that the server can refuse a ring limit instead of ignoring it.
+/// Validates an identity but keeps its text, so that the server can reject a ring restriction in it
+/// instead of ignoring it.
 fn parse_identity(text: &str) -> std::result::Result<String, annulus_client::security::Error> {
     text.parse::<Identity>().map(|_| text.to_owned())
 }

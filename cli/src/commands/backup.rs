@@ -149,7 +149,7 @@ async fn save(global: &Global, file: &Path, local: bool, force: bool) -> Result 
     Ok(())
 }
 
-/// The file appears complete and durable, or not at all. Only its owner can read it.
+/// Writes the file atomically and durably, readable only by its owner.
 fn write(file: &Path, bytes: &[u8], replace: bool) -> io::Result<()> {
     let dir = file.parent().unwrap_or(Path::new("."));
     let mut temporary = NamedTempFile::new_in(dir)?;
@@ -184,7 +184,7 @@ fn unreadable(source: &Path, error: &BackupError, otherwise: &str) -> Failure {
         _ => otherwise,
     };
     match error {
-        // These name their path.
+        // Storage errors already include the path.
         BackupError::Storage(_) => Failure::failed(error, next),
         _ => Failure::failed(format!("{}: {error}", source.display()), next),
     }

@@ -136,7 +136,7 @@ pub async fn examine(
     ]))
 }
 
-/// The rings that are not in recovery, where the status would be outdated.
+/// Returns the rings that are not in recovery. The status of a ring in recovery is outdated.
 fn current_rings(cluster: &ClusterView) -> Vec<&RingView> {
     cluster
         .rings
@@ -150,8 +150,8 @@ fn is_presumed_up(node: &NodeView) -> bool {
     node.word.as_deref() == Some("up") && node.heard_ms_ago.is_none() && node.state != "removed"
 }
 
-/// Whether a member sends heartbeats, although it may be marked down. It must not be restarted:
-/// that would lengthen its hold-down period.
+/// Whether a member sends heartbeats, even if it is still marked down. Restarting such a node would only
+/// lengthen the wait before it is marked up.
 fn is_running(ring: &RingView, node: &NodeView) -> bool {
     let suspect_ms = ring.suspect_ms.map_or(SUSPECT_MS, |ms| ms.0);
     node.recovering_left_ms.is_some()

@@ -1,4 +1,4 @@
-//! `annulus cluster`: founding the control plane, and its servers.
+//! `annulus cluster`: initialize the control plane and manage its servers.
 
 mod servers;
 pub mod upgrade;
@@ -128,7 +128,8 @@ pub async fn initialize(
     }
 }
 
-/// A wiped server does not know that it was a member, but the other `--endpoints` do.
+/// Refuses to initialize a server that already belongs to a cluster. A wiped server does not know that it
+/// was a member, but the other `--endpoints` do.
 async fn refuse_second_cluster(global: &Global, servers: &[(u64, String)]) -> Result {
     let is_listed = |address: &String| servers.iter().any(|(_, listed)| listed == address);
     if !global.endpoints_given || global.endpoints.iter().all(is_listed) {
@@ -173,7 +174,7 @@ async fn init(global: &Global, servers: Vec<(u64, String)>, level: Option<Featur
     )
 }
 
-/// The control plane without its rings.
+/// The view of `cluster status`, whose table omits the rings.
 #[derive(Serialize)]
 #[serde(transparent)]
 struct Servers(ClusterView);

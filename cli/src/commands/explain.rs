@@ -1,4 +1,4 @@
-//! `annulus explain`: why a key lives where it does, and how far a change is.
+//! `annulus explain`: show why a key is placed where it is, or how far a change has progressed.
 
 use std::io::{self, Write};
 
@@ -109,7 +109,7 @@ pub async fn run(global: &Global, command: ExplainCommand) -> Result {
 pub(crate) struct RangeStory {
     ring: String,
     epoch: Wide,
-    /// Hexadecimal, as keys are bytes.
+    /// The key in hexadecimal, because it may not be text.
     key_hex: Option<String>,
     hash: Option<Hex64>,
     slot: u32,
@@ -117,21 +117,21 @@ pub(crate) struct RangeStory {
     end: Hex64,
     #[serde(flatten)]
     token: Option<TokenView>,
-    /// Who answers reads now, the owner first.
+    /// The replicas that currently serve reads, owner first.
     replicas: Vec<String>,
-    /// The epoch that made the owner owner.
+    /// The ownership term: the epoch at which the current owner took over.
     reign: Wide,
-    /// The last epoch that changed who holds it, who is written to, or who is first.
+    /// The last epoch that changed the slot's read replicas, write replicas or owner.
     last_change: Wide,
     moving: Option<Moving>,
-    /// Nothing older is kept.
+    /// The oldest stored epoch, at which `history` starts.
     oldest_epoch: Wide,
     history: Vec<Event>,
     #[serde(skip)]
     shown_key: Option<String>,
 }
 
-/// What a transition does to the range.
+/// The running transition's effect on the slot.
 #[derive(Debug, Serialize)]
 struct Moving {
     transition: Wide,
@@ -202,7 +202,7 @@ impl Event {
 
 impl RangeStory {
     pub(crate) fn new(ring: &str, key: Option<&[u8]>, answer: v1::ExplainRangeResponse) -> Self {
-        // 1 to 20 from any server that makes sense; else the ends are nonsense and nothing breaks.
+        // A valid server sends 1 to 20. Clamp other values, so that they cannot cause a panic.
         let bits = u8::try_from(answer.slot_bits).unwrap_or(1).clamp(1, 20);
         let range = Slot(answer.slot).range(bits);
         Self {
@@ -312,7 +312,7 @@ pub(crate) struct ChangeStory {
     waiting_for: Vec<String>,
 }
 
-/// What a transition does to one node.
+/// A transition's effect on one node, in slots.
 #[derive(Debug, Serialize)]
 struct Moves {
     node: String,

@@ -1,4 +1,4 @@
-//! What follows on a change that was asked for: waiting for it, and saying how it went.
+//! Waits for an accepted change and prints its outcome.
 
 use std::io::{self, Write};
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// How a join or drain is asked for and waited for.
+/// Options shared by the commands that start a change.
 #[derive(Clone, Debug, Args)]
 pub struct ChangeArgs {
     /// Return as soon as the change is accepted
@@ -29,20 +29,20 @@ pub struct ChangeArgs {
     pub expect_layout: Option<u64>,
 }
 
-/// What was asked for.
+/// A change that the operator requested.
 pub struct Asked {
-    /// Of which ring.
+    /// The ring to change.
     pub ring: RingName,
-    /// In words: "join n7".
+    /// A description, such as "join n7".
     pub what: String,
-    /// Without whom nothing goes on.
+    /// The nodes that must be running for the change to proceed.
     pub nodes: Vec<NodeId>,
-    /// Who leaves by it, and is part of the ring until the end.
+    /// The nodes that the change removes. They must keep running until it ends.
     pub leaves: Vec<NodeId>,
 }
 
 impl Asked {
-    /// A change of the ring as a whole.
+    /// A change to the whole ring.
     pub fn of_ring(ring: RingName, what: String) -> Self {
         Self {
             ring,
@@ -52,7 +52,7 @@ impl Asked {
         }
     }
 
-    /// A change of one node, which stays or comes.
+    /// A change to one node, with no node leaving the ring.
     pub fn of(ring: RingName, kind: &str, node: NodeId) -> Self {
         Self {
             ring,
@@ -63,8 +63,8 @@ impl Asked {
     }
 }
 
-/// Those of the nodes that the leader does not hear: the change waits for them. Without an answer
-/// nothing is said; the change does not depend on it.
+/// Returns a note for each of `nodes` that is not connected to the leader, since the change waits for
+/// them. Returns no notes if the status call fails.
 async fn unheard(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
     let Ok(status) = admin
         .ring(ring, Read::Linearizable)
@@ -87,7 +87,7 @@ async fn unheard(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<
     nodes.iter().filter_map(note).collect()
 }
 
-/// Waits for an accepted change, unless told not to, and prints what became of it.
+/// Waits for an accepted change, unless `--detach` is set, and prints the outcome.
 pub async fn follow(
     global: &Global,
     admin: &AdminClient,
@@ -105,7 +105,7 @@ pub async fn follow(
     let MutationResponse { change_id, .. } = accepted;
     accepted.notes.extend(unheard(admin, &ring, &nodes).await);
     if change_id == 0 {
-        // Before founding a join only collects.
+        // Before the bootstrap, a join is only recorded and gets no change ID.
         return render::print(
             global.output,
             &Done::new(
@@ -141,7 +141,7 @@ pub async fn follow(
     )
 }
 
-/// What was done to a ring.
+/// The printed result of a ring mutation.
 #[derive(Serialize)]
 pub struct Done {
     ring: String,
@@ -152,7 +152,7 @@ pub struct Done {
 }
 
 impl Done {
-    /// What, at which epoch, with what is to be known.
+    /// Combines the description `what` with the response's epoch and notes.
     pub fn new(ring: &RingName, what: String, accepted: &MutationResponse) -> Self {
         Self {
             ring: ring.to_string(),

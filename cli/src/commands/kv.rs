@@ -1,4 +1,5 @@
-//! `annulus kv get|put|delete|load`: keys of the reference data plane, through the client library.
+//! `annulus kv get|put|delete|load`: read and write keys of the reference store through the client
+//! library.
 
 use std::{
     ffi::OsString,
@@ -107,16 +108,16 @@ pub struct KvLoadArgs {
     pub rate: Option<u32>,
 }
 
-/// How long a filling or a final reading may take that goes on: a bound against no end at all.
+/// A backstop timeout for a bulk load or read-back that keeps making progress.
 const WHOLE: Duration = Duration::from_secs(24 * 3_600);
-/// How often a filling or a final reading says how far it is.
+/// How often a bulk load or read-back prints its progress.
 const SAY_EVERY: Duration = Duration::from_secs(2);
 
-/// A client of one ring's `kv` nodes that holds its first snapshot.
+/// Creates a client for one ring's `kv` nodes, and waits for its first snapshot.
 ///
 /// # Errors
-/// Usage for a bad name or endpoint; refused if there is no such ring; unavailable if no snapshot
-/// comes in time.
+/// Usage for a bad name or endpoint; refused if the ring does not exist; unavailable if no snapshot
+/// arrives in time.
 pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient> {
     let client = Client::builder(ring)
         .endpoints(&global.endpoints)
@@ -136,7 +137,7 @@ async fn of(global: &Global, ring: &RingName) -> Result<KvClient> {
     connect(global, ring.as_str(), "annulus kv").await
 }
 
-/// A data node's failure in an operator's words.
+/// Maps a `kv` client error to an exit code and a next step.
 pub fn failure(error: Error) -> Failure {
     let look = "`annulus status` shows node health and running changes";
     match &error {
@@ -194,19 +195,19 @@ pub async fn run(global: &Global, command: KvCommand) -> Result {
 #[derive(Serialize)]
 struct Got {
     key_hex: String,
-    /// The key exists.
+    /// Whether the key exists.
     found: bool,
     value_hex: Option<String>,
-    /// The epoch by which the node judged.
+    /// The node's epoch when it served the read.
     epoch: Wide,
-    /// (reign, seq) of the write.
+    /// The write's position, as ownership term and sequence number.
     version: Option<String>,
     #[serde(skip)]
     value: Bytes,
 }
 
 impl Render for Got {
-    /// The value's bytes as they are; on a terminal a newline after them.
+    /// Writes the raw value, followed by a newline only on a terminal.
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self.value)?;
         if io::stdout().is_terminal() {
@@ -248,9 +249,9 @@ async fn get(global: &Global, ring: &RingName, key: &[u8], any: bool) -> Result 
 #[derive(Serialize)]
 struct Written {
     key_hex: String,
-    /// The epoch by which the node judged.
+    /// The node's epoch when it accepted the write.
     epoch: Wide,
-    /// (reign, seq) of the write.
+    /// The write's position, as ownership term and sequence number.
     version: String,
     #[serde(skip)]
     shown_key: String,
@@ -283,15 +284,15 @@ fn print_written(global: &Global, key: &[u8], written: annulus_kv::Written) -> R
 
 #[derive(Serialize)]
 struct Loaded {
-    /// Written and acknowledged.
+    /// Keys written and acknowledged.
     keys: Wide,
-    /// To be written.
+    /// Keys in the input.
     keys_given: Wide,
-    /// They may have been written.
+    /// Keys whose write has an unknown outcome.
     unknown: Wide,
     took_ms: Wide,
     per_second: Wide,
-    /// What the mix after the filling came to.
+    /// The results of the mixed workload, if `--run` was given.
     run: Option<Ran>,
 }
 
@@ -395,7 +396,7 @@ impl Loaded {
     }
 }
 
-/// Says on standard error how far `work` is while it takes longer.
+/// Runs `work`, periodically printing its progress to standard error.
 async fn saying<T>(work: impl Future<Output = T>, done: &AtomicUsize, all: usize, what: &str) -> T {
     let mut every = tokio::time::interval_at(Instant::now() + SAY_EVERY, SAY_EVERY);
     let mut work = std::pin::pin!(work);
@@ -411,7 +412,8 @@ async fn saying<T>(work: impl Future<Output = T>, done: &AtomicUsize, all: usize
     }
 }
 
-/// What was written stays written: only where nothing was can it be said that nothing happened.
+/// Converts a failed bulk load. The failure claims that nothing changed only if no key can have been
+/// written.
 pub fn not_filled(error: FillError) -> Failure {
     let next = "written keys remain, and loading again overwrites them; \
                 `annulus status` shows node health and running changes";

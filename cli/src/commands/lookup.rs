@@ -1,4 +1,4 @@
-//! `annulus lookup`: where a key lives, by the newest snapshot of the ring or an exported one.
+//! `annulus lookup`: find a key's slot and replicas in the ring's latest snapshot or an exported one.
 
 use std::{
     error::Error,
@@ -55,7 +55,7 @@ struct Found {
     ring: String,
     generation: Wide,
     epoch: Wide,
-    /// Hexadecimal, as keys are bytes.
+    /// The key in hexadecimal, because it may not be text.
     key_hex: String,
     hash: Hex64,
     slot: u32,
@@ -67,7 +67,7 @@ struct Found {
     shown_key: String,
 }
 
-/// `(start, end]`.
+/// The hash range `(start, end]`.
 #[derive(Debug, Serialize)]
 struct Span {
     start: Hex64,
@@ -161,7 +161,7 @@ impl Render for Found {
     }
 }
 
-/// Many keys by one snapshot, in the order they came in.
+/// The results for many keys from one snapshot, in input order.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
 struct FoundAll(Vec<Found>);

@@ -175,7 +175,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Analyze placement offline", &["simulate", "compare"]),
 ];
 
-/// The complete `annulus` command, as users get it.
+/// Builds the complete `annulus` command, with grouped help and `--if-needed` flags.
 #[must_use]
 pub fn command() -> clap::Command {
     let command = <Cli as clap::CommandFactory>::command().mut_subcommands(repeat::add_flag);

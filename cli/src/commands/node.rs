@@ -214,7 +214,7 @@ pub enum NodeCommand {
     },
 }
 
-/// What an operator says of a member that will not come back.
+/// The operator's confirmations for the forced removal of a dead member.
 #[derive(Clone, Debug, Args)]
 pub struct BurialArgs {
     /// Accept the possible loss of acknowledged writes in these slots of the dead node (a list or
@@ -298,7 +298,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Result {
             };
             let accepted = admin.replace_node(request).await?;
             let what = format!("replace {node}");
-            // Nothing waits for the dead, and nobody needs it to go on.
+            // The change does not wait for a dead node, which need not be kept running either.
             let asked = if dead {
                 Asked {
                     what,

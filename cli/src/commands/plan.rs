@@ -1,4 +1,4 @@
-//! `annulus plan`: what changes would do, before they are made.
+//! `annulus plan`: preview the effects of changes before making them.
 
 use std::io::{self, Write};
 
@@ -140,7 +140,7 @@ pub enum PlanCommand {
     },
 }
 
-/// What an operator says of planned changes besides their words.
+/// The operator's confirmations for planned changes.
 #[derive(Clone, Debug, Default, Args)]
 pub struct SaidArgs {
     /// Allow zone, drain-zone and replication changes that reduce zone spread or use unsafe quorums
@@ -155,7 +155,7 @@ pub struct SaidArgs {
     pub stopped: Option<String>,
 }
 
-/// How a plan is looked at.
+/// Options for a plan's estimates.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct LookArgs {
     /// Estimate the duration at this many bytes per second per node, such as 50MB [default: each
@@ -321,7 +321,7 @@ async fn commit(
     plan: u64,
     detach: bool,
 ) -> Result {
-    // Who leaves is told at the end, when the plan may be gone.
+    // Fetch the plan first. The final note names the leaving nodes, and the plan may be deleted by then.
     let planned = fetch(admin, ring, plan, None, false, Read::Linearizable).await?;
     let request = v1::PlanRequest {
         request_id: admin.request_id(),
@@ -340,7 +340,7 @@ async fn commit(
     }
     let sentence = format!("plan {plan} is committed as {changes}");
     progress::say_accepted(global, &sentence, &hints::notes(&accepted, ring));
-    // They start together, but in a chain a drain ends before the others.
+    // Wait for each change. They start together, but in a chain a drain ends before the others.
     for change in &accepted.change_ids {
         progress::wait(global, admin, ring, *change).await?;
     }

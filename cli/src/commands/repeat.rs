@@ -31,7 +31,7 @@ use crate::{
 
 const FLAG: &str = "if-needed";
 
-/// The commands whose repetition is rejected.
+/// The commands that the servers reject when they are run a second time.
 const COMMANDS: &[(&str, &[&str])] = &[
     (
         "ring",

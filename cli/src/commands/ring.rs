@@ -1,4 +1,4 @@
-//! `annulus ring`: creating, founding and showing rings.
+//! `annulus ring`: create, bootstrap, configure and show rings.
 
 use std::{
     ffi::OsString,
@@ -312,13 +312,13 @@ pub struct ReplicationArgs {
 }
 
 impl ReplicationArgs {
-    /// As given, or a majority.
+    /// The write quorum: `--w`, or a majority.
     #[must_use]
     pub fn w(&self) -> u8 {
         self.w.unwrap_or(self.rf / 2 + 1)
     }
 
-    /// As given, or the fewest that meet every write.
+    /// The read quorum: `--r`, or the smallest that overlaps every write quorum.
     #[must_use]
     pub fn r(&self) -> u8 {
         let fewest = (self.rf + 1).saturating_sub(self.w()).max(1);
@@ -326,7 +326,7 @@ impl ReplicationArgs {
     }
 }
 
-/// Which ranges: by number, or those of keys.
+/// Selects slots by number or by key.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct RangeArgs {
@@ -338,7 +338,7 @@ pub struct RangeArgs {
     pub key: Vec<OsString>,
 }
 
-/// What a ring holds.
+/// The kind of ring: durable or cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     /// Data that must not be lost
@@ -348,7 +348,7 @@ pub enum Kind {
     Cache,
 }
 
-/// The limits of k, as clap wants them.
+/// The allowed values of `--slot-bits`, in the type that clap needs.
 fn slot_bits() -> std::ops::RangeInclusive<i64> {
     let limits = annulus_control_plane::SLOT_BITS;
     i64::from(*limits.start())..=i64::from(*limits.end())
@@ -611,7 +611,7 @@ pub(super) async fn bootstrap_created(
     print_done(global, &args.ring, "created and founded", &founded)
 }
 
-/// Slots as named, and those of keys by the newest snapshot.
+/// Returns the slots given by number, plus those of the given keys in the latest snapshot.
 async fn slots_of(global: &Global, ring: &RingName, ranges: &RangeArgs) -> Result<Spans> {
     let named = ranges.slots.clone().unwrap_or_default();
     if ranges.key.is_empty() {
@@ -686,14 +686,14 @@ impl Render for RingList {
     }
 }
 
-/// A kept epoch.
+/// A stored epoch.
 #[derive(Debug, Serialize)]
 pub struct EpochView {
     /// Rises when a backup is restored.
     pub generation: Wide,
     /// The epoch.
     pub epoch: Wide,
-    /// 64 hexadecimal digits.
+    /// The snapshot's checksum, as 64 hexadecimal digits.
     pub checksum: String,
 }
 
@@ -728,7 +728,7 @@ impl Render for EpochList {
     }
 }
 
-/// Replaces the file whole: a client that follows it never reads a part.
+/// Replaces the file atomically, so that a client that follows it never reads a partial write.
 fn write_whole(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = file
         .parent()

@@ -1,6 +1,6 @@
-//! `annulus simulate` and `annulus compare`: placement offline, without a cluster.
+//! `annulus simulate` and `annulus compare`: analyze placement offline, without a cluster.
 //!
-//! Everything is computed in `annulus-simulate`; here are the terminal and the exit codes.
+//! `annulus-simulate` does the computation. This module handles arguments, output and exit codes.
 
 use std::{
     cell::RefCell,
@@ -64,7 +64,7 @@ pub struct TraceArgs {
     pub keys: KeyArgs,
 }
 
-/// A simulation.
+/// The arguments of one simulation.
 #[derive(Clone, Debug, Args)]
 pub struct SimulateRun {
     /// Read nodes, layout, keys and events from this file (TOML); flags override it
@@ -149,7 +149,7 @@ pub struct CompareArgs {
     pub out: ReportArgs,
 }
 
-/// Nodes.
+/// The simulated nodes.
 #[derive(Clone, Debug, Args)]
 pub struct NodeArgs {
     /// Number of nodes, named n1, n2 and so on [default: 12]
@@ -163,7 +163,7 @@ pub struct NodeArgs {
     pub weights: Option<Vec<u32>>,
 }
 
-/// Where keys come from.
+/// The source of the keys: a file, a trace or a generator.
 #[derive(Clone, Debug, Args)]
 pub struct SourceArgs {
     /// File with one key per line, optionally gzipped
@@ -183,7 +183,7 @@ pub struct SourceArgs {
     pub made: KeyArgs,
 }
 
-/// What synthetic keys are.
+/// Settings for synthetic keys.
 #[derive(Clone, Debug, Args)]
 pub struct KeyArgs {
     /// Generate sequential keys (user:1, user:2, ..) instead of random ones
@@ -203,7 +203,7 @@ pub struct KeyArgs {
     pub seed: Option<u64>,
 }
 
-/// What comes out.
+/// Options for the report.
 #[derive(Clone, Debug, Args)]
 pub struct ReportArgs {
     /// Write SVG charts to this directory
@@ -215,7 +215,7 @@ pub struct ReportArgs {
 }
 
 impl KeyArgs {
-    /// As options.
+    /// Converts the flags to simulation options.
     #[must_use]
     pub fn options(&self) -> Options {
         Options {
@@ -245,7 +245,7 @@ impl SourceArgs {
 }
 
 impl SimulateRun {
-    /// As options.
+    /// Converts the flags to simulation options.
     #[must_use]
     pub fn options(&self) -> Options {
         Options {
@@ -264,7 +264,7 @@ impl SimulateRun {
 }
 
 impl CompareArgs {
-    /// As options.
+    /// Converts the flags to simulation options.
     #[must_use]
     pub fn options(&self) -> Options {
         Options {
@@ -389,12 +389,12 @@ fn finish(global: &Global, report: &impl Report, charts: Option<&Path>) -> Resul
 
 impl From<InputError> for Failure {
     fn from(error: InputError) -> Self {
-        // Whatever is wrong stands on the command line or in a file that it names.
+        // Every input error comes from the command line or a file that it names.
         Self::usage(&error, error.next())
     }
 }
 
-/// A bar on a terminal, nothing elsewhere.
+/// Shows a progress bar, but only on a terminal.
 #[derive(Default)]
 struct Bar(RefCell<Option<ProgressBar>>);
 

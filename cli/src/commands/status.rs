@@ -1,4 +1,4 @@
-//! `annulus status`: one screen that says whether all is well, and what a change waits for.
+//! `annulus status`: a one-screen summary of cluster health and running changes.
 
 use annulus_ring::RingName;
 use clap::Args;
@@ -22,8 +22,8 @@ pub struct StatusArgs {
 
 /// Runs `annulus status`.
 ///
-/// Without a leader, what some server knows is shown all the same, marked stale, and the command
-/// still fails: a script must not take it for an answer.
+/// Without a leader, it prints one server's local state marked as stale. The command still fails, so that
+/// a script does not mistake that state for current.
 pub async fn run(global: &Global, args: &StatusArgs) -> Result {
     let admin = global.admin()?;
     if let Some(tls) = global.tls.load(None)?

@@ -1,4 +1,4 @@
-//! `annulus watch`: each epoch of a ring as it is published, and what changed in it.
+//! `annulus watch`: print each epoch of a ring as it is published, and what changed in it.
 
 use std::{
     io::{self, Write},
@@ -31,9 +31,9 @@ pub struct WatchArgs {
     pub count: Option<u64>,
 }
 
-/// How often it looks whether the servers still answer.
+/// How often to check for lost contact with the servers.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Age of the last word from a server from which on it is said.
+/// The snapshot age above which lost contact is reported.
 const QUIET: Duration = Duration::from_secs(8);
 
 #[derive(Serialize)]
@@ -44,13 +44,13 @@ struct Seen {
     epoch: Wide,
     checksum: String,
     created_at_ms: Wide,
-    /// Epochs between the last one shown and this one, which a slow reader is not sent.
+    /// Epochs skipped since the last one shown. A slow watcher gets only the latest.
     skipped: Wide,
     step: Option<&'static str>,
     changes: Vec<Change>,
 }
 
-/// Where a ring stands when the watching begins: nothing of it is a change.
+/// The ring's state when the watch starts, printed before any changes.
 #[derive(Serialize)]
 struct At {
     record: &'static str,
@@ -60,9 +60,9 @@ struct At {
     checksum: String,
     created_at_ms: Wide,
     step: Option<&'static str>,
-    /// By name.
+    /// The members, sorted by name.
     members: Vec<AtMember>,
-    /// Ranges that have an owner.
+    /// Slots that have an owner.
     ranges: Wide,
 }
 
@@ -159,7 +159,7 @@ impl Render for Seen {
     }
 }
 
-/// Runs `annulus watch`, until Ctrl-C, `--count` or the exit of its reader.
+/// Runs `annulus watch` until Ctrl-C, until `--count` is reached or until standard output closes.
 pub async fn run(global: &Global, args: &WatchArgs) -> Result {
     let client = Client::builder(&args.ring)
         .endpoints(&global.endpoints)
@@ -185,7 +185,7 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
     while left != Some(0) {
         tokio::select! {
             changed = epochs.changed() => {
-                // The sender lives in the client, which we hold.
+                // This cannot fail while `client` keeps the sender alive.
                 if changed.is_err() {
                     return Ok(());
                 }
@@ -196,8 +196,7 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
             }
         }
         epochs.mark_unchanged();
-        // The table may be newer than the number that woke us: the held reference and the table
-        // are compared, and another round follows if they differ.
+        // The snapshot can change between these two reads. If they disagree, try again.
         let (Some(lookup), Some(held)) = (client.current(), client.held()) else {
             continue;
         };
@@ -221,7 +220,7 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
     Ok(())
 }
 
-/// Says once when no server is heard any more, and once when one is again.
+/// Prints one message when contact with the servers is lost, and one when it is restored.
 #[derive(Default)]
 struct Quiet {
     said: bool,

@@ -1,4 +1,4 @@
-//! `annulus watchers`: how far the programs are that watch a ring, over all servers.
+//! `annulus watchers`: show the epoch and lag of a ring's watchers across all servers.
 
 use std::io::{self, Write};
 
@@ -23,7 +23,7 @@ pub struct WatchersArgs {
     pub ring: RingName,
 }
 
-/// Shown of those that lag.
+/// The most lagging watchers to list.
 const SLOWEST: usize = 10;
 
 /// Runs `annulus watchers`.
@@ -32,13 +32,13 @@ pub async fn run(global: &Global, args: &WatchersArgs) -> Result {
     render::print(global.output, &Adopted::new(args.ring.to_string(), told))
 }
 
-/// What each server knows of the ring's watchers, asked at the same time.
+/// Asks all servers concurrently about their watchers of the ring.
 async fn adoption(
     global: &Global,
     ring: &RingName,
 ) -> Result<Vec<(String, Result<v1::Adoption, String>)>> {
     let admin = global.admin()?;
-    // Also says by name if nobody answers, or the ring does not exist.
+    // Fail with a clear error if no server responds or the ring does not exist.
     let _known = admin.ring(ring, Read::Linearizable).await?;
     let status = admin.cluster_status(Read::Linearizable).await;
     let servers = status?.servers;
@@ -61,15 +61,15 @@ async fn adoption(
 #[derive(Debug, Serialize)]
 pub(crate) struct Adopted {
     ring: String,
-    /// The newest that any watcher acts by.
+    /// The newest epoch that any watcher has applied.
     epoch: Wide,
     watchers: u32,
-    /// Of these, act by that epoch.
+    /// The watchers that are at `epoch`.
     adopted: u32,
     servers: Vec<AtServer>,
-    /// Those that act by older ones, oldest first.
+    /// Watchers at older epochs, oldest first.
     slowest: Vec<Slow>,
-    /// Who held something else under an epoch than a server, which must not be.
+    /// Watchers whose snapshot differed from their server's for the same epoch, which indicates a bug.
     forks: Vec<Forked>,
 }
 
@@ -85,11 +85,11 @@ struct Forked {
 #[derive(Debug, Serialize)]
 struct AtServer {
     endpoint: String,
-    /// Why nothing is known of it.
+    /// The error, if the server could not be queried.
     trouble: Option<String>,
     watchers: u32,
     adopted: u32,
-    /// From when the epoch was published there.
+    /// Time from the epoch's publication on this server until 50% of its watchers had applied it.
     after_50_ms: Option<Wide>,
     after_99_ms: Option<Wide>,
     after_100_ms: Option<Wide>,
@@ -102,7 +102,7 @@ struct Slow {
     server: String,
     applied: Wide,
     open_ms: Wide,
-    /// Of its snapshot, as it said last.
+    /// The age of the watcher's snapshot, as last reported.
     age_ms: Option<Wide>,
 }
 
@@ -136,7 +136,7 @@ impl Adopted {
             })
         });
         let forks = forks.collect();
-        // A server whose watchers have not said a word of the newest epoch has none that act by it.
+        // If a server's newest reported epoch is older, none of its watchers is current.
         let adopted = |one: &v1::Adoption| if one.epoch == epoch { one.adopted } else { 0 };
         let (watchers, all) = known().fold((0, 0), |(watchers, all), one| {
             (watchers + one.watchers, all + adopted(one))

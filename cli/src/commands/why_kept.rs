@@ -1,4 +1,4 @@
-//! `annulus why-kept`: what the copies of ranges that nodes gave up still wait for.
+//! `annulus why-kept`: show why retained replicas have not been deleted yet.
 
 use std::io::{self, Write};
 
@@ -51,7 +51,7 @@ pub async fn run(global: &Global, args: &WhyKeptArgs) -> Result {
     render::print(global.output, &kept)
 }
 
-/// A number is a range, anything else a node.
+/// Interprets the positional argument: a number is a slot, and anything else is a node.
 fn asked(args: &WhyKeptArgs) -> (Option<&NodeId>, Option<u32>) {
     match &args.what {
         None => (args.node.as_ref(), None),
@@ -73,15 +73,15 @@ struct KeptList {
 #[derive(Debug, Serialize)]
 struct KeptView {
     node: String,
-    /// The transition that ended with them.
+    /// The ID of the transition that left these replicas behind.
     session: Wide,
     since_epoch: Wide,
-    /// In ms of ring time.
+    /// How long the replicas have been retained, in ms of ring time.
     age_ms: Wide,
-    /// In ms of ring time; 0 = over.
+    /// The remaining grace period, in ms of ring time. 0 if it is over.
     grace_left_ms: Wide,
     kept: u32,
-    /// May be deleted, and are not yet reported deleted.
+    /// Replicas that have a deletion permit but are not yet reported deleted.
     permitted: u32,
     waits: Vec<WaitView>,
 }
@@ -118,7 +118,7 @@ impl Render for KeptList {
         if self.copies.is_empty() {
             writeln!(out, "ring {}: no matching retained replicas", self.ring)?;
             if let Some(node) = &self.asked {
-                // Nobody may delete in its directory but who removed it.
+                // Annulus does not delete a removed node's data, so the operator must.
                 writeln!(
                     out,
                     "if {node} was removed, the data on its disk is unused and stays there \

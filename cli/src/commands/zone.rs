@@ -1,4 +1,4 @@
-//! `annulus zone`: what is done to all members of a zone at once.
+//! `annulus zone`: operations on all members of a zone.
 
 use annulus_client::admin::Read;
 use annulus_proto::v1;

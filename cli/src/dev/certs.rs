@@ -15,7 +15,7 @@ pub const ADMIN: &str = "admin";
 /// The identity that reads and writes keys.
 pub const APP: &str = "app";
 
-/// The directory of the certificates. The default is a plaintext run.
+/// The certificate directory. The default has none, for a run without TLS.
 #[derive(Default)]
 pub struct Certs(Option<PathBuf>);
 

@@ -1,7 +1,7 @@
-//! Child processes of `annulus dev`: this very binary, one process a server or node.
+//! Child processes of `annulus dev`. Each runs this same binary as one server or node.
 //!
-//! Each child holds a pipe on its standard input and ends when the pipe closes, so that no
-//! child outlives its parent, however the parent ends.
+//! A child exits when the pipe on its standard input closes, so it never outlives its parent, even if the
+//! parent is killed.
 
 use std::{
     fs::{File, OpenOptions},
@@ -16,12 +16,12 @@ use tokio::process::{Child, ChildStdin, Command};
 
 use crate::exit::{Failure, Result};
 
-/// How long a child may take to end by itself once its pipe is closed.
+/// How long a child gets to exit after its pipe is closed.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
-/// A server or node: how it is started, and its process while it runs.
+/// A server or node: its command line and, while it runs, its process.
 pub struct Process {
-    /// Its name, also that of its log file.
+    /// The process's name, which also names its log file.
     pub name: String,
     args: Vec<String>,
     log: PathBuf,
@@ -29,7 +29,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// A child that is not started yet: `annulus ARGS.. --until-stdin-closes`.
+    /// Prepares `annulus ARGS.. --until-stdin-closes` without starting it.
     pub fn new(name: &str, log_dir: &Path, args: Vec<String>) -> Self {
         Self {
             name: name.to_owned(),
@@ -39,7 +39,7 @@ impl Process {
         }
     }
 
-    /// Starts it; its output is appended to its log file.
+    /// Starts the process, appending its output to its log file.
     pub fn start(&mut self) -> Result {
         let failed = |what: &str, error: std::io::Error| {
             Failure::failed(
@@ -77,7 +77,7 @@ impl Process {
         Ok(())
     }
 
-    /// Fails if it has ended by itself, with the last lines of its log.
+    /// Returns an error with the end of the log if the process has exited unexpectedly.
     pub fn check(&mut self) -> Result {
         let Some((child, _)) = &mut self.running else {
             return Ok(());
@@ -95,7 +95,7 @@ impl Process {
         }
     }
 
-    /// SIGKILL: no chance to write, sync or say goodbye.
+    /// Sends SIGKILL, so that the process cannot flush, sync or shut down cleanly.
     pub async fn kill(&mut self) -> Result {
         if let Some((mut child, _stdin)) = self.running.take() {
             child.kill().await?;
@@ -103,13 +103,13 @@ impl Process {
         Ok(())
     }
 
-    /// Closes its pipe.
+    /// Closes the pipe, which asks the process to exit.
     pub fn ask_to_stop(&mut self) -> Option<Child> {
         self.running.take().map(|(child, _stdin)| child)
     }
 }
 
-/// Closes every pipe, then waits for the ends; what does not end in time is killed.
+/// Closes every pipe and waits for the processes to exit. Kills those that take too long.
 pub async fn stop_all(processes: &mut [Process]) {
     let children: Vec<Child> = processes
         .iter_mut()
@@ -121,7 +121,7 @@ pub async fn stop_all(processes: &mut [Process]) {
             .await
             .is_err()
         {
-            // It may have ended this very moment; then there is nothing to kill.
+            // Ignore the error: the process may have just exited.
             let _ = child.kill().await;
         }
     }
@@ -144,14 +144,14 @@ fn tail(log: &Path) -> String {
         .join("\n")
 }
 
-/// `count` loopback ports that were free a moment ago, `wanted` first where those are free.
+/// Finds `count` loopback ports that are currently free, preferring `wanted`.
 ///
-/// They lie below the ports that systems give to outgoing connections, so none is taken by chance
-/// between now and the child's bind, nor while a killed server is down.
+/// The ports are below the ephemeral range, so no outgoing connection can take one before the child binds
+/// it or while a killed server is down.
 pub fn free_ports(count: usize, wanted: &[u16]) -> Result<Vec<u16>> {
     const RANGE: std::ops::Range<u16> = 17_000..32_000;
     const TRIES: usize = 2_000;
-    // Held until all are found, so that none is found twice.
+    // Keep the listeners open until the end, so that no port is picked twice.
     let mut held = Vec::new();
     let random = std::iter::repeat_with(|| fastrand::u16(RANGE)).take(TRIES);
     for port in wanted.iter().copied().chain(random) {

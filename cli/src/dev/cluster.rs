@@ -1,4 +1,4 @@
-//! The processes of a run: three servers, six nodes and one more, and how they are started.
+//! The demo's processes: three servers, six initial nodes and one that joins later.
 
 use std::{
     path::{Path, PathBuf},
@@ -28,13 +28,13 @@ const START_LIMIT: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const ASK_EVERY: Duration = Duration::from_millis(25);
 
-/// All processes, and the way to ask them.
+/// The demo cluster's processes and an admin client for them.
 pub struct Cluster {
     servers: Vec<Process>,
     nodes: Vec<Process>,
-    /// host:port of each server, by number from 1.
+    /// Each server's `host:port`, in order of ID.
     pub endpoints: Vec<String>,
-    /// Asks any server.
+    /// An admin client for all the servers.
     pub admin: AdminClient,
     /// The endpoints and credentials of `admin`.
     pub options: Global,
@@ -46,7 +46,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Chooses ports and prepares directories; starts nothing.
+    /// Chooses ports and prepares directories, without starting any process.
     pub fn prepare(
         global: &Global,
         dir: &Path,
@@ -118,7 +118,7 @@ impl Cluster {
         )
     }
 
-    /// Starts the servers and the first nodes, founds cluster and ring.
+    /// Starts the servers and the initial nodes, initializes the cluster and bootstraps the ring.
     pub async fn found(&mut self, layout: Strategy) -> Result {
         let deadline = Instant::now() + START_LIMIT;
         self.servers.iter_mut().try_for_each(Process::start)?;
@@ -164,14 +164,14 @@ impl Cluster {
                 Err(failure) => self.again(failure, deadline).await?,
             }
         }
-        // Not before: a node of an unknown ring is refused, and asks again only after a pause.
+        // Start the nodes only now. A node whose ring does not exist yet is rejected and backs off.
         self.nodes[..plan::NODES]
             .iter_mut()
             .try_for_each(Process::start)?;
         let founders: Vec<NodeId> = (1..=plan::NODES)
             .map(|number| node_name(number).parse().expect("a plain word is a name"))
             .collect();
-        // Refused as long as a node has not said hello.
+        // The bootstrap is rejected until every node has registered.
         loop {
             let request = bootstrap_request(&ring, &founders, false);
             match self.admin.found_ring(request).await {
@@ -181,7 +181,7 @@ impl Cluster {
         }
     }
 
-    /// Waits a moment before the next try; fails for good at the deadline or if a child ended.
+    /// Sleeps before a retry. Fails instead at the deadline, on a usage error or if a child has exited.
     async fn again(&mut self, failure: impl Into<Failure>, deadline: Instant) -> Result {
         let failure: Failure = failure.into();
         self.check()?;
@@ -192,13 +192,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Number of the leader, if one is known to a server that answers for it.
+    /// Returns the leader's ID, or `None` if no leader responds.
     pub async fn leader(&self) -> Option<u64> {
         let status = self.admin.cluster_status(Read::Linearizable).await.ok()?;
         (status.leader_id != 0).then_some(status.leader_id)
     }
 
-    /// Fails if a process ended by itself.
+    /// Fails if a process has exited unexpectedly.
     pub fn check(&mut self) -> Result {
         self.servers
             .iter_mut()
@@ -211,7 +211,7 @@ impl Cluster {
         self.nodes[number - 1].start()
     }
 
-    /// Starts server `id`, again.
+    /// Restarts server `id`.
     pub fn start_server(&mut self, id: u64) -> Result {
         self.servers[id as usize - 1].start()
     }
@@ -221,12 +221,12 @@ impl Cluster {
         self.servers[id as usize - 1].kill().await
     }
 
-    /// Ends node `number` as an operator would.
+    /// Stops node `number` gracefully.
     pub async fn stop_node(&mut self, number: usize) {
         stop_all(&mut self.nodes[number - 1..number]).await;
     }
 
-    /// Ends all processes.
+    /// Stops all processes.
     pub async fn stop(&mut self) {
         stop_all(&mut self.nodes).await;
         stop_all(&mut self.servers).await;

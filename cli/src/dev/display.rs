@@ -1,4 +1,4 @@
-//! What `annulus dev` shows while it runs: bars on a terminal, plain lines elsewhere.
+//! The live output of `annulus dev`: progress bars on a terminal, plain lines elsewhere.
 
 use std::{
     io::IsTerminal,
@@ -9,31 +9,31 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::output::render::grouped;
 
-/// How often plain lines repeat what has not changed in kind.
+/// How often a plain status line is printed while the step stays the same.
 const PLAIN_EVERY: Duration = Duration::from_secs(2);
 
-/// The run at one moment.
+/// The demo's state at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Picture {
     /// Nodes by state, as a sentence.
     pub nodes: String,
     /// Epoch of the ring, if known.
     pub epoch: u64,
-    /// Step of the transition, with its number; empty if none runs.
+    /// The transition's step number and name, or empty if none is running.
     pub step: String,
-    /// Copies made and to be made.
+    /// Copies completed, and their total.
     pub copied: (u64, u64),
-    /// Copies compared and found equal.
+    /// Copies that passed verification.
     pub verified: u64,
     /// Reads, writes and deletes of the last second.
     pub ops_per_s: u64,
     /// Acknowledged writes that a read could not find.
     pub lost: u64,
-    /// Answers that no order of the writes explains.
+    /// Reads whose result is inconsistent with the writes.
     pub wrong: u64,
 }
 
-/// Shows a run on standard error.
+/// Shows the demo's progress on standard error.
 pub struct Display {
     bars: Option<Bars>,
     start: Instant,
@@ -49,7 +49,7 @@ struct Bars {
 }
 
 impl Display {
-    /// Bars if standard error is a terminal, else lines.
+    /// Uses progress bars if standard error is a terminal, and plain lines otherwise.
     pub fn new() -> Self {
         let bars = std::io::stderr().is_terminal().then(Bars::new);
         Self {
@@ -59,7 +59,7 @@ impl Display {
         }
     }
 
-    /// One line of the story, with the time since the start.
+    /// Prints one line, prefixed with the elapsed time.
     pub fn say(&self, line: impl AsRef<str>) {
         let line = format!(
             "{:6.1} s  {}",
@@ -67,13 +67,13 @@ impl Display {
             line.as_ref()
         );
         match &self.bars {
-            // An error here means that the terminal is gone; the run's exit code still counts.
+            // Ignore a closed terminal. The exit code still reports the result.
             Some(bars) => bars.all.println(line).unwrap_or_default(),
             None => eprintln!("{line}"),
         }
     }
 
-    /// Shows the run as it is now.
+    /// Shows the current state.
     pub fn show(&mut self, picture: Picture) {
         if let Some(bars) = &self.bars {
             bars.show(&picture);
@@ -90,7 +90,7 @@ impl Display {
         }
     }
 
-    /// Takes the bars away; what was said stays.
+    /// Removes the progress bars, leaving the printed lines.
     pub fn close(&mut self) {
         if let Some(bars) = self.bars.take() {
             bars.all.clear().unwrap_or_default();

@@ -1,16 +1,16 @@
-//! `annulus dev`: a whole cluster on this machine, moved under load, its leader killed.
+//! `annulus dev`: runs a local cluster, moves data under load and kills the leader.
 //!
 //! ```text
-//!   plan -> cluster (processes) -> load (fill, mix, judge) -> story (join, kill, drain)
+//!   plan -> cluster (processes) -> load (fill, mix, check) -> scenario (join, kill, drain)
 //!                                    |                          |
 //!                                    v                          +--> display
 //!                                 summary: 0 lost, 0 wrong, or exit code 1
 //! ```
 //!
-//! The load and its judge are `annulus_kv::load`.
+//! `annulus_kv::load` generates the load and checks every response.
 //!
-//! What it shows is the real thing: the same binary, real processes, real disks and sockets. Only
-//! the copy throttle is set so that there is time to see (and to kill) something.
+//! The demo uses the real binary with real processes, disks and sockets. It only throttles copying, to
+//! leave time to watch it and to kill the leader.
 
 mod certs;
 mod children;
@@ -73,12 +73,12 @@ pub struct DevArgs {
     pub tls: bool,
 }
 
-/// How long one operation of the load may take before its caller gives up.
+/// The timeout of one read or write.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long loading, and reading everything back, may take.
 const FILL_LIMIT: Duration = Duration::from_secs(180);
 const CHECK_LIMIT: Duration = Duration::from_secs(180);
-/// How long the founded ring may refuse its first write.
+/// How long the bootstrapped ring may reject its first write.
 const READY_LIMIT: Duration = Duration::from_secs(20);
 
 /// Runs `annulus dev`.
@@ -100,7 +100,7 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
             Err(Failure::failed(format!("stopped by {why} before the end"), "run it again"))
         }
     };
-    // The run is over: from here on a signal is the end that was asked for.
+    // The demo is over, so from here on a signal is a normal way to stop.
     let told = match told {
         Ok(()) if args.serve => serve(&cluster, &mut closing).await,
         Ok(()) => Ok(()),
@@ -165,7 +165,7 @@ async fn tell(
 
     let running = load.start();
     let (figures, ended) = story::run(cluster, &running, &plan, &mut display).await;
-    // The story ends early if a change does; what was acknowledged counts all the same.
+    // Check the acknowledged writes even if the scenario failed early.
     let mut load = running.stop().await;
     let counts = load.counts();
     display.say("reading every key back");
@@ -187,8 +187,8 @@ async fn tell(
     summary.verdict()
 }
 
-/// Writes one key and reads it back: the ring serves. (Nobody else writes keys yet, and loading
-/// writes over it.)
+/// Writes one key and reads it back, to show that the ring serves requests. No other writer runs yet, and
+/// the bulk load overwrites the key.
 async fn first_write(client: &KvClient, key: &[u8]) -> Result {
     let deadline = Instant::now() + READY_LIMIT;
     while let Err(error) = client.put(key, "ready").await {
@@ -239,7 +239,7 @@ async fn serve(cluster: &Cluster, closing: &mut Closing) -> Result {
     Ok(())
 }
 
-/// Where data and logs are kept.
+/// The directory for the demo's data and logs.
 struct Home {
     dir: PathBuf,
     temporary: Option<tempfile::TempDir>,
@@ -259,14 +259,14 @@ impl Home {
             Failure::usage(format!("--data-dir {}: {error}", dir.display()), next)
         };
         std::fs::create_dir_all(dir).map_err(unusable)?;
-        // Another run's data would be taken for this one's.
+        // The demo would mistake an earlier run's data for its own.
         if std::fs::read_dir(dir).map_err(unusable)?.next().is_some() {
             return Err(Failure::usage(
                 format!("--data-dir {} is not empty", dir.display()),
                 "choose a new or empty directory",
             ));
         }
-        // Children get it as an argument and must not depend on where they are started.
+        // Pass children an absolute path, so that their working directory does not matter.
         let dir = std::path::absolute(dir).map_err(unusable)?;
         Ok(Self {
             dir,
@@ -274,7 +274,7 @@ impl Home {
         })
     }
 
-    /// Leaves the directory where it is, for whoever wants to know what happened.
+    /// Keeps a temporary directory instead of deleting it, for debugging.
     fn keep(&mut self) {
         if let Some(temporary) = self.temporary.take() {
             let dir = temporary.keep();

@@ -1,4 +1,4 @@
-//! The figures of a run, chosen once from the command line.
+//! The demo's parameters, derived from the command line.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -14,46 +14,46 @@ use crate::{
 
 /// Name of the ring.
 pub const RING: &str = "demo";
-/// k: the circle is cut into 1,024 ranges.
+/// The ring has 1,024 slots.
 pub const SLOT_BITS: u8 = 10;
-/// How long the old lists get every write after a switch.
+/// How long outgoing replicas keep receiving writes after a switch.
 pub const SOAK: Duration = Duration::from_secs(1);
-/// How long a loser keeps its copy.
+/// How long outgoing replicas are retained after the soak.
 pub const GRACE: Duration = Duration::from_secs(2);
 /// Control-plane servers.
 pub const SERVERS: u64 = 3;
-/// Data nodes at founding.
+/// Initial data nodes.
 pub const NODES: usize = 6;
-/// Zones that they spread over.
+/// Zones across which the nodes are spread.
 pub const ZONES: usize = 3;
 /// The node that joins.
 pub const JOINER: usize = 7;
 /// The node that is drained.
 pub const LEAVER: usize = 1;
-/// Bytes of a value.
+/// The size of each value.
 pub const VALUE_BYTES: usize = 64;
-/// Writers of the steady load; each reads its own keys back as well.
+/// Concurrent writers in the steady load. Each also reads its own keys back.
 pub const WRITERS: usize = 32;
 
-/// What differs from run to run.
+/// The parameters that depend on the command line.
 pub struct Plan {
     /// The ring's layout.
     pub layout: Strategy,
-    /// The keys, each once.
+    /// The keys, without duplicates.
     pub keys: Vec<Bytes>,
-    /// Sentences about the keys, for the user.
+    /// Notes for the user about skipped input lines.
     pub notes: Vec<String>,
-    /// Aim of the steady load, reads and writes together, per second.
+    /// The steady load's target rate of reads and writes per second.
     pub ops_per_s: Option<NonZeroU32>,
     /// How long the steady load runs before, between and after the changes.
     pub calm: Duration,
-    /// Bytes a second that a gainer copies, so that copying lasts long enough for a leader to be
-    /// killed in its middle.
+    /// An incoming replica's copy rate limit, so that copying lasts long enough to kill the leader during
+    /// it.
     pub throttle_bytes_per_s: u64,
 }
 
 impl Plan {
-    /// The plan of these arguments.
+    /// Derives the parameters from `args`.
     pub fn new(args: &DevArgs) -> Result<Self> {
         if args.layout == Strategy::Jump {
             return Err(Failure::usage(
@@ -116,7 +116,7 @@ fn synthetic(count: usize) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// A joiner gets about 3 of 7 copies of everything; that shall take 4 s.
+/// Returns a copy rate at which the joining node receives its share, about 3/7 of the keys, in 4 s.
 fn throttle(keys: &[Vec<u8>]) -> u64 {
     const RECORD_OVERHEAD: usize = 32;
     const SECONDS: usize = 4;

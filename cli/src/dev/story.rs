@@ -1,4 +1,4 @@
-//! What happens in a run: a join with the leader killed in the middle of copying, then a drain.
+//! The demo scenario: a join, during which the leader is killed, and then a drain.
 
 use std::time::{Duration, Instant};
 
@@ -20,51 +20,51 @@ use crate::{
     },
 };
 
-/// How long one change may take: on a busy machine much longer than usual.
+/// The timeout of one change, generous enough for a busy machine.
 const CHANGE_LIMIT: Duration = Duration::from_secs(180);
-/// How long after its kill the old leader is started again.
+/// How long the killed leader stays down.
 const DOWN_FOR: Duration = Duration::from_secs(1);
-/// How often the control plane is asked.
+/// How often the ring's status is polled.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// What the story says of itself at the end.
+/// The scenario's measurements, for the summary.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
-    /// The join.
+    /// The join, if it completed.
     pub join: Option<ChangeFigures>,
-    /// The drain.
+    /// The drain, if it completed.
     pub drain: Option<ChangeFigures>,
-    /// The kill.
+    /// The leader kill, if it happened.
     pub kill: Option<Kill>,
     /// Newest epoch seen.
     pub epoch: u64,
 }
 
-/// A change, as seen from outside.
+/// Measurements of one change.
 #[derive(Clone, Debug)]
 pub struct ChangeFigures {
-    /// Which node.
+    /// The node that joined or was drained.
     pub node: String,
-    /// From the request to its end.
+    /// Time from the change's acceptance to its completion.
     pub took: Duration,
-    /// Ranges whose list changed.
+    /// Slots whose replica set changed.
     pub ranges: u32,
     /// Copies made.
     pub copies: u32,
 }
 
-/// The kill of the leader.
+/// Measurements of the leader kill.
 #[derive(Clone, Debug)]
 pub struct Kill {
-    /// Which server.
+    /// The killed server's ID.
     pub server: u64,
-    /// Copies made at that moment, and to be made.
+    /// Copies completed at the time of the kill, and their total.
     pub copied: (u32, u32),
-    /// Until another server led.
+    /// Time until another server became leader.
     pub leaderless: Duration,
 }
 
-/// Runs the story under the running load. Gives the figures, and whether both changes are done.
+/// Runs the scenario under `load`. Returns the measurements, and whether both changes completed.
 pub async fn run(
     cluster: &mut Cluster,
     load: &Running,
@@ -92,7 +92,7 @@ struct Story<'a> {
     figures: Figures,
 }
 
-/// What must happen to the leader during a change.
+/// Whether the leader is killed during a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Leader {
     Lives,
@@ -117,7 +117,7 @@ impl Story<'_> {
             ..Default::default()
         };
         let accepted = loop {
-            // Refused until the node has said hello.
+            // The join is rejected until the node has registered.
             match self.cluster.admin.join_node(request.clone()).await {
                 Ok(accepted) => break accepted,
                 Err(failure) if start.elapsed() > CHANGE_LIMIT => return Err(failure.into()),
@@ -149,7 +149,7 @@ impl Story<'_> {
         self.calm(plan.calm).await
     }
 
-    /// Lets the load run, and looks on.
+    /// Keeps updating the display while the load runs for `how_long`.
     async fn calm(&mut self, how_long: Duration) -> Result {
         let start = Instant::now();
         while start.elapsed() < how_long {
@@ -158,7 +158,7 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Waits a moment, then shows what is. No answer is no failure: the leader may be dead.
+    /// Sleeps briefly and updates the display. A failed status call is expected while the leader is down.
     async fn look(&mut self) -> Result<()> {
         self.ring().await.map(drop)
     }
@@ -271,10 +271,10 @@ impl Story<'_> {
         Ok(seen)
     }
 
-    /// SIGKILL for the leader; another must lead before it is started again.
+    /// Kills the leader, waits for a new one, and restarts the killed server.
     async fn kill_leader(&mut self, copied: (u32, u32)) -> Result {
         let Some(server) = self.cluster.leader().await else {
-            return Ok(()); // None leads at this moment: the next look tries again.
+            return Ok(()); // There is no leader right now. The next poll retries.
         };
         self.cluster.kill_server(server).await?;
         let start = Instant::now();
@@ -310,7 +310,7 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// Waits until a drained node is no member any more.
+    /// Waits until a drained node is no longer a member.
     async fn until_gone(&mut self, node: &str) -> Result {
         let start = Instant::now();
         loop {
@@ -333,7 +333,7 @@ impl Story<'_> {
     }
 }
 
-/// Operations a second over the last second or so.
+/// Measures operations per second over roughly the last second.
 struct Rate {
     since: Instant,
     count: u64,

@@ -1,4 +1,4 @@
-//! The end of a run: its figures, and whether the promise was kept.
+//! The demo's final report: its measurements, and whether every acknowledged write survived.
 
 use std::{
     io::{self, Write},
@@ -14,28 +14,28 @@ use crate::{
     output::render::{Render, Wide, grouped},
 };
 
-/// Everything that is said at the end.
+/// The demo's results.
 pub struct Summary {
     /// From the start until a first write was read back.
     pub ready: Duration,
     /// From the start until every key was read back.
     pub run: Duration,
-    /// How loading went.
+    /// The result of the bulk load.
     pub filled: Filled,
-    /// Reads and acknowledged writes a second, of the steady load.
+    /// Reads and acknowledged writes per second during the steady load.
     pub ops_per_s: u64,
     /// How long reading every key back took.
     pub read_back: Duration,
-    /// What the story has.
+    /// The scenario's measurements.
     pub figures: Figures,
-    /// The changes are done.
+    /// Whether both changes completed.
     pub finished: bool,
-    /// What the load and its judge have.
+    /// The load checker's counts and violations.
     pub report: Report,
 }
 
 impl Summary {
-    /// The promise was kept, or a failure that says how not.
+    /// Fails if a write was lost, a read was wrong or a key was unreadable.
     pub fn verdict(&self) -> Result {
         let Report {
             counts,

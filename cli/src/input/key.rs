@@ -13,7 +13,7 @@ use clap::Args;
 
 use crate::exit::{Failure, Result};
 
-/// A key, byte by byte.
+/// The arguments that specify one key.
 #[derive(Clone, Debug, Args)]
 pub struct KeyArgs {
     /// Key, used byte for byte
@@ -27,10 +27,10 @@ pub struct KeyArgs {
     pub stdin: bool,
 }
 
-/// The bytes of the key that the command line names.
+/// Returns the key that `args` specify.
 ///
 /// # Errors
-/// Usage, if the hexadecimal is none; failed, if standard input cannot be read.
+/// A usage error for invalid hexadecimal; a failure if standard input cannot be read.
 pub fn read(args: &KeyArgs) -> Result<Vec<u8>> {
     if !args.stdin {
         return from_argument(args.key.as_deref().unwrap_or_default(), args.hex);
@@ -38,7 +38,7 @@ pub fn read(args: &KeyArgs) -> Result<Vec<u8>> {
     let mut key = Vec::new();
     std::io::stdin().lock().read_to_end(&mut key)?;
     if args.hex {
-        // `printf` writes no newline, most tools do; it is no digit.
+        // Most tools append a newline, which is not part of the hexadecimal.
         return decoded(key.trim_ascii(), None);
     }
     Ok(key)
@@ -82,7 +82,7 @@ pub fn read_stdin_lines(hex: bool, raw: bool) -> Result<Vec<Vec<u8>>> {
 /// The bytes of an argument, decoded if it is hexadecimal.
 ///
 /// # Errors
-/// Usage, if the hexadecimal is none.
+/// A usage error for invalid hexadecimal.
 pub fn from_argument(argument: &OsStr, hex: bool) -> Result<Vec<u8>> {
     // On Unix these are exactly the bytes that the shell passed.
     let bytes = argument.as_encoded_bytes();
@@ -106,7 +106,7 @@ fn decoded(digits: &[u8], line: Option<u64>) -> Result<Vec<u8>> {
     })
 }
 
-/// A key for people: as text if it is printable, else in hexadecimal.
+/// Formats a key as quoted text if it is valid UTF-8, and in hexadecimal otherwise.
 #[must_use]
 pub fn show(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
@@ -115,14 +115,14 @@ pub fn show(key: &[u8]) -> String {
     }
 }
 
-/// Keys of a file, one a line, in the file's order, each once.
+/// The contents of a file with one key per line.
 #[derive(Debug, Default)]
 pub struct KeyFile {
-    /// The keys.
+    /// The distinct keys, in file order.
     pub keys: Vec<Vec<u8>>,
-    /// Lines left out because they are empty.
+    /// Empty lines that were skipped.
     pub empty_lines: usize,
-    /// Lines left out because the key was there before.
+    /// Duplicate keys that were skipped.
     pub repeated_lines: usize,
 }
 

@@ -14,7 +14,7 @@ use clap::{ArgMatches, Args, parser::ValueSource};
 
 use crate::{input::values::parse_timeout, logging::LogFormat, output::render::Output};
 
-/// Control-plane servers asked where nothing else is said.
+/// The servers to use if neither `--endpoints` nor `ANNULUS_ENDPOINTS` is set.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 /// Options that every command understands.
@@ -89,7 +89,7 @@ impl Global {
             Some(ValueSource::EnvVariable) => !listed.is_empty(),
             _ => false,
         };
-        // An empty value stays an error where it is used; the default may be another cluster.
+        // Leave an empty value to fail later. Falling back to the default could reach the wrong cluster.
         if !listed.is_empty() {
             self.endpoints = listed;
         }

@@ -1,14 +1,14 @@
-//! Slots as operators write them: `3,5-7`.
+//! Parses and formats slot lists such as `3,5-7`.
 
 use annulus_proto::v1::SlotSpan;
 use annulus_ring::Slot;
 
-/// Stretches of slots, sorted, none touching the next.
+/// Sorted ranges of slot numbers, with adjacent and overlapping ranges merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spans(pub Vec<SlotSpan>);
 
 impl Spans {
-    /// These slots and those.
+    /// Returns the union of these slots and `slots`.
     #[must_use]
     pub fn with(&self, slots: impl IntoIterator<Item = Slot>) -> Self {
         let more = slots.into_iter().map(|slot| (slot.0, slot.0));
@@ -30,7 +30,7 @@ impl Spans {
     }
 }
 
-/// Stretches as people read them.
+/// Formats slot ranges as in `3,5-7`.
 #[must_use]
 pub fn told(spans: &[SlotSpan]) -> String {
     let span = |span: &SlotSpan| {
@@ -43,10 +43,10 @@ pub fn told(spans: &[SlotSpan]) -> String {
     spans.iter().map(span).collect::<Vec<_>>().join(",")
 }
 
-/// Reads `3,5-7`, in any order.
+/// Parses a list such as `3,5-7`, in any order.
 ///
 /// # Errors
-/// A sentence for people.
+/// A message that says what is malformed.
 pub fn parse(text: &str) -> Result<Spans, String> {
     let slot = |text: &str| {
         text.trim()

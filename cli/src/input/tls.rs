@@ -115,7 +115,7 @@ fn missing(file: &str) -> Failure {
     )
 }
 
-/// A daemon's stage in the migration from plaintext.
+/// A daemon's stage in the migration from plaintext to TLS.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ModeArgs {
     /// Stage of a migration to TLS: accept, prefer or require. The first two also admit

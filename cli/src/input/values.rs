@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 
 use crate::exit::{Failure, Result};
 
-/// A number without an upper bound of its own; 0 would silently mean the default somewhere.
+/// Parses a number of at least 1. The API would silently treat 0 as the default.
 pub fn from_one<T: FromStr + PartialEq + From<u8>>(text: &str) -> Result<T, String> {
     match text.parse::<T>() {
         Ok(number) if number != T::from(0) => Ok(number),
@@ -22,7 +22,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(timeout)
 }
 
-/// An address to listen on: names are for those who connect.
+/// Parses an `IP:PORT` address to listen on. Host names are not allowed.
 pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
         let example = match text.rsplit_once(':') {
@@ -33,7 +33,7 @@ pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// An address that others are to use: host and a port that is not 0.
+/// Parses a `host:port` address to connect to or advertise. The port must not be 0.
 ///
 /// # Errors
 /// [`crate::exit::Kind::Usage`], naming `flag`.
@@ -93,7 +93,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
-/// A duration in the API's unit.
+/// Converts a duration to milliseconds, the API's unit.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -139,7 +139,7 @@ pub fn parse_size_range(text: &str) -> Result<String, String> {
     Ok(ends.collect::<Result<Vec<_>, _>>()?.join(".."))
 }
 
-/// The token count of a node of weight 100.
+/// Parses the token count of a node of weight 100.
 pub fn token_count(text: &str) -> Result<u32, String> {
     let limit = annulus_ring::strategy::MAX_TOKEN_COUNT;
     let count = text

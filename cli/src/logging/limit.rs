@@ -14,12 +14,13 @@ use super::{format, stderr};
 
 const BURST: u64 = 5;
 const WINDOW: Duration = Duration::from_secs(30);
-/// Further subjects share one limit per call site.
+/// The most subjects tracked separately. Further subjects share one limit per call site.
 const MAX_SUBJECTS: usize = 1_024;
 /// The fields that say what a warning is about.
 const SUBJECT: [&str; 5] = ["endpoint", "peer", "node", "ring", "target"];
 
-/// The layer. It reports suppressed lines before the first event after their window.
+/// A tracing layer that drops repeated warnings. It prints their count at the first event after their
+/// window ends.
 #[derive(Default)]
 pub struct RateLimit(Mutex<Windows>);
 
@@ -109,7 +110,8 @@ impl<S: Subscriber> Layer<S> for RateLimit {
             // tracing does not support events from within a subscriber.
             stderr::write(summary.line(format::is_json()));
         }
-        // The access log limits itself, so that anonymous callers cannot hide known ones.
+        // The access log has its own rate limit, which keeps anonymous callers from crowding out known
+        // ones.
         if *event.metadata().level() > Level::WARN
             || event.metadata().target() == "annulus_security::gate::report"
         {

@@ -1,4 +1,4 @@
-//! Standard error without failures and, in daemons, without blocking.
+//! Writes to standard error without ever failing and, in daemons, without blocking.
 //!
 //! tracing-appender does not fit: its guard prints to standard output when the queue is full at
 //! exit, which blocks if both streams share the stalled pipe.

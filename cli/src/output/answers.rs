@@ -1,4 +1,4 @@
-//! From the admin service's answers to the forms that are printed.
+//! Converts admin API responses into views.
 
 use annulus_proto::{convert, v1};
 
@@ -165,7 +165,7 @@ impl From<v1::NodeStatus> for NodeView {
         let state = match (node.member, convert::member_state("state", node.state)) {
             (false, _) => "registered",
             (true, Ok(Some(state))) => state.as_str(),
-            // A server newer than this command: it is something, and not serving.
+            // A newer server sent a state that this CLI does not know.
             (true, Ok(None) | Err(_)) => "unknown",
         };
         Self {
@@ -242,7 +242,7 @@ impl From<v1::TransitionStatus> for TransitionView {
     }
 }
 
-/// What is waited for: the label or the sentence around it already says "waits for".
+/// Strips the prefix "waiting for ", which the label or surrounding sentence already supplies.
 fn object(sentence: String) -> String {
     sentence
         .strip_prefix("waiting for ")

@@ -1,4 +1,4 @@
-//! What changed from one snapshot to a later one, for people and programs.
+//! The differences between two snapshots, as text and JSON.
 
 use std::fmt;
 
@@ -11,9 +11,9 @@ use crate::output::render::Wide;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum Change {
-    /// A member that was not there.
+    /// A member was added.
     MemberAdded {
-        /// Who.
+        /// The member's name.
         node: String,
         /// Its zone.
         zone: String,
@@ -22,88 +22,88 @@ pub enum Change {
         /// Its state.
         state: &'static str,
     },
-    /// A member that is there no more.
+    /// A member left the ring.
     MemberGone {
-        /// Who.
+        /// The member's name.
         node: String,
         /// Its last state.
         state: &'static str,
     },
-    /// A member in another state.
+    /// A member's lifecycle state changed.
     MemberState {
-        /// Who.
+        /// The member's name.
         node: String,
-        /// Before.
+        /// The old state.
         from: &'static str,
-        /// Now.
+        /// The new state.
         to: &'static str,
     },
-    /// A member that listens elsewhere.
+    /// A member's address changed.
     MemberMoved {
-        /// Who.
+        /// The member's name.
         node: String,
-        /// Before.
+        /// The old address.
         from: String,
-        /// Now.
+        /// The new address.
         to: String,
     },
-    /// A member that stands in another zone.
+    /// A member's zone changed.
     MemberZone {
-        /// Who.
+        /// The member's name.
         node: String,
-        /// Before.
+        /// The old zone.
         from: String,
-        /// Now.
+        /// The new zone.
         to: String,
     },
-    /// A member with another share.
+    /// A member's weight changed.
     MemberWeight {
-        /// Who.
+        /// The member's name.
         node: String,
-        /// Before.
+        /// The old weight.
         from: u32,
-        /// Now.
+        /// The new weight.
         to: u32,
     },
-    /// A member that is tried last from now on, or no longer.
+    /// A member was marked down or up. Clients try down members last.
     MemberAvailability {
-        /// Who.
+        /// The member's name.
         node: String,
-        /// Whether it is taken for down.
+        /// Whether the member is now down.
         down: bool,
     },
-    /// Ranges whose list is another.
+    /// Replica sets changed.
     Lists {
-        /// How many.
+        /// The number of changed slots.
         ranges: usize,
-        /// How many of them got another owner.
+        /// How many of those slots have a new owner.
         owners: usize,
     },
-    /// A transition that did not run.
+    /// A transition started.
     TransitionBegan {
-        /// Its number.
+        /// The transition's ID.
         id: Wide,
-        /// Its step.
+        /// Its current step.
         step: &'static str,
-        /// How many ranges get another list.
+        /// Slots that get a new replica set.
         ranges: usize,
-        /// How many copies that takes.
+        /// Copies to make: one per slot and incoming replica.
         copies: usize,
     },
-    /// A transition at another step.
+    /// A transition moved to another step.
     TransitionStep {
-        /// Its number.
+        /// The transition's ID.
         id: Wide,
-        /// Before.
+        /// The old step.
         from: &'static str,
-        /// Now.
+        /// The new step.
         to: &'static str,
     },
-    /// A transition that ran and does no more.
+    /// A transition ended.
     TransitionEnded {
-        /// Its number.
+        /// The transition's ID.
         id: Wide,
-        /// The lists are the new ones; else they are the old ones.
+        /// True if the new replica sets took effect, false if the transition was aborted.
         settled: bool,
     },
 }
@@ -159,7 +159,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// The differences from `old` to `new`, members by name first.
+/// Returns the differences from `old` to `new`: members first, then replica sets, then the transition.
 #[must_use]
 pub fn between(old: &Snapshot, new: &Snapshot) -> Vec<Change> {
     let mut changes = Vec::new();
@@ -172,7 +172,7 @@ pub fn between(old: &Snapshot, new: &Snapshot) -> Vec<Change> {
 fn members(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
     for member in &new.members {
         match old.member(&member.node_id) {
-            // Another incarnation under the same name is another member.
+            // A new incarnation under the same name counts as a new member.
             Some(before) if before.incarnation == member.incarnation => {
                 one_member(before, member, changes);
             }
@@ -244,7 +244,7 @@ fn lists(old: &Snapshot, new: &Snapshot, changes: &mut Vec<Change>) {
         };
         (diff.len(), diff.iter().filter(owner).count())
     } else {
-        // A restored backup may cut the circle otherwise: then every range is another.
+        // The slot count changed, so treat every slot as changed.
         let owned = table
             .slots()
             .filter(|slot| !table.list(*slot).is_empty())
@@ -327,7 +327,7 @@ mod tests {
         }
     }
 
-    /// Two slots, lists [0, 1] and [1, 0].
+    /// A ring with two slots, whose replica sets are [0, 1] and [1, 0].
     fn snapshot(epoch: u64) -> Snapshot {
         let mut slots = SlotTable::empty(1, 2);
         slots.set(Slot(0), &[Handle(0), Handle(1)]);

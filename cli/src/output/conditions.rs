@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use crate::{input::slots, output::render::Wide};
 
-/// Something that is wrong with a ring, or that it waits for.
+/// A problem with a ring, or something that the ring is waiting for.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConditionView {
-    /// Stable, for scripts.
+    /// A stable identifier for scripts.
     pub code: String,
     /// The node that it concerns.
     pub node: Option<String>,
@@ -19,9 +19,9 @@ pub struct ConditionView {
     pub slot_count: u32,
     /// When it began, in ms since the Unix epoch, if the leader knows.
     pub since_ms: Option<Wide>,
-    /// It is an outage that a failover or a rollback will end.
+    /// Whether this is an outage that a failover or a rollback will end.
     pub recoverable: bool,
-    /// The sentence for operators.
+    /// A description for operators.
     pub message: String,
 }
 

@@ -25,7 +25,7 @@ pub struct LoadView {
     pub bytes: Option<Wide>,
     /// Recent client requests.
     pub requests_per_second: Option<f64>,
-    /// Busiest first.
+    /// The node's busiest slots, in descending order.
     pub hot_ranges: Vec<HotRangeView>,
 }
 
@@ -52,13 +52,13 @@ pub struct RingSkewView {
 /// How unevenly one quantity is spread over the members.
 #[derive(Clone, Debug, Serialize)]
 pub struct SkewView {
-    /// 1 is even.
+    /// The maximum divided by the mean. 1 is perfectly even.
     pub max_over_mean: f64,
     /// Standard deviation divided by the mean.
     pub cv: f64,
     /// The mean per member.
     pub mean: f64,
-    /// The member with the most.
+    /// The member with the highest value.
     pub max_node: String,
 }
 

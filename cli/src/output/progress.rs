@@ -1,6 +1,6 @@
-//! Waiting for a change: a bar on a terminal, plain lines elsewhere.
+//! Shows the progress of a change: a bar on a terminal, plain lines elsewhere.
 //!
-//! Waiting changes nothing: whoever stops waiting leaves the change running.
+//! Interrupting the wait leaves the change running.
 
 use std::{
     io::IsTerminal,
@@ -20,9 +20,9 @@ use crate::{
     },
 };
 
-/// How often the control plane is asked.
+/// How often the ring's status is polled.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// How often a plain line repeats what moved only a little.
+/// The minimum time between plain lines within one step.
 const PLAIN_EVERY: Duration = Duration::from_secs(2);
 
 /// Waits until the change has ended; Ctrl-C ends only the waiting.
@@ -39,7 +39,7 @@ pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change:
     }
 }
 
-/// How to look at a running change, and how to withdraw it.
+/// Returns the commands that follow or abort a running change.
 pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
     let endpoints = global.endpoints.join(",");
     let with = if endpoints == DEFAULT_ENDPOINTS {
@@ -53,8 +53,8 @@ pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
     )
 }
 
-/// Waits until the conversion that `begun` began took effect, in the epoch that is answered,
-/// and until the slots are where the layout assigns them. Ctrl-C ends only the waiting.
+/// Waits until the conversion that started at epoch `begun` has taken effect and any realignment has
+/// finished. Returns the conversion's epoch. Ctrl-C ends only the waiting.
 pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
     tokio::select! {
         converted = until_converted(admin, ring, begun) => converted,
@@ -74,7 +74,7 @@ async fn until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Re
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
-        // No answer is no end: the next server may know.
+        // Keep polling after an error, because another server may respond.
         let status = match admin
             .ring(ring, Read::Linearizable)
             .await
@@ -113,7 +113,7 @@ async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Resul
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
-        // No answer is no end: the change does not need us, and the next server may know.
+        // Keep polling after an error. The change continues, and another server may respond.
         let status = match admin
             .ring(ring, Read::Linearizable)
             .await
@@ -166,7 +166,7 @@ pub fn ended(change: &ChangeView, ring: &RingName) -> Option<Result> {
 struct Meter {
     bar: Option<ProgressBar>,
     last: Option<(Instant, String)>,
-    /// What a plain line counts, if anything.
+    /// The unit of the count on a plain line, or `None` to omit the count.
     unit: Option<&'static str>,
 }
 
@@ -251,7 +251,7 @@ impl Meter {
             bar.set_prefix(prefix.to_owned());
             bar.set_length(all);
             bar.set_position(done);
-            // What is waited for and what would help are the point of it: no line is cut off.
+            // Put each part on its own line, so that the blocker and its remedy are not truncated.
             bar.set_message(message.replace("; ", "\n  "));
             return;
         }
@@ -278,7 +278,7 @@ fn step_of(message: &str) -> &str {
     message.split(';').next().unwrap_or_default()
 }
 
-/// Says on standard error, unless a program listens, what was accepted.
+/// Prints the acceptance message and any notes to standard error. JSON mode prints only the notes.
 pub fn say_accepted(global: &Global, sentence: &str, notes: &[String]) {
     if global.output == Output::Table {
         eprintln!("{sentence}");

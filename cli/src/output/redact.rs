@@ -1,4 +1,4 @@
-//! Errors quote their input, which may be a key or password that was put in the wrong place.
+//! Removes secrets from error messages, which may quote a key or password given in the wrong place.
 
 /// The start of a PEM block, plain and in base64 as Kubernetes secrets hold it.
 const PEM_STARTS: [&str; 2] = ["---BEGIN", "LS0tLS1CRUdJTi"];

@@ -1,8 +1,7 @@
-//! How data is printed: tables for people, JSON for programs.
+//! Prints data as tables or as JSON.
 //!
-//! JSON readers that know only doubles bend integers above 2^53, so whatever may exceed that is
-//! a string here: epochs, hashes, tokens, positions, counters. Checksums and ids are
-//! hexadecimal strings.
+//! JSON parsers that use doubles corrupt integers above 2^53, so any value that may exceed that is a
+//! string: epochs, hashes, tokens, positions and counters. Checksums and IDs are hexadecimal strings.
 
 use std::{
     fmt,
@@ -18,7 +17,7 @@ use tokio::{io::Interest, net::unix::pipe};
 
 use crate::exit::{Failure, Result};
 
-/// How data is printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Output {
     /// Human-readable text
@@ -29,7 +28,7 @@ pub enum Output {
     Csv,
 }
 
-/// A number of 64 bits: a decimal string in JSON.
+/// A 64-bit integer that is serialized as a decimal string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wide(pub u64);
 
@@ -49,7 +48,7 @@ impl From<u64> for Wide {
     }
 }
 
-/// A point on the circle or a hash: 16 hexadecimal digits, in JSON too.
+/// A hash or token, printed as 16 hexadecimal digits in both tables and JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hex64(pub u64);
 
@@ -64,16 +63,16 @@ impl fmt::Display for Hex64 {
     }
 }
 
-/// Something that can be printed both ways.
+/// A value that can be printed as a table or as JSON.
 pub trait Render: Serialize {
-    /// The form for people; ends with a newline.
+    /// Writes the human-readable form, ending with a newline.
     fn table(&self, out: &mut dyn Write) -> io::Result<()>;
 }
 
-/// Prints `value` to standard output in the form that was asked for.
+/// Prints `value` to standard output in the format `output`.
 ///
 /// # Errors
-/// Failed, if standard output cannot be written. A reader that went away (`| head`) is no error.
+/// Fails if standard output cannot be written. A closed pipe, as with `| head`, is not an error.
 pub fn print(output: Output, value: &impl Render) -> Result {
     let mut bytes = Vec::new();
     match output {
@@ -87,7 +86,7 @@ pub fn print(output: Output, value: &impl Render) -> Result {
     write_all(&bytes)
 }
 
-/// Prints `value` as one item of a stream: in JSON, one object a line.
+/// Prints `value` as one item of a stream. JSON output has one object per line.
 ///
 /// # Errors
 /// See [`print`].
@@ -134,7 +133,7 @@ pub async fn stdout_closed() {
     std::future::pending().await
 }
 
-/// A table without lines: readable, and easy for `awk`.
+/// Creates a borderless table, which is easy to parse with `awk`.
 #[must_use]
 pub fn columns(header: &[&str]) -> Table {
     let mut table = Table::new();
@@ -148,17 +147,17 @@ pub fn columns(header: &[&str]) -> Table {
     table
 }
 
-/// Writes a table with each line's trailing blanks cut.
+/// Writes a table without trailing spaces.
 ///
 /// # Errors
-/// The writer's.
+/// Any error from `out`.
 pub fn write_table(out: &mut dyn Write, table: &Table) -> io::Result<()> {
     table
         .lines()
         .try_for_each(|line| writeln!(out, "{}", line.trim_end()))
 }
 
-/// A span of time for people, from ms.
+/// Formats milliseconds as a human-readable duration.
 #[must_use]
 pub fn span(ms: u64) -> String {
     match ms {
@@ -169,7 +168,7 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// Bytes for people, from a number of them: three digits, rounded down.
+/// Formats a byte count in binary units, rounded down to about three digits.
 #[must_use]
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -188,7 +187,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// How long ago a wall clock in ms since 1970 showed this; clocks of two machines differ.
+/// Formats the time since a Unix timestamp in ms. Clock skew between machines affects the result.
 #[must_use]
 pub fn ago(created_at_ms: u64) -> String {
     let now = std::time::SystemTime::now()
@@ -211,7 +210,7 @@ mod tests {
 
     #[test]
     fn wide_numbers_survive_readers_that_know_only_doubles() {
-        // Case C10: 2^53 + 1 is the first integer that a double cannot hold.
+        // 2^53 + 1 is the first integer that a double cannot represent.
         for number in [0, 1, (1 << 53) + 1, u64::MAX] {
             let json = serde_json::to_string(&Wide(number)).expect("serializes");
             assert_eq!(json, format!("\"{number}\""));

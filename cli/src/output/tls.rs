@@ -30,7 +30,7 @@ pub struct TlsView {
     pub expires_at_ms: Wide,
     /// The earliest expiry in its CA bundle.
     pub ca_expires_at_ms: Wide,
-    /// Why the files on disk are not in use.
+    /// The error from the last reload, if the files on disk could not be loaded.
     pub reload_error: Option<String>,
     /// Open inbound connections without TLS.
     pub plaintext_connections: Wide,
@@ -80,7 +80,7 @@ pub fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
-/// A sentence about `what`, if it has expired or will soon.
+/// Returns a warning if `what` has expired or expires within 14 days.
 pub fn expiry_warning(what: &str, expires_at: SystemTime) -> Option<String> {
     let verb = match expires_at.duration_since(SystemTime::now()) {
         Ok(left) if left > WARN_BEFORE => return None,

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::render::Hex64;
 
-/// Where a slot's walk starts. The node is the owner once the ring has settled.
+/// The token at which a slot's walk starts, and its node, which owns the slot once the ring has settled.
 #[derive(Debug, Serialize)]
 pub struct TokenView {
     pub token: Hex64,

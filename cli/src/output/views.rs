@@ -1,7 +1,7 @@
-//! What the control plane says of itself, in the forms that are printed.
+//! The printed forms of the control plane's status.
 //!
-//! The fields and their names are what programs read from `-o json`: they are added, never
-//! renamed. See `crate::output::render` for why wide numbers are strings.
+//! Scripts read these fields from `-o json`, so add fields but never rename them. See
+//! `crate::output::render` for why 64-bit numbers are strings.
 
 use std::{
     collections::BTreeMap,
@@ -18,16 +18,16 @@ pub use crate::output::{
     tls::TlsView,
 };
 
-/// Who answered, and how old the answer may be.
+/// Which server responded, and how stale the response may be.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FreshnessView {
-    /// Number of the answering server.
+    /// The responding server's ID.
     pub server_id: Wide,
-    /// Log index that the answer is from.
+    /// The Raft log index that the response reflects.
     pub applied_index: Wide,
-    /// No older than the call.
+    /// Whether the response reflects every change committed before the call.
     pub linearizable: bool,
-    /// Ms since that server last heard from a leader; 0 if `linearizable`.
+    /// Time since that server last heard from a leader. 0 if `linearizable`.
     pub age_ms: Wide,
 }
 
@@ -48,25 +48,25 @@ impl FreshnessView {
 /// The control plane and all its rings.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ClusterView {
-    /// Drawn when the control plane was founded, 32 hexadecimal digits; empty before.
+    /// A random ID from cluster initialization, as 32 hexadecimal digits. Empty before that.
     pub cluster_id: String,
-    /// Who answered.
+    /// The responding server and the age of its state.
     pub freshness: FreshnessView,
-    /// Number of the leader, if one is known.
+    /// The leader's ID, if known.
     pub leader_id: Option<Wide>,
-    /// Where it listens.
+    /// The leader's address.
     pub leader_endpoint: Option<String>,
     /// The committed feature level.
     pub feature_level: u32,
-    /// Raft's term.
+    /// The Raft term.
     pub term: Wide,
     /// Index of the last log entry.
     pub last_log_index: Wide,
     /// Watch streams open at the answering server.
     pub watchers: u32,
-    /// By number.
+    /// The servers, sorted by ID.
     pub servers: Vec<ServerView>,
-    /// By name.
+    /// The rings, sorted by name.
     pub rings: Vec<RingView>,
     /// Rings that nodes hold and the servers do not know.
     pub unknown_rings: Vec<String>,
@@ -75,40 +75,41 @@ pub struct ClusterView {
 /// A control-plane server.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ServerView {
-    /// Its number.
+    /// The server's ID.
     pub id: Wide,
-    /// Where it listens.
+    /// The server's address.
     pub endpoint: String,
-    /// It votes.
+    /// Whether the server is a Raft voter, as opposed to a learner.
     pub voter: bool,
-    /// Highest log index known to be on it; only the leader knows.
+    /// The highest log index that the server is known to have stored. Leader only.
     pub matched_index: Option<Wide>,
-    /// Ms since the leader last had an answer of it; only the leader knows, and of others only.
+    /// Time since the server last responded to the leader. Absent for the leader itself.
     pub heard_ms_ago: Option<Wide>,
-    /// What is wrong with it, as a sentence about it; only the leader says.
+    /// A description of the server's problem, if any. Leader only.
     pub trouble: Option<String>,
-    /// Its state cannot be trusted; `trouble` says why.
+    /// Whether the server's state has diverged from the others'. `trouble` has the details.
     pub diverged: bool,
-    /// `trouble` is a status probe that timed out.
+    /// Whether `trouble` is a status probe that timed out.
     pub probe_timed_out: bool,
     /// Absent if the server has no certificate or was not reached.
     pub tls: Option<TlsView>,
 }
 
-/// A ring.
+/// A ring's settings, nodes, changes and health. Fields marked "leader only" are empty in a follower's
+/// response.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RingView {
-    /// Its name.
+    /// The ring's name.
     pub ring: String,
     /// Rises when a backup is restored.
     pub generation: Wide,
-    /// Of the newest snapshot.
+    /// The latest snapshot's epoch.
     pub epoch: Wide,
-    /// Last epoch that changed lists, members, weights, zones or replication.
+    /// The last epoch that changed replica sets, members, weights, zones or replication.
     pub layout_epoch: Wide,
-    /// Of the newest snapshot, 64 hexadecimal digits.
+    /// The latest snapshot's checksum, as 64 hexadecimal digits.
     pub checksum: String,
-    /// k: the circle is cut into 2^k ranges.
+    /// The ring has 2^`slot_bits` slots.
     pub slot_bits: u32,
     /// The layout: `slots`, `tokens`, `rendezvous` or `jump`.
     pub strategy: String,
@@ -116,79 +117,79 @@ pub struct RingView {
     pub tokens: Option<u32>,
     /// During a chain: the transitions that have not ended, including the running one.
     pub transitions_left: Option<u32>,
-    /// Hash of keys.
+    /// The hash function for keys.
     pub hash: String,
-    /// Only the `{tag}` of a key is hashed, if it has one.
+    /// Whether only the `{tag}` of a key is hashed, if it has one.
     pub hash_tags: bool,
     /// Seed of the hash.
     pub seed: Wide,
-    /// Replicas of a range.
+    /// The replication factor.
     pub rf: u32,
-    /// Replicas that must hold a write.
+    /// The write quorum.
     pub w: u32,
-    /// Replicas that an exact read asks.
+    /// The read quorum of linearizable reads.
     pub r: u32,
     /// `durable` or `cache`.
     pub kind: String,
-    /// Of a cache: how long gainers are filled before the switch; none = they begin cold.
+    /// Cache rings: the warm-up of incoming replicas before the switch. If absent, they start cold.
     pub warm_up: Option<WarmUpView>,
-    /// Of a cache: a node that hears nothing from the control plane goes on serving.
+    /// Cache rings: whether a node keeps serving when it loses contact with the control plane.
     pub serve_when_isolated: bool,
-    /// How long a member that hears nothing from the control plane goes on serving; none = for ever.
+    /// How long a member may serve without contact with the control plane. Unlimited if absent.
     pub safety_window_ms: Option<Wide>,
     /// Time without a heartbeat until a member is suspect; none from a 0.1.0 server.
     pub suspect_ms: Option<Wide>,
-    /// The same until it is down.
+    /// Time without a heartbeat until a member is down.
     pub down_ms: Option<Wide>,
     /// Running handover and failover batches.
     pub batches: u32,
-    /// The epoch that began the running conversion; 0 = none runs.
+    /// The epoch at which the running conversion started, or 0 if none is running.
     pub converting_since_epoch: Wide,
-    /// The epoch of the last conversion; 0 = never.
+    /// The epoch of the last completed conversion, or 0 if there was none.
     pub converted_epoch: Wide,
     /// The running change of a durable ring's hash or seed.
     pub repartition: Option<RepartitionView>,
-    /// How long the old lists get every write after a switch, in ms.
+    /// How long outgoing replicas keep receiving writes after a switch.
     pub soak_ms: Wide,
-    /// How long a loser keeps its copy, in ms.
+    /// How long outgoing replicas are retained after the soak.
     pub grace_ms: Wide,
     /// Why the ring is in recovery, if it is. The other fields may then be outdated.
     pub recovery: Option<String>,
-    /// Why all movement stands still, if it does.
+    /// The reason for the pause, if movement is paused.
     pub paused: Option<String>,
-    /// Why nothing is deleted, if so.
+    /// The reason for the deletion hold, if there is one.
     pub held: Option<String>,
-    /// Ranges kept at nodes whatever balance says.
+    /// Slots pinned to nodes, overriding automatic balancing.
     pub pins: Vec<PinView>,
-    /// It has, or had, members.
+    /// Whether the ring has been bootstrapped.
     pub founded: bool,
-    /// By name; members and those only registered.
+    /// Members and registered nodes, sorted by name.
     pub nodes: Vec<NodeView>,
-    /// By number: those that run or wait, and the last ended ones.
+    /// Queued, running and recently ended changes, sorted by ID.
     pub changes: Vec<ChangeView>,
-    /// What is moving.
+    /// The running transition.
     pub transition: Option<TransitionView>,
-    /// The running hand-over wave.
+    /// A running handover batch.
     pub wave: Option<WaveView>,
-    /// Ranges with fewer replicas than possible.
+    /// Slots with fewer replicas than possible.
     pub short_ranges: u32,
-    /// Ranges over fewer zones than possible.
+    /// Slots that span fewer zones than possible.
     pub unspread_ranges: u32,
-    /// Ranges that take no writes; none from a 0.1.0 server.
+    /// Slots that accept no writes. Absent from a 0.1.0 server.
     pub unavailable_ranges: Option<u32>,
-    /// Ranges with a replica that is down; none from a 0.1.0 server.
+    /// Slots with a replica that is down. Absent from a 0.1.0 server.
     pub degraded_ranges: Option<u32>,
-    /// How uneven the load is; only the leader knows.
+    /// How uneven the load is. Leader only.
     pub skew: RingSkewView,
-    /// Copies kept by losers.
+    /// The number of retained replicas.
     pub retained_copies: u32,
-    /// What is wrong and what the ring waits for; only the leader knows.
+    /// The ring's problems and what it is waiting for. Leader only.
     pub conditions: Vec<ConditionView>,
-    /// Sentences: balance, spread, shortfall.
+    /// Warnings about balance, zone spread and missing replicas.
     pub warnings: Vec<String>,
-    /// Watchers at the answering server, by the epoch they act by.
+    /// The responding server's watchers, counted by applied epoch.
     pub watchers_at: Vec<EpochCountView>,
-    /// Nodes by adopted epoch; only the leader knows.
+    /// Nodes counted by adopted epoch. Leader only.
     pub nodes_at: Vec<EpochCountView>,
 }
 
@@ -201,78 +202,78 @@ pub struct RepartitionView {
     pub seed: Wide,
     /// `copying`, `verifying`, `catching_up` or `stopped`.
     pub phase: String,
-    /// Of the work of all nodes.
+    /// Copy progress across all nodes.
     pub copied_percent: u32,
-    /// Of the work of all nodes.
+    /// Verification progress across all nodes.
     pub verified_percent: u32,
-    /// Received by the nodes since they last started.
+    /// Bytes received by the nodes since they last started.
     pub copied_bytes: Wide,
-    /// What delays it besides its own work.
+    /// What blocks the repartition, apart from its own copying and verification.
     pub waiting_for: Vec<String>,
 }
 
-/// Slots pinned to one node in one way.
+/// Slots pinned to one node, either as owner or as a replica.
 #[derive(Clone, Debug, Serialize)]
 pub struct PinView {
-    /// To whom.
+    /// The node that the slots are pinned to.
     pub node: String,
-    /// It owns them, too.
+    /// Whether the node is also pinned as their owner.
     pub owner: bool,
-    /// Such as "3,5-7".
+    /// The slots, such as "3,5-7".
     pub slots: String,
 }
 
-/// How many are at an epoch.
+/// The number of watchers or nodes at one epoch.
 #[derive(Clone, Debug, Serialize)]
 pub struct EpochCountView {
     /// The epoch.
     pub epoch: Wide,
-    /// How many.
+    /// Watchers or nodes at that epoch.
     pub count: u32,
 }
 
-/// A data node.
+/// A data node. Fields marked "leader only" are empty in a follower's response.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct NodeView {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Which life of its data.
+    /// The node's incarnation, which identifies one lifetime of its data.
     pub incarnation: Wide,
     /// Its zone.
     pub zone: String,
-    /// Its share.
+    /// The node's weight, which determines its share of the slots.
     pub weight: u32,
-    /// Where it listens.
+    /// The node's address.
     pub endpoint: String,
     /// Where applications reach its service.
     pub service: Option<String>,
-    /// The problem that its agent reports; only the leader knows.
+    /// The problem that its agent reports. Leader only.
     pub problem: Option<String>,
     /// Its state if it is a member, else "registered".
     pub state: String,
-    /// It is a member.
+    /// Whether the node is a member, as opposed to only registered.
     pub member: bool,
-    /// It is tried last.
+    /// Whether the node is marked down, so that clients try it last.
     pub down: bool,
-    /// For how long it is in maintenance still, if it is, in ms.
+    /// The remaining maintenance time, if the node is in maintenance.
     pub maintenance_left_ms: Option<Wide>,
-    /// "up", "suspect", "down", "recovering" or "maintenance", for members; only the leader knows.
+    /// A member's liveness: "up", "suspect", "down", "recovering" or "maintenance". Leader only.
     pub word: Option<String>,
-    /// While it is recovering: the least time until it counts as up, in ms.
+    /// For a recovering node: the minimum time until it is marked up.
     pub recovering_left_ms: Option<Wide>,
-    /// Ranges it is a replica of.
+    /// Slots of which the node has a replica.
     pub replica_ranges: u32,
-    /// Ranges it owns.
+    /// Slots that the node owns.
     pub owned_ranges: u32,
-    /// Its link is up; only the leader knows.
+    /// Whether the node's control stream is connected. Leader only.
     pub linked: Option<bool>,
-    /// Ms since the leader last heard from it; only the leader knows.
+    /// Time since the node's last heartbeat. Leader only.
     pub heard_ms_ago: Option<Wide>,
-    /// The epoch it acts by; only the leader knows.
+    /// The epoch that the node has adopted. Leader only.
     pub adopted_epoch: Option<Wide>,
-    /// As last reported to the leader; absent without a certificate.
+    /// The TLS state last reported to the leader. Absent without a certificate.
     pub tls: Option<TlsView>,
-    /// As last reported to the leader; absent if the node is not connected.
+    /// The load last reported to the leader. Absent if the node is not connected.
     pub load: Option<LoadView>,
 }
 
@@ -285,7 +286,7 @@ impl NodeView {
         })
     }
 
-    /// When the leader last heard it, in words.
+    /// Formats the time since the node's last heartbeat.
     #[must_use]
     pub fn heard(&self) -> String {
         self.heard_ms_ago
@@ -296,24 +297,24 @@ impl NodeView {
 /// An operator's change.
 #[derive(Clone, Debug, Serialize)]
 pub struct ChangeView {
-    /// Its number.
+    /// The change's ID.
     pub id: Wide,
-    /// "join", "drain", "pin" or another.
+    /// The kind of change, such as "join", "drain" or "pin".
     pub kind: String,
-    /// Which node; empty where it is not about one.
+    /// The affected node, or empty if the change is not about one node.
     pub node: String,
-    /// What it is about besides the node; may be empty.
+    /// Further details, such as the slots or the zone. May be empty.
     pub about: String,
     /// The new node of a replacement.
     pub replacement: Option<String>,
     /// "queued", "running", "done", "aborted" or "refused".
     pub state: &'static str,
-    /// Why, if it was refused.
+    /// The reason, if the change was refused.
     pub reason: String,
 }
 
 impl ChangeView {
-    /// In words: "pin n2 slots 3-7".
+    /// Describes the change, as in "pin n2 slots 3-7".
     #[must_use]
     pub fn sentence(&self) -> String {
         let words = [&self.kind, &self.node, &self.about];
@@ -325,34 +326,34 @@ impl ChangeView {
 /// The running transition.
 #[derive(Clone, Debug, Serialize)]
 pub struct TransitionView {
-    /// Its number.
+    /// The transition's ID.
     pub id: Wide,
-    /// 1 to 7, or 9 on the way back.
+    /// The step's number: 1 to 7, or 9 during a rollback.
     pub step: u32,
-    /// The step's word.
+    /// The step's name.
     pub step_name: &'static str,
-    /// Ranges whose list changes.
+    /// Slots whose replica set changes.
     pub changed_ranges: u32,
-    /// Copies to be made, one per range and gainer; only the leader knows, as with the next three.
+    /// Copies to make, one per slot and incoming replica. Leader only, like the next three fields.
     pub copies: u32,
-    /// Copies made.
+    /// Copies completed.
     pub copied: u32,
-    /// Copies compared and found equal.
+    /// Copies that passed verification.
     pub verified: u32,
     /// Bytes copied.
     pub copied_bytes: Wide,
-    /// The recent copy rate; only the leader knows.
+    /// The recent copy rate. Leader only.
     pub bytes_per_second: Option<Wide>,
-    /// Time since it last made progress; only the leader knows.
+    /// Time since the transition last made progress. Leader only.
     pub idle_ms: Option<Wide>,
-    /// Sentences, each with the command that would help.
+    /// What blocks the transition, each with a suggested command.
     pub waiting_for: Vec<String>,
-    /// Numbers of the changes it carries out.
+    /// The IDs of the changes that the transition carries out.
     pub changes: Vec<Wide>,
 }
 
 impl TransitionView {
-    /// The word of a step's number.
+    /// Returns the name of a step number.
     #[must_use]
     pub fn name_of(step: u32) -> &'static str {
         u8::try_from(step)
@@ -361,7 +362,7 @@ impl TransitionView {
             .map_or("unknown", annulus_ring::Step::as_str)
     }
 
-    /// One line: step and figures.
+    /// Describes the step and the progress in one line.
     #[must_use]
     pub fn sentence(&self) -> String {
         format!(
@@ -378,25 +379,25 @@ impl TransitionView {
     }
 }
 
-/// How long gainers of a cache ring are filled.
+/// The warm-up settings of a cache ring's incoming replicas.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct WarmUpView {
-    /// At most, in ms.
+    /// The maximum warm-up time.
     pub limit_ms: Wide,
-    /// Hits of 1,000 lookups that end it early; 0 = none do.
+    /// Hits per 1,000 lookups at which the warm-up ends early. 0 disables this.
     pub hit_ratio_permille: u32,
 }
 
-/// A hand-over wave.
+/// A handover batch.
 #[derive(Clone, Debug, Serialize)]
 pub struct WaveView {
-    /// Its number.
+    /// The batch's ID.
     pub id: Wide,
-    /// Who owns the ranges now.
+    /// The slots' current owner.
     pub owner: String,
-    /// Who shall.
+    /// The slots' next owner.
     pub successor: String,
-    /// How many ranges.
+    /// The number of slots.
     pub ranges: u32,
 }
 
@@ -458,10 +459,10 @@ impl ClusterView {
         })
     }
 
-    /// Servers only, for `annulus cluster status`.
+    /// Writes the servers without the rings, for `annulus cluster status`.
     ///
     /// # Errors
-    /// The writer's.
+    /// Any error from `out`.
     pub fn servers_table(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
         writeln!(out)?;
@@ -494,7 +495,7 @@ impl ClusterView {
     }
 }
 
-/// "5 active, 1 copying", states in the order of a life.
+/// Counts nodes by state in lifecycle order, as in "1 copying, 5 active".
 #[must_use]
 pub fn nodes_by_state(nodes: &[NodeView]) -> String {
     const LIFE: [&str; 7] = [
@@ -547,7 +548,7 @@ fn by_epoch(counts: &[EpochCountView]) -> String {
 }
 
 impl RingView {
-    /// The change with this number.
+    /// Returns the change with this ID.
     #[must_use]
     pub fn change(&self, id: u64) -> Option<&ChangeView> {
         self.changes.iter().find(|change| change.id.0 == id)
@@ -576,10 +577,10 @@ impl RingView {
         )
     }
 
-    /// The part of one ring on the status screen.
+    /// Writes this ring's section of the status screen.
     fn screen(&self, out: &mut dyn Write) -> io::Result<()> {
         self.title(out)?;
-        // Until adoption the rest is outdated, and running nodes would appear offline.
+        // During recovery the other fields are outdated, and running nodes would appear offline.
         if let Some(reason) = &self.recovery {
             let ring = &self.ring;
             return writeln!(
@@ -605,7 +606,7 @@ impl RingView {
             .iter()
             .filter(|node| node.word.as_deref().is_some_and(|word| word != "up"))
             .chain(self.nodes.iter().filter(|node| {
-                // A follower knows no words, and nobody has one for a node that is no member.
+                // Liveness is absent in a follower's response and for non-members.
                 node.word.is_none() && (node.down || node.linked == Some(false))
             }))
         {
@@ -704,7 +705,7 @@ impl RingView {
     }
 }
 
-/// One ring, all of it.
+/// The status section, followed by the ring's settings, changes and nodes.
 impl Render for RingView {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         self.screen(out)?;
@@ -759,7 +760,7 @@ impl Render for RingView {
     }
 }
 
-/// A table of changes.
+/// Writes a table of changes.
 pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::Result<()> {
     let header = ["CHANGE", "KIND", "NODE", "DETAILS", "STATE", "REASON"];
     let mut table = render::columns(&header);
@@ -778,10 +779,10 @@ pub(crate) fn write_changes(out: &mut dyn Write, changes: &[ChangeView]) -> io::
     render::write_table(out, &table)
 }
 
-/// All nodes of a ring.
+/// Writes a table of nodes.
 ///
 /// # Errors
-/// The writer's.
+/// Any error from `out`.
 pub fn write_nodes(out: &mut dyn Write, nodes: &[NodeView]) -> io::Result<()> {
     let mut header = vec![
         "NODE",

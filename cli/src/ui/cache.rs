@@ -15,7 +15,7 @@ const CAPACITY: usize = 128;
 /// How long a refresh may delay a request that could get the previous answer.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The result of a query. Data together with an error is stale.
+/// The result of a query. If both fields are set, the data is stale.
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
     /// JSON text and the time it was fetched.
@@ -91,8 +91,8 @@ impl<K: Clone + Eq + Hash> Cache<K> {
         Self(Mutex::default())
     }
 
-    /// The answer for `key`. If it is older than `interval`, `refresh` turns it into the next one,
-    /// in a task that outlives the request.
+    /// Returns the answer for `key`. If it is older than `interval`, `refresh` computes a new one from
+    /// it, in a task that outlives the request.
     pub async fn get<F>(
         &self,
         key: K,

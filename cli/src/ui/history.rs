@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{exit::Result, output::changes};
 
 const MAX_EPOCHS: usize = 50;
-/// Per epoch. A bootstrap has one change for every node.
+/// The most changes listed per epoch. A bootstrap has one for every node.
 const MAX_CHANGES: usize = 20;
 
 /// One epoch. 64-bit numbers are strings, as in all JSON output.
@@ -30,7 +30,7 @@ pub async fn fetch(
     let generation = epochs.last().map(|newest| newest.generation);
     epochs.retain(|stored| Some(stored.generation) == generation);
     let mut entries = Vec::new();
-    // The predecessor of one entry is the snapshot of the next.
+    // Epochs are visited newest first, so each downloaded predecessor is reused for the next entry.
     let mut older: Option<Snapshot> = None;
     for (index, stored) in epochs.iter().enumerate().rev().take(MAX_EPOCHS) {
         let mut snapshot = older.take();
@@ -75,7 +75,7 @@ fn describe(older: Option<&Snapshot>, snapshot: &Snapshot) -> Vec<String> {
         return vec!["oldest stored epoch".to_owned()];
     };
     let changes = changes::between(older, snapshot);
-    // Members come first, so the end of the list has the changes to the whole ring.
+    // Keep the end of the list, which has the ring-wide changes. Member changes come first.
     let omitted = changes.len().saturating_sub(MAX_CHANGES);
     let shown = changes[omitted..].iter().map(ToString::to_string);
     shown

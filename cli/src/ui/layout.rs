@@ -14,7 +14,7 @@ pub struct Layout<'a> {
     checksum: String,
     slot_bits: u8,
     nodes: Vec<Node<'a>>,
-    /// The first slot, its owner's index in `nodes` or -1, and 1 if its replica set is changing.
+    /// Each run is (first slot, owner's index in `nodes` or -1, 1 if the replica set is changing).
     runs: Vec<(u32, i32, u8)>,
 }
 

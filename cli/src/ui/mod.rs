@@ -95,7 +95,7 @@ impl Dashboard {
                 "pick a free port with `annulus ui --listen 127.0.0.1:0`",
             )
         })?;
-        // Every user of this machine can connect to loopback.
+        // Require a random token, because every user of this machine can connect to loopback.
         let token = hex::encode(rand::random::<[u8; 16]>());
         let url = format!("http://{}/{token}/", listener.local_addr()?);
         let server = tokio::spawn(axum::serve(listener, http::router(token, source)).into_future());

@@ -3,12 +3,12 @@
 use annulus_proto::v1;
 use serde::Serialize;
 
-/// Each field is absent if it cannot be estimated.
+/// A transition's estimated progress. Each field is absent if it cannot be estimated.
 #[derive(Serialize)]
 pub struct Progress {
     bytes_per_second: Option<u64>,
     copies_per_second: Option<f64>,
-    /// Until copying ends, if the remaining ranges are as large as the copied ones.
+    /// Time until copying ends, assuming that the remaining slots are as large as the copied ones.
     eta_ms: Option<u64>,
 }
 

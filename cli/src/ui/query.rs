@@ -37,7 +37,7 @@ impl Query {
     /// The minimum time between the end of one refresh and the start of the next.
     pub fn refresh_interval(&self) -> Duration {
         match self {
-            // Probes every node.
+            // The health check is expensive, because it probes every node.
             Self::Check => Duration::from_secs(5),
             Self::Ring(_, RingQuery::Plan(_) | RingQuery::Watchers) => Duration::from_secs(2),
             // Just under the page's polling interval.

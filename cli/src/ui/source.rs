@@ -36,7 +36,7 @@ const AUDIT_RECORDS: u32 = 100;
 /// How long ring queries skip the leader after the cluster query failed to reach it.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(30);
 
-/// The cluster, as the caller's credentials see it.
+/// Fetches the dashboard's data with the caller's credentials.
 pub struct Source {
     global: Global,
     admin: AdminClient,

@@ -1,4 +1,4 @@
-//! Expiry, failed reloads and plaintext, for the caller, the servers and the nodes.
+//! Checks the caller, the servers and the nodes for expiring certificates, failed reloads and plaintext.
 
 use std::time::SystemTime;
 

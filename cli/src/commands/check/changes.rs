@@ -1,4 +1,4 @@
-//! Whether pending changes and handovers are advancing.
+//! Checks that pending changes and handovers are advancing.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Whether the servers have a leader, and how many more of them may fail.
+//! Checks that the servers have a leader, and how many more of them can fail.
 
 use annulus_client::AdminError;
 

@@ -1,4 +1,4 @@
-//! Whether the leader, their peers and this host can reach the members.
+//! Checks that the leader, other nodes and this host can reach each member.
 
 use std::io;
 
@@ -76,7 +76,7 @@ async fn connect(endpoint: &str) -> io::Result<()> {
         .map(drop)
 }
 
-/// Records what the leader knows against a member, and returns whether it is up.
+/// Records findings about a member's liveness, disk and reported problems. Returns whether it is up.
 fn liveness(check: &mut Check, ring: &RingView, node: &NodeView) -> bool {
     let running = is_running(ring, node);
     let stalled = conditions(ring).find(|(code, condition)| {

@@ -1,4 +1,4 @@
-//! Whether every slot is available, fully replicated and spread over zones.
+//! Checks that every slot is available, fully replicated and spread over zones.
 
 use annulus_membership::condition::Code;
 
@@ -66,7 +66,7 @@ fn unconfirmed(ring: &RingView) -> usize {
         .count()
 }
 
-/// How to get the missing replicas back. It advises a restart only for nodes that do not run.
+/// The remedy for missing replicas. It advises a restart only for nodes that are not running.
 fn restore_replicas(ring: &RingView) -> String {
     let down = || ring.nodes.iter().filter(|node| node.down);
     let stopped = down().filter(|node| !is_running(ring, node));
@@ -91,7 +91,7 @@ fn restore_replicas(ring: &RingView) -> String {
     }
 }
 
-/// Whether there are old replicas, and slots without a working owner to repair them from.
+/// Whether some replicas hold outdated data while some slots lack a working owner to repair them from.
 fn is_repair_blocked(ring: &RingView) -> bool {
     conditions(ring).any(|(code, _)| code == Code::ReplicaUntrusted)
         && conditions(ring).any(|(code, one)| {
@@ -99,7 +99,7 @@ fn is_repair_blocked(ring: &RingView) -> bool {
         })
 }
 
-/// Whether the leader is ending every outage by itself.
+/// Whether the ring has outages, all of which a failover or rollback will end.
 fn is_failing_over(ring: &RingView) -> bool {
     let mut outages = conditions(ring)
         .filter(|(code, _)| code.is_outage())

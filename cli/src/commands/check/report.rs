@@ -13,7 +13,7 @@ use crate::output::{
     render::{self, Render, Wide},
 };
 
-/// Findings listed per code and ring. One more finding counts the rest.
+/// The most findings listed per code and ring. One extra finding summarizes the rest.
 const LISTED: usize = 10;
 
 /// The outcome of a check or the severity of a finding, from best to worst.
@@ -40,7 +40,7 @@ impl Status {
 #[derive(Clone, Debug, Serialize)]
 struct Finding {
     check: &'static str,
-    /// Stable, for scripts.
+    /// A stable identifier for scripts.
     code: &'static str,
     severity: Status,
     ring: Option<String>,
@@ -55,7 +55,7 @@ pub struct Check {
     name: &'static str,
     status: Status,
     pub summary: String,
-    /// The server that the next findings concern.
+    /// The server ID to attach to subsequently added findings.
     #[serde(skip)]
     pub server: Option<Wide>,
     #[serde(skip)]

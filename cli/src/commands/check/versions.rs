@@ -1,4 +1,4 @@
-//! Whether an upgrade was left unfinished.
+//! Checks for an unfinished upgrade.
 
 use std::collections::BTreeMap;
 

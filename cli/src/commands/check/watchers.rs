@@ -1,4 +1,4 @@
-//! Whether watchers and nodes adopt new epochs. Each server knows only its own watchers.
+//! Checks that watchers and nodes adopt new epochs. Each server knows only its own watchers.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ pub async fn check(
             .into_iter()
             .flatten()
         {
-            // The first missed epoch dates the lag. On a busy ring the newest one is always young.
+            // Measure the lag from the first missed epoch, because a busy ring's latest epoch is always
+            // recent.
             ages.push(async move { (ring, epoch_age(admin, ring, lag.epoch + 1).await, lag) });
         }
     }
@@ -112,7 +113,7 @@ impl Lag {
     }
 }
 
-/// The oldest outdated epoch. Epoch 0 stands for no report, and reporting is optional.
+/// Returns the oldest outdated epoch in use. Ignores epoch 0, which means that none was reported.
 fn oldest(ring: &RingView, epochs: impl Iterator<Item = u64>) -> Option<u64> {
     epochs
         .filter(|epoch| (1..ring.epoch.0).contains(epoch))

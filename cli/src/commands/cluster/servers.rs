@@ -83,7 +83,8 @@ impl ServerCommand {
 
     /// Whether a refusal may only mean that the named server is still starting.
     fn may_be_starting(&self, error: &AdminError) -> bool {
-        // The other causes of `ServerNotReady` are permanent, and the leader does not pace them.
+        // Retry only this cause of `ServerNotReady`. The others are permanent and fail at once, so
+        // retrying them would spin.
         matches!(
             self,
             Self::Add { .. } | Self::Replace { .. } | Self::SetAddress { .. }
@@ -106,7 +107,8 @@ impl ServerCommand {
     }
 }
 
-/// Repeats the request until the change is complete. The leader paces the calls.
+/// Repeats the request until the change is complete. The leader delays each response, so the loop does
+/// not spin.
 pub async fn run(global: &Global, command: &ServerCommand) -> Result {
     let admin = global.admin()?;
     // `--endpoints` may name only the server that is leaving.

@@ -92,7 +92,7 @@ impl BurialArgs {
 struct AtRisk {
     lost: SlotSet,
     begin_empty: SlotSet,
-    /// Replicas of these slots that run but are still marked down.
+    /// Nodes that hold replicas of these slots and are running, but are still marked down.
     running: Vec<String>,
 }
 
@@ -103,7 +103,7 @@ struct SlotSet {
     digest: String,
 }
 
-/// The start of a list of slot ranges, which can have thousands of entries.
+/// Truncates a list of slot ranges, which can have thousands of entries.
 fn abridged(slots: &str) -> String {
     const SHOWN: usize = 20;
     match slots.match_indices(',').nth(SHOWN - 1) {

@@ -1,4 +1,4 @@
-//! `annulus node ok-to-restart`: who can be stopped together.
+//! `annulus node ok-to-restart`: find the nodes that can be stopped together.
 
 use std::io::{self, Write};
 
@@ -16,9 +16,9 @@ use crate::{
 #[derive(Serialize)]
 struct Answer {
     ring: String,
-    /// All that were asked about can be stopped at the same time.
+    /// Whether all the requested nodes can be stopped at the same time.
     together: bool,
-    /// One after the other.
+    /// Groups of nodes that can be stopped one group at a time.
     batches: Vec<Vec<String>>,
     blocked: Vec<Blocked>,
 }
@@ -27,7 +27,7 @@ struct Answer {
 struct Blocked {
     node: String,
     slot: u32,
-    /// Members of the slot that would be up, and how many it needs.
+    /// The slot's replicas that would remain up. `need` is its quorum.
     up: u32,
     need: u32,
 }
@@ -71,7 +71,7 @@ impl Render for Answer {
     }
 }
 
-/// Prints the batches; whether the nodes can be stopped is the exit code.
+/// Prints the batches. The exit code says whether the nodes can be stopped.
 pub async fn run(
     global: &Global,
     admin: &AdminClient,

@@ -1,4 +1,4 @@
-//! In what two plans of one ring differ.
+//! Compares two plans of one ring.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::output::render::{self, Hex64, Render, Wide, span};
 
-/// Ranges shown in a table; all are in JSON.
+/// The most slots shown in a table. JSON output has all of them.
 const RANGES: usize = 20;
 
 /// Two plans and their differences.
@@ -21,13 +21,13 @@ const RANGES: usize = 20;
 pub(super) struct Diff {
     one: Head,
     other: Head,
-    /// They were made on one layout; else lists are compared as they are to be.
+    /// Whether both plans start from the same layout epoch. If not, unchanged slots may also differ.
     same_base: bool,
-    /// Changes of the first alone, and of the second alone.
+    /// Changes that only the first plan has. The next field has those of the second.
     changes_only_in_one: Vec<String>,
     changes_only_in_other: Vec<String>,
     figures: Figures,
-    /// Ranges that end up with another list.
+    /// Slots that end up with different replica sets.
     ranges: Vec<RangeDiff>,
 }
 
@@ -47,7 +47,7 @@ struct Figure {
     evening_hand_overs: u32,
 }
 
-/// A range's list after either plan; none: that plan leaves it as it is.
+/// A slot's replica set after each plan. `None` means that the plan does not change it.
 #[derive(Debug, Serialize)]
 struct RangeDiff {
     slot: u32,

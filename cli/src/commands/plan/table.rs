@@ -1,4 +1,4 @@
-//! A plan for people.
+//! Renders a plan as tables.
 
 use std::io::{self, Write};
 
@@ -7,11 +7,11 @@ use serde::Serialize;
 use super::view::{Amount, BeforeAfter, Export, Head, Load, Node, Outlook, PlanView};
 use crate::output::render::{self, Render, Wide, ago, grouped, size, span};
 
-/// Pairs shown in a table; all are in JSON.
+/// The most node pairs shown in a table. JSON output has all of them.
 const PAIRS: usize = 40;
 
 impl Head {
-    /// One line: what is planned, and whether that still holds.
+    /// Summarizes the plan's changes and state.
     pub(super) fn line(&self) -> String {
         let state = match self.state {
             "committed" => {
@@ -34,7 +34,7 @@ impl Head {
     }
 }
 
-/// An amount, or that nothing is known.
+/// Formats an amount's bytes, or `?` if it is unknown.
 pub(super) fn amount(amount: Option<Amount>) -> String {
     amount.map_or("?".to_owned(), |amount| size(amount.bytes.0))
 }
@@ -250,7 +250,7 @@ impl Render for PlanList {
 
 impl Render for Export {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
-        // An export is for programs, whatever the rest of the command line says.
+        // An export is always JSON, regardless of `--output`.
         serde_json::to_writer_pretty(&mut *out, self)?;
         writeln!(out)
     }
@@ -366,7 +366,7 @@ mod tests {
         assert!(told.contains("committed as change 7, 8"), "{told}");
     }
 
-    /// Case C10: what may exceed 2^53 goes through readers that know only doubles.
+    /// Values that may exceed 2^53 must be strings, because many JSON parsers use doubles.
     #[test]
     fn c10_an_export_survives_readers_that_know_only_doubles() {
         let export = text(&Export::new("users", status()));

@@ -1,5 +1,4 @@
-//! A plan in the forms that are printed. Fields and names are what programs read: added, never
-//! renamed.
+//! The printed forms of a plan. Scripts read these fields as JSON, so add fields but never rename them.
 
 use annulus_proto::v1;
 use annulus_ring::Slot;
@@ -12,28 +11,28 @@ use crate::output::{
     views::TransitionView,
 };
 
-/// What every view of a plan begins with.
+/// The summary shared by every view of a plan.
 #[derive(Clone, Debug, Serialize)]
 pub struct Head {
-    /// Its ring.
+    /// The ring's name.
     pub ring: String,
-    /// Its number.
+    /// The plan's ID.
     pub plan: Wide,
-    /// The changes, as words.
+    /// The changes, in command-line syntax.
     pub changes: Vec<String>,
-    /// The only layout epoch that it may be committed on.
+    /// The layout epoch that the plan was made for. It can be committed only at this epoch.
     pub base_layout_epoch: Wide,
-    /// The ring's.
+    /// The ring's current layout epoch.
     pub layout_epoch: Wide,
-    /// "open", "stale" (the layout is another by now) or "committed".
+    /// "open", "stale" (the layout has changed since) or "committed".
     pub state: &'static str,
-    /// The changes that it became.
+    /// The IDs of the changes that committing the plan created.
     pub committed: Vec<Wide>,
-    /// When it was stored, in ms since 1970.
+    /// When the plan was stored, in Unix milliseconds.
     pub created_at_ms: Wide,
-    /// Version of the assigner that computed it.
+    /// The version of the slot assignment algorithm that computed the plan.
     pub assigner_version: u32,
-    /// Ranges whose list changes.
+    /// Slots whose replica set changes.
     pub changed_ranges: u32,
 }
 
@@ -59,194 +58,194 @@ impl Head {
     }
 }
 
-/// A plan with what it would do.
+/// A plan and its predicted effects.
 #[derive(Clone, Debug, Serialize)]
 pub struct PlanView {
-    /// Which.
+    /// The plan's summary.
     #[serde(flatten)]
     pub head: Head,
-    /// Absent when the layout that it was made on is no longer kept.
+    /// Absent if the plan's base layout is no longer stored.
     pub outlook: Option<Outlook>,
 }
 
-/// An estimated amount.
+/// An estimated amount of data.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Amount {
-    /// Of keys and values.
+    /// Bytes of keys and values.
     pub bytes: Wide,
-    /// With a value.
+    /// Live keys, excluding tombstones.
     pub keys: Wide,
 }
 
-/// What a plan would do. Amounts and times are estimates, and null where nothing is known.
+/// A plan's predicted effects. Amounts and times are estimates, and null if unknown.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outlook {
-    /// One per gainer and range.
+    /// Copies to make: one per slot and incoming replica.
     pub copies: u32,
-    /// All copies.
+    /// The total data to copy.
     pub copied: Option<Amount>,
-    /// How long copying takes at least.
+    /// A lower bound on the copying time.
     pub copy_ms: Option<Wide>,
-    /// How long the old lists get every write afterwards.
+    /// How long outgoing replicas keep receiving writes after the switch.
     pub soak_ms: Wide,
-    /// How long losers keep their copies then.
+    /// How long outgoing replicas are retained after the soak.
     pub grace_ms: Wide,
-    /// Who copies how much from whom.
+    /// The transfers between each pair of nodes.
     pub pairs: Vec<Pair>,
-    /// Who holds ranges before or after.
+    /// The nodes that hold slots before or after the plan.
     pub nodes: Vec<Node>,
-    /// Their zones.
+    /// The zones of those nodes.
     pub zones: Vec<Zone>,
-    /// Ranges with too few replicas.
+    /// Slots with too few replicas.
     pub short_ranges: BeforeAfter,
-    /// Ranges in fewer zones than possible.
+    /// Slots that span fewer zones than possible.
     pub unspread_ranges: BeforeAfter,
-    /// Ranges handed over before copying, as their owner leaves.
+    /// Slots that are handed over before copying, because their owner leaves.
     pub leaving_hand_overs: u32,
-    /// In so many waves.
+    /// The number of batches for those handovers.
     pub leaving_waves: u32,
-    /// Ranges handed over afterwards, to even the owners out.
+    /// Slots that are handed over afterwards, to rebalance primaries.
     pub evening_hand_overs: u32,
-    /// The way back, step by step.
+    /// How to undo the plan at each transition step.
     pub undo: Vec<Undo>,
-    /// Members of whose data nothing is known.
+    /// Members whose data size is unknown.
     pub unknown: Vec<String>,
-    /// Sentences.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// A figure before and after.
+/// A count before and after the plan.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct BeforeAfter {
-    /// Before.
+    /// The current count.
     pub before: u32,
-    /// After.
+    /// The count once the plan is done.
     pub after: u32,
 }
 
 /// What one node copies from another.
 #[derive(Clone, Debug, Serialize)]
 pub struct Pair {
-    /// The ranges' owner.
+    /// The slots' owner, which sends the data.
     pub source: String,
-    /// Who gets them.
+    /// The incoming replica.
     pub gainer: String,
-    /// How many.
+    /// The number of slots.
     pub ranges: u32,
-    /// What they weigh.
+    /// The data in those slots.
     pub amount: Option<Amount>,
-    /// From one zone to another.
+    /// Whether the two nodes are in different zones.
     pub crosses_zones: bool,
 }
 
 /// A node's load.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Load {
-    /// Ranges that list it.
+    /// Slots of which the node has a replica.
     pub ranges: u32,
-    /// Ranges that it owns.
+    /// Slots that the node owns.
     pub owned: u32,
-    /// Millionths of all replicas.
+    /// The node's share of all replicas, in parts per million.
     pub share_ppm: u32,
-    /// What it holds.
+    /// The data that the node holds.
     pub held: Option<Amount>,
 }
 
-/// A node before and after.
+/// A plan's effect on one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct Node {
-    /// Who.
+    /// The node's name.
     pub node: String,
     /// Its zone.
     pub zone: String,
-    /// Null before it is a member.
+    /// Null if the node is not yet a member.
     pub weight_before: Option<u32>,
-    /// Null when it leaves.
+    /// Null if the node leaves.
     pub weight_after: Option<u32>,
-    /// Now.
+    /// The current load.
     pub before: Load,
-    /// At the end.
+    /// The load once the plan is done.
     pub after: Load,
-    /// Ranges it copies.
+    /// Slots that the node receives.
     pub gained: u32,
-    /// What they weigh.
+    /// The data in the received slots.
     pub gained_amount: Option<Amount>,
-    /// Ranges it gives up.
+    /// Slots that the node gives up.
     pub lost: u32,
-    /// Copies that it keeps of earlier transitions.
+    /// Replicas that the node retains from earlier transitions.
     pub retained: u32,
-    /// Most bytes on its disk meanwhile.
+    /// Peak disk use during the plan.
     pub peak_bytes: Option<Wide>,
-    /// Free there now.
+    /// Current free disk space.
     pub free_bytes: Option<Wide>,
-    /// What there is no room for.
+    /// The disk space that the node lacks for the plan, or 0.
     pub lacking_bytes: Wide,
-    /// Its limit on copying; 0 = none.
+    /// The node's copy rate limit, or 0 if unlimited.
     pub copy_bytes_per_second: Wide,
-    /// How long it copies at that limit.
+    /// The node's copying time at that rate.
     pub copy_ms: Option<Wide>,
 }
 
-/// A zone before and after.
+/// A plan's effect on one zone.
 #[derive(Clone, Debug, Serialize)]
 pub struct Zone {
-    /// Which.
+    /// The zone's name.
     pub zone: String,
-    /// Nodes with weight.
+    /// Nodes with a nonzero weight.
     pub nodes: BeforeAfter,
     /// Sum of weights before.
     pub weight_before: Wide,
     /// Sum of weights after.
     pub weight_after: Wide,
-    /// Replicas.
+    /// Replicas in the zone.
     pub ranges: BeforeAfter,
     /// Copies from other zones.
     pub copies_in: u32,
 }
 
-/// The way back from a step.
+/// How to undo a plan at one transition step.
 #[derive(Clone, Debug, Serialize)]
 pub struct Undo {
-    /// 0 = before the first; 8 = after the soak.
+    /// The step's number: 0 is before the first step, and 8 is after the soak.
     pub step: u32,
-    /// Its word.
+    /// The step's name.
     pub step_name: &'static str,
     /// "drop", "abort", "flip back" or "new change".
     pub way: String,
-    /// Copies to be made for it.
+    /// Copies that the undo needs.
     pub copies: u32,
-    /// Copied in vain, at most.
+    /// An upper bound on the data already copied that the undo discards.
     pub wasted: Option<Amount>,
-    /// What it costs.
+    /// A description of the cost.
     pub words: String,
 }
 
-/// A range whose list changes.
+/// A slot whose replica set changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ListView {
-    /// Its number.
+    /// The slot number.
     pub slot: u32,
-    /// `(start, end]`.
+    /// The exclusive start of the slot's hash range.
     pub start: Hex64,
-    /// Inclusive.
+    /// The inclusive end of the slot's hash range.
     pub end: Hex64,
-    /// The owner first; empty when the layout that the plan was made on is no longer kept.
+    /// The old replica set, owner first. Empty if the plan's base layout is no longer stored.
     pub before: Vec<String>,
-    /// The owner first.
+    /// The new replica set, owner first.
     pub after: Vec<String>,
 }
 
-/// A plan whole, for other programs.
+/// A complete plan, for other programs to read.
 #[derive(Clone, Debug, Serialize)]
 pub struct Export {
-    /// Of this document: fields are added under one number, never re-meant.
+    /// The document's format version. Within a version, fields may be added but never change meaning.
     pub format: u32,
-    /// What it is.
+    /// The plan and its effects.
     #[serde(flatten)]
     pub plan: PlanView,
-    /// k: the circle is cut into 2^k ranges.
+    /// The ring has 2^`slot_bits` slots.
     pub slot_bits: u32,
-    /// By range.
+    /// The changed replica sets, in slot order.
     pub lists: Vec<ListView>,
 }
 
@@ -274,9 +273,9 @@ impl Export {
     }
 }
 
-/// The changed lists of a plan, by range.
+/// Returns a plan's changed replica sets, in slot order.
 pub(super) fn lists(plan: &v1::PlanStatus) -> Vec<ListView> {
-    // 1 to 20 from any server that makes sense; else the ends are nonsense and nothing breaks.
+    // A valid server sends 1 to 20. Clamp other values, so that they cannot cause a panic.
     let bits = u8::try_from(plan.slot_bits).unwrap_or(1).clamp(1, 20);
     let list = |list: &v1::PlannedList| {
         let range = Slot(list.slot).range(bits);

@@ -1,4 +1,4 @@
-//! Changes as words of the command line, and back.
+//! Parses and formats the command-line syntax of planned changes.
 
 use annulus_proto::v1::{self, planned_change::Change};
 use annulus_ring::{NodeId, Zone};
@@ -28,17 +28,17 @@ const VERBS: [&str; 13] = [
     "unpin",
 ];
 
-/// Reads `join n7 drain n1 n2 weight n3=200`. The word after a verb is never a verb, so a node may
-/// be named like one. `said` holds for all changes that it can be said of.
+/// Parses changes such as `join n7 drain n1 n2 weight n3=200`. The word after a verb is always an
+/// argument, so a node may have a verb's name. `flags` apply to every change that accepts them.
 ///
 /// # Errors
-/// Usage, naming the word.
+/// A usage error that names the invalid word.
 pub fn parse(words: &[String], said: &SaidArgs) -> Result<Vec<v1::PlannedChange>> {
     let mut changes = Vec::new();
     let mut verb: Option<(&str, bool)> = None;
     for word in words {
         match verb {
-            // A verb has at least one node.
+            // A verb needs at least one argument.
             Some((kind, false)) => {
                 changes.push(change(kind, word, said)?);
                 verb = Some((kind, true));
@@ -103,7 +103,8 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
         // Filled in by `confirm_loss`, which may need a server.
         lost: Vec::new(),
         stopped: said.stopped.clone(),
-        // Such ranges begin anew before anything moves: no plan can tell what comes after.
+        // Slots without a live replica are recreated empty before anything moves, so a plan cannot
+        // predict the result.
         empty: Vec::new(),
     };
     let accept = said.accept;
@@ -193,7 +194,7 @@ fn wrong(what: String) -> Failure {
     )
 }
 
-/// A change as it would be asked for.
+/// Formats a change in command-line syntax.
 #[must_use]
 pub fn show(change: &v1::PlannedChange) -> String {
     match &change.change {
@@ -221,19 +222,19 @@ pub fn show(change: &v1::PlannedChange) -> String {
         }
         Some(Change::Unpin(unpin)) if unpin.slots.is_empty() => format!("unpin {}", unpin.node),
         Some(Change::Unpin(unpin)) => format!("unpin {}={}", unpin.node, told(&unpin.slots)),
-        // A server newer than this command.
+        // The server is newer than this CLI.
         None => "unknown change (the server is newer than this CLI)".to_owned(),
     }
 }
 
-/// Whose processes a change makes needless, once it is done.
+/// Names the nodes that can be stopped once the change is done.
 #[must_use]
 pub fn leaver(change: &v1::PlannedChange) -> Option<String> {
     match change.change.as_ref()? {
         Change::Drain(drain) => Some(drain.node.clone()),
         Change::Replace(replace) if replace.burial.is_none() => Some(replace.node.clone()),
         Change::DrainZone(drain) => Some(format!("the members of zone {}", drain.zone)),
-        // The dead do not run, and the others stay.
+        // Dead nodes are already stopped, and the other changes remove no node.
         Change::Replace(_)
         | Change::Remove(_)
         | Change::Join(_)

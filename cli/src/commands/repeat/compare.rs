@@ -74,7 +74,7 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             latest(view, &["layout"], ""),
         ),
         (RingCommand::Convert(args), "Repartitioning") => {
-            // The cutover may have come since the rejection.
+            // The repartition may have finished since the rejection.
             let running = view.repartition.as_ref();
             let target = running.map_or((&view.hash, view.seed.0), |one| (&one.hash, one.seed.0));
             let hash = args.hash.as_ref().unwrap_or(&view.hash);
@@ -180,7 +180,8 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 Some(change),
             )
         }
-        // A running removal changes the slots at risk, so its own digest goes stale.
+        // A running removal changes the slots at risk, so repeating it with the same digest is rejected
+        // as stale.
         (NodeCommand::Remove { node, .. }, "StaleDigest") => {
             let change =
                 latest(view, &["remove"], node.as_str()).filter(|change| is_open(change))?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::output::render::{self, Hex64, Render, Wide};
 
-/// A whole snapshot.
+/// The printed form of a complete snapshot.
 #[derive(Serialize)]
 pub struct Dump {
     cluster_id: String,
@@ -41,20 +41,20 @@ struct DumpMember {
     endpoint: String,
     service: Option<String>,
     state: &'static str,
-    /// Sorted. Empty unless the ring is a token ring.
+    /// The member's tokens, sorted. Empty unless the ring is a token ring.
     tokens: Vec<Hex64>,
     /// Jump rings: the member's number, from 0.
     bucket: Option<u32>,
 }
 
-/// `(start, end]` and who holds it, owner first.
+/// A slot's hash range `(start, end]` and its replicas, owner first.
 #[derive(Serialize)]
 struct DumpRange {
     slot: u32,
     start: Hex64,
     end: Hex64,
     replicas: Vec<String>,
-    /// The list it gets from the running transition.
+    /// The slot's replica set after the running transition.
     #[serde(skip_serializing_if = "Option::is_none")]
     target: Option<Vec<String>>,
 }
@@ -65,7 +65,7 @@ struct DumpTransition {
     step: u8,
     step_name: &'static str,
     changed_ranges: usize,
-    /// rf, w and r of the new lists, where they are others.
+    /// The new rf, w and r, if the transition changes them.
     #[serde(skip_serializing_if = "Option::is_none")]
     replication: Option<annulus_ring::Replication>,
 }
@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    /// What a reader that keeps numbers as doubles makes of a document.
+    /// Simulates a JSON parser that stores every number as a double.
     fn through_doubles(value: Value) -> Value {
         match value {
             Value::Number(number) => {
@@ -299,7 +299,7 @@ mod tests {
         );
         let json = serde_json::to_value(&dump).expect("serializes");
         assert_eq!(through_doubles(json.clone()), json);
-        // And what is in it is the truth, token by token.
+        // The string values are also correct.
         assert_eq!(json["epoch"], ((1_u64 << 53) + 1).to_string());
         assert_eq!(json["seed"], ((1_u64 << 62) + 1).to_string());
         assert_eq!(json["strategy"], "tokens");
