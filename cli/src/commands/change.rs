@@ -59,46 +59,58 @@ pub enum ChangeCommand {
 pub async fn run(global: &Global, command: ChangeCommand) -> Result {
     let admin = global.admin()?;
     match command {
-        ChangeCommand::List { ring, local } => {
-            let mut changes = admin.changes(&ring, read_mode(local)).await?.changes;
-            hints::fill_all(
-                changes.iter_mut().map(|change| &mut change.reason),
-                ring.as_str(),
-            );
-            let changes = changes.into_iter().map(ChangeView::from).collect();
-            render::print(global.output, &List { ring, changes })
-        }
+        ChangeCommand::List { ring, local } => list(global, &admin, ring, local).await,
         ChangeCommand::Show { ring, id, local } => render::print(
             global.output,
             &fetch(&admin, &ring, id, read_mode(local)).await?,
         ),
         ChangeCommand::Wait { ring, id, max_wait } => {
-            // A wrong ring, ID or endpoint must fail here, because the wait outlasts outages.
-            let (limit, start) = (max_wait.unwrap_or(Duration::MAX), std::time::Instant::now());
-            let expired = |_| {
-                Failure::unknown(
-                    format!("change {id} of ring {ring} did not finish within --max-wait"),
-                    progress::how_to_go_on(global, &ring, id),
-                )
-            };
-            // The first request gets at least a second, so that a very short wait works as a poll.
-            let first = fetch(&admin, &ring, id, Read::Linearizable);
-            let mut shown = tokio::time::timeout(limit.max(Duration::from_secs(1)), first)
-                .await
-                .map_err(expired)??;
-            if let Some(outcome) = progress::ended(&shown.change, &ring) {
-                outcome?;
-            } else {
-                let waiting = progress::wait(global, &admin, &ring, id);
-                tokio::time::timeout(limit.saturating_sub(start.elapsed()), waiting)
-                    .await
-                    .map_err(expired)??;
-                shown.change.state = "done";
-                shown.transition = None;
-            }
-            render::print(global.output, &shown)
+            wait(global, &admin, ring, id, max_wait).await
         }
     }
+}
+
+async fn list(global: &Global, admin: &AdminClient, ring: RingName, local: bool) -> Result {
+    let mut changes = admin.changes(&ring, read_mode(local)).await?.changes;
+    hints::fill_all(
+        changes.iter_mut().map(|change| &mut change.reason),
+        ring.as_str(),
+    );
+    let changes = changes.into_iter().map(ChangeView::from).collect();
+    render::print(global.output, &List { ring, changes })
+}
+
+async fn wait(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    id: u64,
+    max_wait: Option<Duration>,
+) -> Result {
+    // A wrong ring, ID or endpoint must fail here, because the wait outlasts outages.
+    let (limit, start) = (max_wait.unwrap_or(Duration::MAX), std::time::Instant::now());
+    let expired = |_| {
+        Failure::unknown(
+            format!("change {id} of ring {ring} did not finish within --max-wait"),
+            progress::how_to_go_on(global, &ring, id),
+        )
+    };
+    // The first request gets at least a second, so that a very short wait works as a poll.
+    let first = fetch(admin, &ring, id, Read::Linearizable);
+    let mut shown = tokio::time::timeout(limit.max(Duration::from_secs(1)), first)
+        .await
+        .map_err(expired)??;
+    if let Some(outcome) = progress::ended(&shown.change, &ring) {
+        outcome?;
+    } else {
+        let waiting = progress::wait(global, admin, &ring, id);
+        tokio::time::timeout(limit.saturating_sub(start.elapsed()), waiting)
+            .await
+            .map_err(expired)??;
+        shown.change.state = "done";
+        shown.transition = None;
+    }
+    render::print(global.output, &shown)
 }
 
 async fn fetch(admin: &AdminClient, ring: &RingName, id: u64, read: Read) -> Result<Shown> {

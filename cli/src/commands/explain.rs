@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use annulus_client::AdminClient;
 use annulus_proto::v1::{self, explain_range_request::What};
 use annulus_ring::{RingName, Slot};
 use clap::Subcommand;
@@ -67,42 +68,70 @@ pub async fn run(global: &Global, command: ExplainCommand) -> Result {
     let admin = global.admin()?;
     match command {
         ExplainCommand::Key { ring, key, local } => {
-            let key = key::read(&key)?;
-            let what = What::Key(key.clone().into());
-            let request = v1::ExplainRangeRequest {
-                ring: ring.to_string(),
-                mode: read_mode(local).into(),
-                what: Some(what),
-            };
-            let answer = admin.explain_range(request).await?;
-            let story = RangeStory::new(ring.as_str(), Some(&key), answer);
-            render::print(global.output, &story)
+            explain_key(global, &admin, ring, key, local).await
         }
         ExplainCommand::Range { ring, slot, local } => {
-            let what = What::Slot(slot);
-            let request = v1::ExplainRangeRequest {
-                ring: ring.to_string(),
-                mode: read_mode(local).into(),
-                what: Some(what),
-            };
-            let answer = admin.explain_range(request).await?;
-            render::print(global.output, &RangeStory::new(ring.as_str(), None, answer))
+            explain_slot(global, &admin, ring, slot, local).await
         }
         ExplainCommand::Change {
             ring,
             change,
             local,
-        } => {
-            let request = v1::ExplainChangeRequest {
-                ring: ring.to_string(),
-                mode: read_mode(local).into(),
-                change_id: change,
-            };
-            let answer = admin.explain_change(request).await?;
-            let story = ChangeStory::new(ring.as_str(), answer);
-            render::print(global.output, &story)
-        }
+        } => explain_change(global, &admin, ring, change, local).await,
     }
+}
+
+async fn explain_key(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    key: KeyArgs,
+    local: bool,
+) -> Result {
+    let key = key::read(&key)?;
+    let what = What::Key(key.clone().into());
+    let request = v1::ExplainRangeRequest {
+        ring: ring.to_string(),
+        mode: read_mode(local).into(),
+        what: Some(what),
+    };
+    let answer = admin.explain_range(request).await?;
+    let story = RangeStory::new(ring.as_str(), Some(&key), answer);
+    render::print(global.output, &story)
+}
+
+async fn explain_slot(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    slot: u32,
+    local: bool,
+) -> Result {
+    let what = What::Slot(slot);
+    let request = v1::ExplainRangeRequest {
+        ring: ring.to_string(),
+        mode: read_mode(local).into(),
+        what: Some(what),
+    };
+    let answer = admin.explain_range(request).await?;
+    render::print(global.output, &RangeStory::new(ring.as_str(), None, answer))
+}
+
+async fn explain_change(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    change: u64,
+    local: bool,
+) -> Result {
+    let request = v1::ExplainChangeRequest {
+        ring: ring.to_string(),
+        mode: read_mode(local).into(),
+        change_id: change,
+    };
+    let answer = admin.explain_change(request).await?;
+    let story = ChangeStory::new(ring.as_str(), answer);
+    render::print(global.output, &story)
 }
 
 #[derive(Debug, Serialize)]

@@ -162,34 +162,44 @@ pub async fn run(global: &Global, command: KvCommand) -> Result {
             key,
             value,
             hex,
-        } => {
-            let key = key::from_argument(&key, hex)?;
-            let value = match value {
-                Some(value) => value.into_encoded_bytes(),
-                None => {
-                    let mut value = Vec::new();
-                    io::stdin().lock().read_to_end(&mut value)?;
-                    value
-                }
-            };
-            let written = of(global, &ring)
-                .await?
-                .put(&key, value)
-                .await
-                .map_err(failure)?;
-            print_written(global, &key, written)
-        }
-        KvCommand::Delete { ring, key } => {
-            let key = key::read(&key)?;
-            let written = of(global, &ring)
-                .await?
-                .delete(&key)
-                .await
-                .map_err(failure)?;
-            print_written(global, &key, written)
-        }
+        } => put(global, ring, key, value, hex).await,
+        KvCommand::Delete { ring, key } => delete(global, ring, key).await,
         KvCommand::Load(args) => load(global, &args).await,
     }
+}
+
+async fn put(
+    global: &Global,
+    ring: RingName,
+    key: OsString,
+    value: Option<OsString>,
+    hex: bool,
+) -> Result {
+    let key = key::from_argument(&key, hex)?;
+    let value = match value {
+        Some(value) => value.into_encoded_bytes(),
+        None => {
+            let mut value = Vec::new();
+            io::stdin().lock().read_to_end(&mut value)?;
+            value
+        }
+    };
+    let written = of(global, &ring)
+        .await?
+        .put(&key, value)
+        .await
+        .map_err(failure)?;
+    print_written(global, &key, written)
+}
+
+async fn delete(global: &Global, ring: RingName, key: KeyArgs) -> Result {
+    let key = key::read(&key)?;
+    let written = of(global, &ring)
+        .await?
+        .delete(&key)
+        .await
+        .map_err(failure)?;
+    print_written(global, &key, written)
 }
 
 #[derive(Serialize)]

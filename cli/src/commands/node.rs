@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use annulus_client::AdminClient;
 use annulus_proto::v1::{self, MutationResponse};
 use annulus_ring::{NodeId, RingName, Zone};
 use clap::{Args, Subcommand, value_parser};
@@ -34,74 +35,16 @@ mod restart;
 pub enum NodeCommand {
     /// Add a registered node to the ring and move its share of slots to it
     #[command(after_help = "Example:\n  annulus node join users n4")]
-    Join {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// Fail unless the node registered with this zone
-        #[arg(long)]
-        zone: Option<Zone>,
-        /// Fail unless the node registered with this weight
-        #[arg(long)]
-        weight: Option<u32>,
-        /// Allow the node to get a replica of every slot, as the only node in a zone may
-        #[arg(long)]
-        accept: bool,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Join(JoinArgs),
     /// Move all slots off a node, then remove it from the ring
     #[command(after_help = "Example:\n  annulus node drain users n1")]
-    Drain {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// Spread the change over N transitions
-        #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
-        steps: Option<u32>,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Drain(DrainArgs),
     /// Replace a member with a registered node in the same zone
     #[command(after_help = "Example:\n  annulus node replace users n1 n5")]
-    Replace {
-        /// Ring name
-        ring: RingName,
-        /// Member to replace
-        node: NodeId,
-        /// Replacement node
-        by: NodeId,
-        /// The replaced node is permanently lost; do not wait for it
-        #[arg(long)]
-        dead: bool,
-        /// What is known of the dead.
-        #[command(flatten)]
-        burial: BurialArgs,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Replace(ReplaceArgs),
     /// Force the removal of a dead node and rebuild its data from other replicas
     #[command(after_help = "Example:\n  annulus node remove users n3 --dead")]
-    Remove {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// Confirm that the node is permanently lost (use `node drain` for a live node)
-        #[arg(long, required = true)]
-        dead: bool,
-        /// What is known of the dead.
-        #[command(flatten)]
-        burial: BurialArgs,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Remove(RemoveArgs),
     /// Drop the record of a node that was removed or never joined
     #[command(after_help = "Example:\n  annulus node forget users n1")]
     Forget {
@@ -119,53 +62,13 @@ pub enum NodeCommand {
     },
     /// Change a node's weight and rebalance slots
     #[command(after_help = "Example:\n  annulus node weight users n2 200 --ramp 4")]
-    Weight {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// New weight, relative to other nodes in the zone; at 0 the node holds no slots
-        weight: u32,
-        /// Spread the change over N transitions
-        #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
-        steps: Option<u32>,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Weight(WeightArgs),
     /// Change a node's zone and rebalance replicas
-    Zone {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// New zone; the agent's configuration may name the old or the new one
-        zone: Zone,
-        /// Allow the node to get a replica of every slot, as the only node in a zone may
-        #[arg(long)]
-        accept: bool,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Zone(ZoneArgs),
     /// Start or end maintenance: hand over a node's slots and expect it to be offline
     #[command(group = clap::ArgGroup::new("when").required(true).args(["time", "end"]))]
     #[command(after_help = "Example:\n  annulus node maintain users n2 --for 30m")]
-    Maintain {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// Maintenance duration, such as 30m; at most 7d
-        #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
-        time: Option<Duration>,
-        /// End the maintenance
-        #[arg(long)]
-        end: bool,
-        /// Allow slots to fall below their quorums
-        #[arg(long, conflicts_with = "end")]
-        accept: bool,
-    },
+    Maintain(MaintainArgs),
     /// Check which nodes can stop together without losing a quorum (exit code 0: yes, 3: no)
     OkToRestart {
         /// Ring name
@@ -177,18 +80,7 @@ pub enum NodeCommand {
     ///
     /// If part of a chain of transitions has ended, a new change reverses it, and this command
     /// waits for that change.
-    Abort {
-        /// Ring name
-        ring: RingName,
-        /// Change ID, as listed by `change list`
-        change: u64,
-        /// Do not wait for the change that reverses a chain
-        #[arg(long)]
-        detach: bool,
-        /// Allow replicas to return to a node that is down
-        #[arg(long)]
-        accept: bool,
-    },
+    Abort(AbortArgs),
     /// End the soak period now: outgoing replicas stop receiving writes
     Settle {
         /// Ring name
@@ -214,6 +106,147 @@ pub enum NodeCommand {
     },
 }
 
+/// `annulus node join`.
+#[derive(Debug, Args)]
+pub struct JoinArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Fail unless the node registered with this zone
+    #[arg(long)]
+    pub zone: Option<Zone>,
+    /// Fail unless the node registered with this weight
+    #[arg(long)]
+    pub weight: Option<u32>,
+    /// Allow the node to get a replica of every slot, as the only node in a zone may
+    #[arg(long)]
+    pub accept: bool,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node drain`.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Spread the change over N transitions
+    #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
+    pub steps: Option<u32>,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node replace`.
+#[derive(Debug, Args)]
+pub struct ReplaceArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Member to replace
+    pub node: NodeId,
+    /// Replacement node
+    pub by: NodeId,
+    /// The replaced node is permanently lost; do not wait for it
+    #[arg(long)]
+    pub dead: bool,
+    /// What is known of the dead.
+    #[command(flatten)]
+    pub burial: BurialArgs,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node remove`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Confirm that the node is permanently lost (use `node drain` for a live node)
+    #[arg(long, required = true)]
+    pub dead: bool,
+    /// What is known of the dead.
+    #[command(flatten)]
+    pub burial: BurialArgs,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node weight`.
+#[derive(Debug, Args)]
+pub struct WeightArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// New weight, relative to other nodes in the zone; at 0 the node holds no slots
+    pub weight: u32,
+    /// Spread the change over N transitions
+    #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
+    pub steps: Option<u32>,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node zone`.
+#[derive(Debug, Args)]
+pub struct ZoneArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// New zone; the agent's configuration may name the old or the new one
+    pub zone: Zone,
+    /// Allow the node to get a replica of every slot, as the only node in a zone may
+    #[arg(long)]
+    pub accept: bool,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus node maintain`.
+#[derive(Debug, Args)]
+pub struct MaintainArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Maintenance duration, such as 30m; at most 7d
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_duration)]
+    pub time: Option<Duration>,
+    /// End the maintenance
+    #[arg(long)]
+    pub end: bool,
+    /// Allow slots to fall below their quorums
+    #[arg(long, conflicts_with = "end")]
+    pub accept: bool,
+}
+
+/// `annulus node abort`.
+#[derive(Debug, Args)]
+pub struct AbortArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Change ID, as listed by `change list`
+    pub change: u64,
+    /// Do not wait for the change that reverses a chain
+    #[arg(long)]
+    pub detach: bool,
+    /// Allow replicas to return to a node that is down
+    #[arg(long)]
+    pub accept: bool,
+}
+
 /// The operator's confirmations for the forced removal of a dead member.
 #[derive(Clone, Debug, Args)]
 pub struct BurialArgs {
@@ -234,243 +267,228 @@ pub struct BurialArgs {
 pub async fn run(global: &Global, command: NodeCommand) -> Result {
     let admin = global.admin()?;
     match command {
-        NodeCommand::Join {
-            ring,
-            node,
-            zone,
-            weight,
-            accept,
-            change,
-        } => {
-            let request = v1::JoinNodeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                zone: zone.map_or_else(String::new, |zone| zone.to_string()),
-                weight,
-                accept,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.join_node(request).await?;
-            let asked = Asked::of(ring, "join", node);
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Drain {
-            ring,
-            node,
-            steps,
-            change,
-        } => {
-            let request = v1::DrainNodeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                steps,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.drain_node(request).await?;
-            let asked = Asked {
-                leaves: vec![node.clone()],
-                ..Asked::of(ring, "drain", node)
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Replace {
-            ring,
-            node,
-            by,
-            dead,
-            burial,
-            change,
-        } => {
-            let burial = if dead {
-                Some(burial.resolve(&admin, &ring, &node).await?)
-            } else {
-                None
-            };
-            let request = v1::ReplaceNodeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                by: by.to_string(),
-                burial,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.replace_node(request).await?;
-            let what = format!("replace {node}");
-            // The change does not wait for a dead node, which need not be kept running either.
-            let asked = if dead {
-                Asked {
-                    what,
-                    ..Asked::of(ring, "replace", by)
-                }
-            } else {
-                Asked {
-                    ring,
-                    what,
-                    nodes: vec![node.clone(), by],
-                    leaves: vec![node],
-                }
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Remove {
-            ring,
-            node,
-            dead: _,
-            burial,
-            change,
-        } => {
-            let request = v1::RemoveNodeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                burial: Some(burial.resolve(&admin, &ring, &node).await?),
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.remove_node(request).await?;
-            let asked = Asked {
-                nodes: Vec::new(),
-                ..Asked::of(ring, "remove", node)
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Weight {
-            ring,
-            node,
-            weight,
-            steps,
-            change,
-        } => {
-            let request = v1::SetWeightRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                weight,
-                steps,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.set_weight(request).await?;
-            let asked = Asked::of(ring, "weight", node);
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Zone {
-            ring,
-            node,
-            zone,
-            accept,
-            change,
-        } => {
-            let request = v1::SetZoneRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                zone: zone.to_string(),
-                accept,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.set_zone(request).await?;
-            let asked = Asked {
-                what: format!("zone {node} to {zone}"),
-                ..Asked::of(ring, "zone", node)
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        NodeCommand::Maintain {
-            ring,
-            node,
-            time,
-            end: _,
-            accept,
-        } => {
-            let request = v1::MaintainRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                for_ms: time.map(millis),
-                accept,
-            };
-            let answer = admin.maintain_node(request).await?;
-            let what = match time {
-                Some(time) => {
-                    format!(
-                        "{node} is in maintenance for {}",
-                        render::span(millis(time))
-                    )
-                }
-                None => format!("{node} is no longer in maintenance"),
-            };
-            render::print(global.output, &Done::new(&ring, what, &answer))
-        }
-        NodeCommand::Forget { ring, node } => {
-            let request = v1::ForgetNodeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-            };
-            let response = admin.forget_node(request).await?;
-            let done = Done::new(&ring, format!("{node} is forgotten"), &response);
-            render::print(global.output, &done)
-        }
+        NodeCommand::Join(args) => join(global, &admin, args).await,
+        NodeCommand::Drain(args) => drain(global, &admin, args).await,
+        NodeCommand::Replace(args) => replace(global, &admin, args).await,
+        NodeCommand::Remove(args) => remove(global, &admin, args).await,
+        NodeCommand::Weight(args) => set_weight(global, &admin, args).await,
+        NodeCommand::Zone(args) => set_zone(global, &admin, args).await,
+        NodeCommand::Maintain(args) => maintain(global, &admin, args).await,
+        NodeCommand::Forget { ring, node } => forget(global, &admin, ring, node).await,
         NodeCommand::AtRisk { ring, node } => at_risk::run(global, &admin, &ring, &node).await,
         NodeCommand::OkToRestart { ring, nodes } => {
             restart::run(global, &admin, &ring, &nodes).await
         }
-        NodeCommand::Abort {
-            ring,
-            change,
-            detach,
-            accept,
-        } => {
-            let request = v1::AbortChangeRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                change_id: change,
-                accept,
-            };
-            let aborted = admin.abort_change(request).await?;
-            if aborted.change_id != 0 {
-                let asked = Asked::of_ring(ring, format!("reversal of aborted change {change}"));
-                let how = ChangeArgs {
-                    detach,
-                    expect_layout: None,
-                };
-                return follow(global, &admin, asked, aborted, &how).await;
-            }
-            let aborted = MutationResponse {
-                change_id: change,
-                ..aborted
-            };
-            let done = Done::new(&ring, format!("change {change} is aborted"), &aborted);
-            render::print(global.output, &done)
+        NodeCommand::Abort(args) => abort(global, &admin, args).await,
+        NodeCommand::Settle { ring } => settle(global, &admin, ring).await,
+        NodeCommand::List { ring, local } => list(global, &admin, ring, local).await,
+        NodeCommand::Show { ring, node, local } => show(global, &admin, ring, node, local).await,
+    }
+}
+
+async fn join(global: &Global, admin: &AdminClient, args: JoinArgs) -> Result {
+    let request = v1::JoinNodeRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        zone: args.zone.map_or_else(String::new, |zone| zone.to_string()),
+        weight: args.weight,
+        accept: args.accept,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.join_node(request).await?;
+    let asked = Asked::of(args.ring, "join", args.node);
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn drain(global: &Global, admin: &AdminClient, args: DrainArgs) -> Result {
+    let request = v1::DrainNodeRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        steps: args.steps,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.drain_node(request).await?;
+    let asked = Asked {
+        leaves: vec![args.node.clone()],
+        ..Asked::of(args.ring, "drain", args.node)
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn replace(global: &Global, admin: &AdminClient, args: ReplaceArgs) -> Result {
+    let burial = if args.dead {
+        Some(args.burial.resolve(admin, &args.ring, &args.node).await?)
+    } else {
+        None
+    };
+    let request = v1::ReplaceNodeRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        by: args.by.to_string(),
+        burial,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.replace_node(request).await?;
+    let what = format!("replace {}", args.node);
+    // The change does not wait for a dead node, which need not be kept running either.
+    let asked = if args.dead {
+        Asked {
+            what,
+            ..Asked::of(args.ring, "replace", args.by)
         }
-        NodeCommand::Settle { ring } => {
-            let request = v1::SettleRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-            };
-            let settled = admin.settle(request).await?;
-            render::print(
-                global.output,
-                &Done::new(&ring, "the soak period has ended".to_owned(), &settled),
+    } else {
+        Asked {
+            ring: args.ring,
+            what,
+            nodes: vec![args.node.clone(), args.by],
+            leaves: vec![args.node],
+        }
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn remove(global: &Global, admin: &AdminClient, args: RemoveArgs) -> Result {
+    let request = v1::RemoveNodeRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        burial: Some(args.burial.resolve(admin, &args.ring, &args.node).await?),
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.remove_node(request).await?;
+    let asked = Asked {
+        nodes: Vec::new(),
+        ..Asked::of(args.ring, "remove", args.node)
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn set_weight(global: &Global, admin: &AdminClient, args: WeightArgs) -> Result {
+    let request = v1::SetWeightRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        weight: args.weight,
+        steps: args.steps,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.set_weight(request).await?;
+    let asked = Asked::of(args.ring, "weight", args.node);
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn set_zone(global: &Global, admin: &AdminClient, args: ZoneArgs) -> Result {
+    let ZoneArgs { node, zone, .. } = args;
+    let request = v1::SetZoneRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: node.to_string(),
+        zone: zone.to_string(),
+        accept: args.accept,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.set_zone(request).await?;
+    let asked = Asked {
+        what: format!("zone {node} to {zone}"),
+        ..Asked::of(args.ring, "zone", node)
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn maintain(global: &Global, admin: &AdminClient, args: MaintainArgs) -> Result {
+    let MaintainArgs { ring, node, .. } = args;
+    let request = v1::MaintainRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        node: node.to_string(),
+        for_ms: args.time.map(millis),
+        accept: args.accept,
+    };
+    let answer = admin.maintain_node(request).await?;
+    let what = match args.time {
+        Some(time) => {
+            format!(
+                "{node} is in maintenance for {}",
+                render::span(millis(time))
             )
         }
-        NodeCommand::List { ring, local } => {
-            let RingView { nodes, skew, .. } = admin.ring(&ring, read_mode(local)).await?.into();
-            render::print(global.output, &NodeList { nodes, skew })
-        }
-        NodeCommand::Show { ring, node, local } => {
-            let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
-            let found = nodes.into_iter().find(|known| known.node == node.as_str());
-            let node = found.ok_or_else(|| {
-                Failure::refused(
-                    format!("ring {ring} has no node {node}"),
-                    format!("`annulus node list {ring}` lists its nodes"),
-                )
-            })?;
-            render::print(global.output, &node)
-        }
+        None => format!("{node} is no longer in maintenance"),
+    };
+    render::print(global.output, &Done::new(&ring, what, &answer))
+}
+
+async fn forget(global: &Global, admin: &AdminClient, ring: RingName, node: NodeId) -> Result {
+    let request = v1::ForgetNodeRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        node: node.to_string(),
+    };
+    let response = admin.forget_node(request).await?;
+    let done = Done::new(&ring, format!("{node} is forgotten"), &response);
+    render::print(global.output, &done)
+}
+
+async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result {
+    let AbortArgs { ring, change, .. } = args;
+    let request = v1::AbortChangeRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        change_id: change,
+        accept: args.accept,
+    };
+    let aborted = admin.abort_change(request).await?;
+    if aborted.change_id != 0 {
+        let asked = Asked::of_ring(ring, format!("reversal of aborted change {change}"));
+        let how = ChangeArgs {
+            detach: args.detach,
+            expect_layout: None,
+        };
+        return follow(global, admin, asked, aborted, &how).await;
     }
+    let aborted = MutationResponse {
+        change_id: change,
+        ..aborted
+    };
+    let done = Done::new(&ring, format!("change {change} is aborted"), &aborted);
+    render::print(global.output, &done)
+}
+
+async fn settle(global: &Global, admin: &AdminClient, ring: RingName) -> Result {
+    let request = v1::SettleRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+    };
+    let settled = admin.settle(request).await?;
+    render::print(
+        global.output,
+        &Done::new(&ring, "the soak period has ended".to_owned(), &settled),
+    )
+}
+
+async fn list(global: &Global, admin: &AdminClient, ring: RingName, local: bool) -> Result {
+    let RingView { nodes, skew, .. } = admin.ring(&ring, read_mode(local)).await?.into();
+    render::print(global.output, &NodeList { nodes, skew })
+}
+
+async fn show(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    node: NodeId,
+    local: bool,
+) -> Result {
+    let nodes = RingView::from(admin.ring(&ring, read_mode(local)).await?).nodes;
+    let found = nodes.into_iter().find(|known| known.node == node.as_str());
+    let node = found.ok_or_else(|| {
+        Failure::refused(
+            format!("ring {ring} has no node {node}"),
+            format!("`annulus node list {ring}` lists its nodes"),
+        )
+    })?;
+    render::print(global.output, &node)
 }
 
 #[derive(Serialize)]

@@ -58,19 +58,7 @@ Example:
 pub enum PlanCommand {
     /// Create, save and show a plan without changing the ring
     #[command(after_help = CHANGES)]
-    Make {
-        /// Ring name
-        ring: RingName,
-        /// Changes to plan; see the syntax below
-        #[arg(required = true, value_name = "CHANGE")]
-        changes: Vec<String>,
-        /// What is said of them.
-        #[command(flatten)]
-        said: SaidArgs,
-        /// How it is looked at.
-        #[command(flatten)]
-        look: LookArgs,
-    },
+    Make(MakeArgs),
     /// Show a plan's transfers, load, disk use, duration and rollback options
     Show {
         /// Ring name
@@ -105,19 +93,7 @@ pub enum PlanCommand {
         look: LookArgs,
     },
     /// Compare two plans
-    Diff {
-        /// Ring name
-        ring: RingName,
-        /// First plan ID
-        #[arg(value_parser = from_one::<u64>)]
-        one: u64,
-        /// Second plan ID
-        #[arg(value_parser = from_one::<u64>)]
-        other: u64,
-        /// How they are looked at.
-        #[command(flatten)]
-        look: LookArgs,
-    },
+    Diff(DiffArgs),
     /// Apply a plan exactly as saved, or reject all of it
     #[command(after_help = "Example:\n  annulus plan commit users 1")]
     Commit {
@@ -138,6 +114,38 @@ pub enum PlanCommand {
         #[arg(value_parser = from_one::<u64>)]
         plan: u64,
     },
+}
+
+/// `annulus plan make`.
+#[derive(Debug, Args)]
+pub struct MakeArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Changes to plan; see the syntax below
+    #[arg(required = true, value_name = "CHANGE")]
+    pub changes: Vec<String>,
+    /// What is said of them.
+    #[command(flatten)]
+    pub said: SaidArgs,
+    /// How it is looked at.
+    #[command(flatten)]
+    pub look: LookArgs,
+}
+
+/// `annulus plan diff`.
+#[derive(Debug, Args)]
+pub struct DiffArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// First plan ID
+    #[arg(value_parser = from_one::<u64>)]
+    pub one: u64,
+    /// Second plan ID
+    #[arg(value_parser = from_one::<u64>)]
+    pub other: u64,
+    /// How they are looked at.
+    #[command(flatten)]
+    pub look: LookArgs,
 }
 
 /// The operator's confirmations for planned changes.
@@ -168,92 +176,100 @@ pub struct LookArgs {
 pub async fn run(global: &Global, command: PlanCommand) -> Result {
     let admin = global.admin()?;
     match command {
-        PlanCommand::Make {
-            ring,
-            changes,
-            said,
-            look,
-        } => {
-            let mut changes = words::parse(&changes, &said)?;
-            confirm_loss(&admin, &ring, &mut changes, &said).await?;
-            let request = v1::MakePlanRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                changes,
-            };
-            let made = admin.make_plan(request).await?;
-            hints::notes(&made, &ring)
-                .iter()
-                .for_each(|note| eprintln!("note: {note}"));
-            show(
-                global,
-                &admin,
-                &ring,
-                made.plan_id,
-                look,
-                Read::Linearizable,
-            )
-            .await?;
-            if global.output == Output::Table {
-                let id = made.plan_id;
-                eprintln!("apply it with `annulus plan commit {ring} {id}`");
-            }
-            Ok(())
-        }
+        PlanCommand::Make(args) => make(global, &admin, args).await,
         PlanCommand::Show {
             ring,
             plan,
             look,
             local,
         } => show(global, &admin, &ring, plan, look, read_mode(local)).await,
-        PlanCommand::List { ring, local } => {
-            let request = v1::ListPlansRequest {
-                ring: ring.to_string(),
-                mode: read_mode(local).into(),
-            };
-            let plans = admin.plans(request).await?.plans;
-            let plans = plans.iter().map(|plan| Head::new(ring.as_str(), plan));
-            let plans = PlanList {
-                ring: ring.to_string(),
-                plans: plans.collect(),
-            };
-            render::print(global.output, &plans)
-        }
-        PlanCommand::Export { ring, plan, look } => {
-            let plan = fetch(&admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
-            render::print(Output::Json, &Export::new(ring.as_str(), plan))
-        }
-        PlanCommand::Diff {
-            ring,
-            one,
-            other,
-            look,
-        } => {
-            let mut both = Vec::with_capacity(2);
-            for plan in [one, other] {
-                let plan =
-                    fetch(&admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
-                let lists = view::lists(&plan);
-                both.push((PlanView::new(ring.as_str(), plan), lists));
-            }
-            let other = both.pop().expect("two were pushed");
-            let one = both.pop().expect("two were pushed");
-            render::print(global.output, &Diff::new(one, other))
-        }
+        PlanCommand::List { ring, local } => list(global, &admin, ring, local).await,
+        PlanCommand::Export { ring, plan, look } => export(&admin, ring, plan, look).await,
+        PlanCommand::Diff(args) => compare(global, &admin, args).await,
         PlanCommand::Commit { ring, plan, detach } => {
             commit(global, &admin, &ring, plan, detach).await
         }
-        PlanCommand::Drop { ring, plan } => {
-            let request = v1::PlanRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                plan_id: plan,
-            };
-            let dropped = admin.drop_plan(request).await?;
-            let done = Done::new(&ring, plan, "is dropped".to_owned(), &dropped);
-            render::print(global.output, &done)
-        }
+        PlanCommand::Drop { ring, plan } => drop_plan(global, &admin, ring, plan).await,
     }
+}
+
+async fn make(global: &Global, admin: &AdminClient, args: MakeArgs) -> Result {
+    let MakeArgs { ring, .. } = args;
+    let mut changes = words::parse(&args.changes, &args.said)?;
+    confirm_loss(admin, &ring, &mut changes, &args.said).await?;
+    let request = v1::MakePlanRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        changes,
+    };
+    let made = admin.make_plan(request).await?;
+    hints::notes(&made, &ring)
+        .iter()
+        .for_each(|note| eprintln!("note: {note}"));
+    show(
+        global,
+        admin,
+        &ring,
+        made.plan_id,
+        args.look,
+        Read::Linearizable,
+    )
+    .await?;
+    if global.output == Output::Table {
+        let id = made.plan_id;
+        eprintln!("apply it with `annulus plan commit {ring} {id}`");
+    }
+    Ok(())
+}
+
+async fn list(global: &Global, admin: &AdminClient, ring: RingName, local: bool) -> Result {
+    let request = v1::ListPlansRequest {
+        ring: ring.to_string(),
+        mode: read_mode(local).into(),
+    };
+    let plans = admin.plans(request).await?.plans;
+    let plans = plans.iter().map(|plan| Head::new(ring.as_str(), plan));
+    let plans = PlanList {
+        ring: ring.to_string(),
+        plans: plans.collect(),
+    };
+    render::print(global.output, &plans)
+}
+
+async fn export(admin: &AdminClient, ring: RingName, plan: u64, look: LookArgs) -> Result {
+    let plan = fetch(admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
+    render::print(Output::Json, &Export::new(ring.as_str(), plan))
+}
+
+async fn compare(global: &Global, admin: &AdminClient, args: DiffArgs) -> Result {
+    let mut both = Vec::with_capacity(2);
+    for plan in [args.one, args.other] {
+        let plan = fetch(
+            admin,
+            &args.ring,
+            plan,
+            args.look.throttle,
+            true,
+            Read::Linearizable,
+        )
+        .await?;
+        let lists = view::lists(&plan);
+        both.push((PlanView::new(args.ring.as_str(), plan), lists));
+    }
+    let other = both.pop().expect("two were pushed");
+    let one = both.pop().expect("two were pushed");
+    render::print(global.output, &Diff::new(one, other))
+}
+
+async fn drop_plan(global: &Global, admin: &AdminClient, ring: RingName, plan: u64) -> Result {
+    let request = v1::PlanRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        plan_id: plan,
+    };
+    let dropped = admin.drop_plan(request).await?;
+    let done = Done::new(&ring, plan, "is dropped".to_owned(), &dropped);
+    render::print(global.output, &done)
 }
 
 /// Adds the slots of `--lost` to the plan's forced removal.

@@ -115,34 +115,9 @@ pub enum RingCommand {
     Convert(ConvertArgs),
     /// Pin slots to a node, overriding automatic balancing
     #[command(after_help = "Example:\n  annulus ring pin users n2 --slots 3,5-7")]
-    Pin {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// The ranges.
-        #[command(flatten)]
-        ranges: RangeArgs,
-        /// Also make the node the owner of the slots
-        #[arg(long)]
-        owner: bool,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Pin(PinArgs),
     /// Unpin slots from a node
-    Unpin {
-        /// Ring name
-        ring: RingName,
-        /// Node name
-        node: NodeId,
-        /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
-        #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
-        slots: Option<Spans>,
-        /// How to wait and what to expect.
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Unpin(UnpinArgs),
     /// Pause transitions, copying, handovers and deletion
     Pause {
         /// Ring name
@@ -181,30 +156,11 @@ pub enum RingCommand {
     ///
     /// Shorter times make failover faster, and make a brief stall more likely to cause one.
     #[command(group = clap::ArgGroup::new("times").args(["suspect_after", "down_after"]).required(true).multiple(true))]
-    Liveness {
-        /// Ring name
-        ring: RingName,
-        /// Show a node as suspect after this long, from 2s to the down time (5s on a new ring)
-        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-        suspect_after: Option<Duration>,
-        /// Mark a node down and fail over its slots after this long, from 2s to 1h (10s on a new
-        /// ring). A longer suspect time is lowered to match
-        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-        down_after: Option<Duration>,
-    },
+    Liveness(LivenessArgs),
     /// Configure automatic removal of dead nodes
     ///
     /// A removal that needs an operator's confirmation is never automatic.
-    AutoRemove {
-        /// Ring name
-        ring: RingName,
-        /// Remove a node after it has been down this long, such as 1h
-        #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "off")]
-        after: Option<Duration>,
-        /// Disable automatic removal (the default)
-        #[arg(long, conflicts_with = "after")]
-        off: bool,
-    },
+    AutoRemove(AutoRemoveArgs),
     /// Compare the servers' layout with the nodes' after a restore, and adopt the newest
     #[command(after_help = "Example:\n  annulus ring recover users --adopt")]
     Recover(recover::RecoverArgs),
@@ -219,6 +175,66 @@ pub enum RingCommand {
         #[arg(long)]
         local: bool,
     },
+}
+
+/// `annulus ring pin`.
+#[derive(Debug, Args)]
+pub struct PinArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// The ranges.
+    #[command(flatten)]
+    pub ranges: RangeArgs,
+    /// Also make the node the owner of the slots
+    #[arg(long)]
+    pub owner: bool,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus ring unpin`.
+#[derive(Debug, Args)]
+pub struct UnpinArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Node name
+    pub node: NodeId,
+    /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
+    #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
+    pub slots: Option<Spans>,
+    /// How to wait and what to expect.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// `annulus ring auto-remove`.
+#[derive(Debug, Args)]
+pub struct AutoRemoveArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Remove a node after it has been down this long, such as 1h
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, required_unless_present = "off")]
+    pub after: Option<Duration>,
+    /// Disable automatic removal (the default)
+    #[arg(long, conflicts_with = "after")]
+    pub off: bool,
+}
+
+/// `annulus ring liveness`.
+#[derive(Debug, Args)]
+pub struct LivenessArgs {
+    /// Ring name
+    pub ring: RingName,
+    /// Show a node as suspect after this long, from 2s to the down time (5s on a new ring)
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub suspect_after: Option<Duration>,
+    /// Mark a node down and fail over its slots after this long, from 2s to 1h (10s on a new
+    /// ring). A longer suspect time is lowered to match
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub down_after: Option<Duration>,
 }
 
 /// `annulus ring create`.
@@ -357,195 +373,251 @@ fn slot_bits() -> std::ops::RangeInclusive<i64> {
 /// Runs `annulus ring ..`.
 pub async fn run(global: &Global, command: RingCommand) -> Result {
     let admin = global.admin()?;
-    let brake = |ring: &RingName, reason| v1::BrakeRequest {
-        request_id: admin.request_id(),
-        ring: ring.to_string(),
-        reason,
-    };
     match command {
         RingCommand::Create(args) => create(global, &admin, &args).await,
         RingCommand::Found {
             ring,
             nodes,
             accept,
-        } => {
-            let founded = admin
-                .found_ring(bootstrap_request(&ring, &nodes, accept))
-                .await?;
-            print_done(global, &ring, "founded", &founded)
-        }
-        RingCommand::List { local } => {
-            let rings = admin.rings(read_mode(local)).await?.rings;
-            let rings = rings.into_iter().map(RingView::from).collect();
-            render::print(global.output, &RingList { rings })
-        }
-        RingCommand::Show { ring, local } => {
-            let ring = admin.ring(&ring, read_mode(local)).await?;
-            render::print(global.output, &RingView::from(ring))
-        }
+        } => bootstrap(global, &admin, ring, nodes, accept).await,
+        RingCommand::List { local } => list(global, &admin, local).await,
+        RingCommand::Show { ring, local } => show(global, &admin, ring, local).await,
         RingCommand::Dump { ring, epoch, local } => {
-            let read = read_mode(local);
-            let (snapshot, bytes) = admin.snapshot_bytes(&ring, epoch.map(Epoch), read).await?;
-            let id = (snapshot.generation.0, snapshot.epoch.0);
-            let epochs = admin.epochs(&ring, read).await?.epochs;
-            let listed = epochs
-                .iter()
-                .find(|kept| (kept.generation, kept.epoch) == id);
-            let checksum = listed.map_or_else(String::new, |kept| hex::encode(&kept.checksum));
-            let (strategy, placement) = placement(&bytes)?;
-            let dump = dump::Dump::new(&snapshot, strategy, &placement, checksum);
-            render::print(global.output, &dump)
+            print_dump(global, &admin, ring, epoch, local).await
         }
-        RingCommand::Export { ring, file, epoch } => {
-            let (snapshot, bytes) = admin
-                .snapshot_bytes(&ring, epoch.map(Epoch), Read::Linearizable)
-                .await?;
-            let epoch = snapshot.epoch;
-            write_whole(&file, &bytes.encode_to_vec()).map_err(|error| {
-                let shown = file.display();
-                Failure::failed(
-                    format!("cannot write {shown}: {error}"),
-                    "choose another file",
-                )
-            })?;
-            eprintln!("wrote epoch {epoch} of ring {ring} to {}", file.display());
-            Ok(())
-        }
+        RingCommand::Export { ring, file, epoch } => export(&admin, ring, file, epoch).await,
         RingCommand::Set(args) => housekeeping::set(global, &admin, args).await,
         RingCommand::Delete(args) => housekeeping::delete(global, &admin, args).await,
         RingCommand::Recover(args) => recover::run(global, &admin, args).await,
         RingCommand::Convert(args) => convert::run(global, &admin, args).await,
         RingCommand::Replication { ring, args } => {
-            let request = v1::SetReplicationRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                rf: args.rf.into(),
-                w: args.w().into(),
-                r: args.r().into(),
-                accept: args.accept,
-                expected_layout_epoch: args.change.expect_layout,
-            };
-            let accepted = admin.set_replication(request).await?;
-            let (rf, w, r) = (args.rf, args.w(), args.r());
-            let asked = Asked::of_ring(ring, format!("replication to rf {rf} w {w} r {r}"));
-            follow(global, &admin, asked, accepted, &args.change).await
+            set_replication(global, &admin, ring, args).await
         }
-        RingCommand::Pin {
-            ring,
-            node,
-            ranges,
-            owner,
-            change,
-        } => {
-            let slots = slots_of(global, &ring, &ranges).await?;
-            let what = format!("pin slots {} to {node}", slots::told(&slots.0));
-            let request = v1::PinRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                slots: slots.0,
-                owner,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.pin_ranges(request).await?;
-            let nodes = vec![node];
-            let asked = Asked {
-                ring,
-                what,
-                nodes,
-                leaves: Vec::new(),
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        RingCommand::Unpin {
-            ring,
-            node,
-            slots,
-            change,
-        } => {
-            let request = v1::UnpinRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.to_string(),
-                slots: slots.unwrap_or_default().0,
-                expected_layout_epoch: change.expect_layout,
-            };
-            let accepted = admin.unpin_ranges(request).await?;
-            let asked = Asked {
-                nodes: Vec::new(),
-                ..Asked::of(ring, "unpin", node)
-            };
-            follow(global, &admin, asked, accepted, &change).await
-        }
-        RingCommand::Pause { ring, reason } => {
-            let paused = admin.pause_ring(brake(&ring, Some(reason))).await?;
-            print_done(global, &ring, "paused", &paused)
-        }
-        RingCommand::Resume { ring } => {
-            let resumed = admin.pause_ring(brake(&ring, None)).await?;
-            print_done(global, &ring, "moving again", &resumed)
-        }
-        RingCommand::Hold { ring, reason } => {
-            let held = admin.hold_ring(brake(&ring, Some(reason))).await?;
-            print_done(global, &ring, "on hold: nothing is deleted", &held)
-        }
-        RingCommand::Unhold { ring } => {
-            let free = admin.hold_ring(brake(&ring, None)).await?;
-            print_done(global, &ring, "no longer on hold", &free)
-        }
+        RingCommand::Pin(args) => pin(global, &admin, args).await,
+        RingCommand::Unpin(args) => unpin(global, &admin, args).await,
+        RingCommand::Pause { ring, reason } => pause(global, &admin, ring, reason).await,
+        RingCommand::Resume { ring } => resume(global, &admin, ring).await,
+        RingCommand::Hold { ring, reason } => hold(global, &admin, ring, reason).await,
+        RingCommand::Unhold { ring } => unhold(global, &admin, ring).await,
         RingCommand::DiscardRetained { ring, node } => {
-            let request = v1::DiscardRetainedRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                node: node.map_or_else(String::new, |node| node.to_string()),
-            };
-            let discarded = admin.discard_retained(request).await?;
-            let what = "set to delete retained replicas once the current ones are verified";
-            print_done(global, &ring, what, &discarded)
+            discard_retained(global, &admin, ring, node).await
         }
-        RingCommand::AutoRemove {
-            ring,
-            after,
-            off: _,
-        } => {
-            let request = v1::AutoRemoveRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                after_ms: after.map(millis),
-            };
-            let set = admin.set_auto_remove(request).await?;
-            let what = match after {
-                None => "set to keep dead nodes until an operator removes them",
-                Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
-            };
-            print_done(global, &ring, what, &set)
-        }
-        RingCommand::Liveness {
-            ring,
-            suspect_after,
-            down_after,
-        } => {
-            let request = v1::SetLivenessRequest {
-                request_id: admin.request_id(),
-                ring: ring.to_string(),
-                suspect_ms: suspect_after.map(millis),
-                down_ms: down_after.map(millis),
-            };
-            let set = admin.set_liveness(request).await?;
-            print_done(global, &ring, "set to the new liveness times", &set)
-        }
-        RingCommand::Epochs { ring, local } => {
-            let epochs = admin.epochs(&ring, read_mode(local)).await?.epochs;
-            let epochs = epochs.into_iter().map(EpochView::from).collect();
-            render::print(
-                global.output,
-                &EpochList {
-                    ring: ring.to_string(),
-                    epochs,
-                },
-            )
-        }
+        RingCommand::AutoRemove(args) => auto_remove(global, &admin, args).await,
+        RingCommand::Liveness(args) => set_liveness(global, &admin, args).await,
+        RingCommand::Epochs { ring, local } => epochs(global, &admin, ring, local).await,
     }
+}
+
+async fn bootstrap(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    nodes: Vec<NodeId>,
+    accept: bool,
+) -> Result {
+    let founded = admin
+        .found_ring(bootstrap_request(&ring, &nodes, accept))
+        .await?;
+    print_done(global, &ring, "founded", &founded)
+}
+
+async fn list(global: &Global, admin: &AdminClient, local: bool) -> Result {
+    let rings = admin.rings(read_mode(local)).await?.rings;
+    let rings = rings.into_iter().map(RingView::from).collect();
+    render::print(global.output, &RingList { rings })
+}
+
+async fn show(global: &Global, admin: &AdminClient, ring: RingName, local: bool) -> Result {
+    let ring = admin.ring(&ring, read_mode(local)).await?;
+    render::print(global.output, &RingView::from(ring))
+}
+
+async fn print_dump(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    epoch: Option<u64>,
+    local: bool,
+) -> Result {
+    let read = read_mode(local);
+    let (snapshot, bytes) = admin.snapshot_bytes(&ring, epoch.map(Epoch), read).await?;
+    let id = (snapshot.generation.0, snapshot.epoch.0);
+    let epochs = admin.epochs(&ring, read).await?.epochs;
+    let listed = epochs
+        .iter()
+        .find(|kept| (kept.generation, kept.epoch) == id);
+    let checksum = listed.map_or_else(String::new, |kept| hex::encode(&kept.checksum));
+    let (strategy, placement) = placement(&bytes)?;
+    let dump = dump::Dump::new(&snapshot, strategy, &placement, checksum);
+    render::print(global.output, &dump)
+}
+
+async fn export(admin: &AdminClient, ring: RingName, file: PathBuf, epoch: Option<u64>) -> Result {
+    let (snapshot, bytes) = admin
+        .snapshot_bytes(&ring, epoch.map(Epoch), Read::Linearizable)
+        .await?;
+    let epoch = snapshot.epoch;
+    write_whole(&file, &bytes.encode_to_vec()).map_err(|error| {
+        let shown = file.display();
+        Failure::failed(
+            format!("cannot write {shown}: {error}"),
+            "choose another file",
+        )
+    })?;
+    eprintln!("wrote epoch {epoch} of ring {ring} to {}", file.display());
+    Ok(())
+}
+
+async fn set_replication(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    args: ReplicationArgs,
+) -> Result {
+    let request = v1::SetReplicationRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        rf: args.rf.into(),
+        w: args.w().into(),
+        r: args.r().into(),
+        accept: args.accept,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.set_replication(request).await?;
+    let (rf, w, r) = (args.rf, args.w(), args.r());
+    let asked = Asked::of_ring(ring, format!("replication to rf {rf} w {w} r {r}"));
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn pin(global: &Global, admin: &AdminClient, args: PinArgs) -> Result {
+    let PinArgs { ring, node, .. } = args;
+    let slots = slots_of(global, &ring, &args.ranges).await?;
+    let what = format!("pin slots {} to {node}", slots::told(&slots.0));
+    let request = v1::PinRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        node: node.to_string(),
+        slots: slots.0,
+        owner: args.owner,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.pin_ranges(request).await?;
+    let nodes = vec![node];
+    let asked = Asked {
+        ring,
+        what,
+        nodes,
+        leaves: Vec::new(),
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+async fn unpin(global: &Global, admin: &AdminClient, args: UnpinArgs) -> Result {
+    let request = v1::UnpinRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        node: args.node.to_string(),
+        slots: args.slots.unwrap_or_default().0,
+        expected_layout_epoch: args.change.expect_layout,
+    };
+    let accepted = admin.unpin_ranges(request).await?;
+    let asked = Asked {
+        nodes: Vec::new(),
+        ..Asked::of(args.ring, "unpin", args.node)
+    };
+    follow(global, admin, asked, accepted, &args.change).await
+}
+
+/// The request that sets a pause or deletion hold, or releases it if `reason` is `None`.
+fn control_request(
+    admin: &AdminClient,
+    ring: &RingName,
+    reason: Option<String>,
+) -> v1::BrakeRequest {
+    v1::BrakeRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        reason,
+    }
+}
+
+async fn pause(global: &Global, admin: &AdminClient, ring: RingName, reason: String) -> Result {
+    let paused = admin
+        .pause_ring(control_request(admin, &ring, Some(reason)))
+        .await?;
+    print_done(global, &ring, "paused", &paused)
+}
+
+async fn resume(global: &Global, admin: &AdminClient, ring: RingName) -> Result {
+    let resumed = admin
+        .pause_ring(control_request(admin, &ring, None))
+        .await?;
+    print_done(global, &ring, "moving again", &resumed)
+}
+
+async fn hold(global: &Global, admin: &AdminClient, ring: RingName, reason: String) -> Result {
+    let held = admin
+        .hold_ring(control_request(admin, &ring, Some(reason)))
+        .await?;
+    print_done(global, &ring, "on hold: nothing is deleted", &held)
+}
+
+async fn unhold(global: &Global, admin: &AdminClient, ring: RingName) -> Result {
+    let free = admin.hold_ring(control_request(admin, &ring, None)).await?;
+    print_done(global, &ring, "no longer on hold", &free)
+}
+
+async fn discard_retained(
+    global: &Global,
+    admin: &AdminClient,
+    ring: RingName,
+    node: Option<NodeId>,
+) -> Result {
+    let request = v1::DiscardRetainedRequest {
+        request_id: admin.request_id(),
+        ring: ring.to_string(),
+        node: node.map_or_else(String::new, |node| node.to_string()),
+    };
+    let discarded = admin.discard_retained(request).await?;
+    let what = "set to delete retained replicas once the current ones are verified";
+    print_done(global, &ring, what, &discarded)
+}
+
+async fn auto_remove(global: &Global, admin: &AdminClient, args: AutoRemoveArgs) -> Result {
+    let request = v1::AutoRemoveRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        after_ms: args.after.map(millis),
+    };
+    let set = admin.set_auto_remove(request).await?;
+    let what = match args.after {
+        None => "set to keep dead nodes until an operator removes them",
+        Some(_) => "set to remove dead nodes automatically, unless confirmation is needed",
+    };
+    print_done(global, &args.ring, what, &set)
+}
+
+async fn set_liveness(global: &Global, admin: &AdminClient, args: LivenessArgs) -> Result {
+    let request = v1::SetLivenessRequest {
+        request_id: admin.request_id(),
+        ring: args.ring.to_string(),
+        suspect_ms: args.suspect_after.map(millis),
+        down_ms: args.down_after.map(millis),
+    };
+    let set = admin.set_liveness(request).await?;
+    print_done(global, &args.ring, "set to the new liveness times", &set)
+}
+
+async fn epochs(global: &Global, admin: &AdminClient, ring: RingName, local: bool) -> Result {
+    let epochs = admin.epochs(&ring, read_mode(local)).await?.epochs;
+    let epochs = epochs.into_iter().map(EpochView::from).collect();
+    render::print(
+        global.output,
+        &EpochList {
+            ring: ring.to_string(),
+            epochs,
+        },
+    )
 }
 
 /// The request for `ring create`. The client assigns the request ID.

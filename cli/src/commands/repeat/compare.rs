@@ -7,9 +7,12 @@ use annulus_ring::NodeId;
 use crate::{
     commands::{
         Command,
-        node::NodeCommand,
+        node::{
+            AbortArgs, DrainArgs, JoinArgs, MaintainArgs, NodeCommand, RemoveArgs, ReplaceArgs,
+            WeightArgs, ZoneArgs,
+        },
         plan::PlanCommand,
-        ring::{CreateArgs, RingCommand, create_request},
+        ring::{CreateArgs, PinArgs, RingCommand, UnpinArgs, create_request},
         zone::ZoneCommand,
     },
     output::views::{ChangeView, NodeView, RingView},
@@ -87,11 +90,11 @@ fn ring(command: &RingCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         (RingCommand::Convert(_), "NotRepartitioning") => {
             same("the ring is not changing its hash or seed", None)
         }
-        (RingCommand::Pin { node, .. }, "SamePins") => same(
+        (RingCommand::Pin(PinArgs { node, .. }), "SamePins") => same(
             format!("the slots are already pinned to {node}"),
             latest(view, &["pin"], node.as_str()),
         ),
-        (RingCommand::Unpin { node, .. }, "NotPinned") => {
+        (RingCommand::Unpin(UnpinArgs { node, .. }), "NotPinned") => {
             known(view, node)?;
             same(
                 format!("the slots are already unpinned from {node}"),
@@ -134,9 +137,9 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             None,
         ),
         (
-            NodeCommand::Join {
+            NodeCommand::Join(JoinArgs {
                 node, zone, weight, ..
-            },
+            }),
             "AlreadyMember",
         ) => {
             let found = known(view, node)?;
@@ -157,7 +160,11 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 change,
             )
         }
-        (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }, "AlreadyDraining") => {
+        (
+            NodeCommand::Drain(DrainArgs { node, .. })
+            | NodeCommand::Remove(RemoveArgs { node, .. }),
+            "AlreadyDraining",
+        ) => {
             let found = known(view, node);
             let change =
                 changes(view).find(|change| found.is_some_and(|found| removes(change, found)));
@@ -168,7 +175,11 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             };
             same(format!("node {node} is already {state}"), change)
         }
-        (NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. }, "NotMember") => {
+        (
+            NodeCommand::Drain(DrainArgs { node, .. })
+            | NodeCommand::Remove(RemoveArgs { node, .. }),
+            "NotMember",
+        ) => {
             let change = latest(view, LEAVES, node.as_str())?;
             let state = if change.kind == "drain" {
                 "drained"
@@ -182,7 +193,7 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         }
         // A running removal changes the slots at risk, so repeating it with the same digest is rejected
         // as stale.
-        (NodeCommand::Remove { node, .. }, "StaleDigest") => {
+        (NodeCommand::Remove(RemoveArgs { node, .. }), "StaleDigest") => {
             let change =
                 latest(view, &["remove"], node.as_str()).filter(|change| is_open(change))?;
             same(
@@ -191,7 +202,7 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
             )
         }
         (
-            NodeCommand::Replace { node, by, .. },
+            NodeCommand::Replace(ReplaceArgs { node, by, .. }),
             "AlreadyDraining" | "NotMember" | "StaleDigest",
         ) => {
             let change = latest(view, &["replace"], node.as_str())
@@ -203,15 +214,15 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
                 Some(change),
             )
         }
-        (NodeCommand::Weight { node, weight, .. }, "SameWeight") => same(
+        (NodeCommand::Weight(WeightArgs { node, weight, .. }), "SameWeight") => same(
             format!("{node} already has weight {weight}"),
             latest(view, &["weight"], node.as_str()),
         ),
-        (NodeCommand::Zone { node, zone, .. }, "SameZone") => same(
+        (NodeCommand::Zone(ZoneArgs { node, zone, .. }), "SameZone") => same(
             format!("{node} is already in zone {zone}"),
             latest(view, &["zone"], node.as_str()),
         ),
-        (NodeCommand::Maintain { node, .. }, "NotMaintained") => {
+        (NodeCommand::Maintain(MaintainArgs { node, .. }), "NotMaintained") => {
             same(format!("already ended: {node} is not in maintenance"), None)
         }
         (NodeCommand::Settle { .. }, "NothingToSettle")
@@ -219,15 +230,17 @@ fn node(command: &NodeCommand, reason: &str, view: &RingView) -> Option<Repeat> 
         {
             same("nothing to settle: every change has already ended", None)
         }
-        (NodeCommand::Abort { change, .. }, "ChangeEnded") => match view.change(*change)?.state {
-            "done" => Some(Repeat::Differs(format!(
-                "change {change} has already ended: it completed, so only a new change can reverse it"
-            ))),
-            state => same(
-                format!("change {change} has already ended: it was {state}"),
-                None,
-            ),
-        },
+        (NodeCommand::Abort(AbortArgs { change, .. }), "ChangeEnded") => {
+            match view.change(*change)?.state {
+                "done" => Some(Repeat::Differs(format!(
+                    "change {change} has already ended: it completed, so only a new change can reverse it"
+                ))),
+                state => same(
+                    format!("change {change} has already ended: it was {state}"),
+                    None,
+                ),
+            }
+        }
         _ => None,
     }
 }

@@ -1,0 +1,414 @@
+//! The view of a ring and its settings.
+
+use std::io::{self, Write};
+
+use annulus_ring::Strategy;
+use serde::Serialize;
+
+use super::{
+    ChangeView, ConditionView, NodeView, RepartitionView, RingSkewView, TransitionView, WaveView,
+    nodes_by_state, write_changes, write_nodes,
+};
+use crate::output::{
+    load,
+    render::{self, Render, Wide, span},
+    tls,
+};
+
+/// A ring's settings, nodes, changes and health. Fields marked "leader only" are empty in a follower's
+/// response.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct RingView {
+    /// The ring's name.
+    pub ring: String,
+    /// Rises when a backup is restored.
+    pub generation: Wide,
+    /// The latest snapshot's epoch.
+    pub epoch: Wide,
+    /// The last epoch that changed replica sets, members, weights, zones or replication.
+    pub layout_epoch: Wide,
+    /// The latest snapshot's checksum, as 64 hexadecimal digits.
+    pub checksum: String,
+    /// The ring has 2^`slot_bits` slots.
+    pub slot_bits: u32,
+    /// The layout: `slots`, `tokens`, `rendezvous` or `jump`.
+    pub strategy: String,
+    /// Token rings: the tokens of a node of weight 100.
+    pub tokens: Option<u32>,
+    /// During a chain: the transitions that have not ended, including the running one.
+    pub transitions_left: Option<u32>,
+    /// The hash function for keys.
+    pub hash: String,
+    /// Whether only the `{tag}` of a key is hashed, if it has one.
+    pub hash_tags: bool,
+    /// Seed of the hash.
+    pub seed: Wide,
+    /// The replication factor.
+    pub rf: u32,
+    /// The write quorum.
+    pub w: u32,
+    /// The read quorum of linearizable reads.
+    pub r: u32,
+    /// `durable` or `cache`.
+    pub kind: String,
+    /// Cache rings: the warm-up of incoming replicas before the switch. If absent, they start cold.
+    pub warm_up: Option<WarmUpView>,
+    /// Cache rings: whether a node keeps serving when it loses contact with the control plane.
+    pub serve_when_isolated: bool,
+    /// How long a member may serve without contact with the control plane. Unlimited if absent.
+    pub safety_window_ms: Option<Wide>,
+    /// Time without a heartbeat until a member is suspect; none from a 0.1.0 server.
+    pub suspect_ms: Option<Wide>,
+    /// Time without a heartbeat until a member is down.
+    pub down_ms: Option<Wide>,
+    /// Running handover and failover batches.
+    pub batches: u32,
+    /// The epoch at which the running conversion started, or 0 if none is running.
+    pub converting_since_epoch: Wide,
+    /// The epoch of the last completed conversion, or 0 if there was none.
+    pub converted_epoch: Wide,
+    /// The running change of a durable ring's hash or seed.
+    pub repartition: Option<RepartitionView>,
+    /// How long outgoing replicas keep receiving writes after a switch.
+    pub soak_ms: Wide,
+    /// How long outgoing replicas are retained after the soak.
+    pub grace_ms: Wide,
+    /// Why the ring is in recovery, if it is. The other fields may then be outdated.
+    pub recovery: Option<String>,
+    /// The reason for the pause, if movement is paused.
+    pub paused: Option<String>,
+    /// The reason for the deletion hold, if there is one.
+    pub held: Option<String>,
+    /// Slots pinned to nodes, overriding automatic balancing.
+    pub pins: Vec<PinView>,
+    /// Whether the ring has been bootstrapped.
+    pub founded: bool,
+    /// Members and registered nodes, sorted by name.
+    pub nodes: Vec<NodeView>,
+    /// Queued, running and recently ended changes, sorted by ID.
+    pub changes: Vec<ChangeView>,
+    /// The running transition.
+    pub transition: Option<TransitionView>,
+    /// A running handover batch.
+    pub wave: Option<WaveView>,
+    /// Slots with fewer replicas than possible.
+    pub short_ranges: u32,
+    /// Slots that span fewer zones than possible.
+    pub unspread_ranges: u32,
+    /// Slots that accept no writes. Absent from a 0.1.0 server.
+    pub unavailable_ranges: Option<u32>,
+    /// Slots with a replica that is down. Absent from a 0.1.0 server.
+    pub degraded_ranges: Option<u32>,
+    /// How uneven the load is. Leader only.
+    pub skew: RingSkewView,
+    /// The number of retained replicas.
+    pub retained_copies: u32,
+    /// The ring's problems and what it is waiting for. Leader only.
+    pub conditions: Vec<ConditionView>,
+    /// Warnings about balance, zone spread and missing replicas.
+    pub warnings: Vec<String>,
+    /// The responding server's watchers, counted by applied epoch.
+    pub watchers_at: Vec<EpochCountView>,
+    /// Nodes counted by adopted epoch. Leader only.
+    pub nodes_at: Vec<EpochCountView>,
+}
+
+/// Slots pinned to one node, either as owner or as a replica.
+#[derive(Clone, Debug, Serialize)]
+pub struct PinView {
+    /// The node that the slots are pinned to.
+    pub node: String,
+    /// Whether the node is also pinned as their owner.
+    pub owner: bool,
+    /// The slots, such as "3,5-7".
+    pub slots: String,
+}
+
+/// The number of watchers or nodes at one epoch.
+#[derive(Clone, Debug, Serialize)]
+pub struct EpochCountView {
+    /// The epoch.
+    pub epoch: Wide,
+    /// Watchers or nodes at that epoch.
+    pub count: u32,
+}
+
+/// The warm-up settings of a cache ring's incoming replicas.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct WarmUpView {
+    /// The maximum warm-up time.
+    pub limit_ms: Wide,
+    /// Hits per 1,000 lookups at which the warm-up ends early. 0 disables this.
+    pub hit_ratio_permille: u32,
+}
+
+fn by_epoch(counts: &[EpochCountView]) -> String {
+    let words: Vec<String> = counts
+        .iter()
+        .map(|at| format!("{} at epoch {}", at.count, at.epoch))
+        .collect();
+    if words.is_empty() {
+        "none".to_owned()
+    } else {
+        words.join(", ")
+    }
+}
+
+impl RingView {
+    /// Returns the change with this ID.
+    #[must_use]
+    pub fn change(&self, id: u64) -> Option<&ChangeView> {
+        self.changes.iter().find(|change| change.id.0 == id)
+    }
+
+    /// Chain progress, to append to a transition's step. Empty outside a chain.
+    #[must_use]
+    pub fn chain_suffix(&self) -> String {
+        self.transitions_left
+            .map_or_else(String::new, |left| format!(" ({left} transition(s) left)"))
+    }
+
+    fn title(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(
+            out,
+            "ring {}  epoch {}  layout epoch {}  checksum {}  2^{} slots  rf {} w {} r {}{}",
+            self.ring,
+            self.epoch,
+            self.layout_epoch,
+            render::short(&self.checksum),
+            self.slot_bits,
+            self.rf,
+            self.w,
+            self.r,
+            if self.kind == "cache" { "  cache" } else { "" }
+        )
+    }
+
+    /// Writes this ring's section of the status screen.
+    pub(super) fn screen(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.title(out)?;
+        // During recovery the other fields are outdated, and running nodes would appear offline.
+        if let Some(reason) = &self.recovery {
+            let ring = &self.ring;
+            return writeln!(
+                out,
+                "  RECOVERY    {reason}; run `annulus ring recover {ring}`"
+            );
+        }
+        if !self.founded {
+            let ring = &self.ring;
+            writeln!(
+                out,
+                "  not bootstrapped: run `annulus ring bootstrap {ring} NODE..`"
+            )?;
+        }
+        match self.tokens {
+            Some(count) => writeln!(out, "  layout      {}", Strategy::Tokens { count })?,
+            None if self.strategy == Strategy::Slots.name() => {}
+            None => writeln!(out, "  layout      {}", self.strategy)?,
+        }
+        writeln!(out, "  nodes       {}", nodes_by_state(&self.nodes))?;
+        for node in self
+            .nodes
+            .iter()
+            .filter(|node| node.word.as_deref().is_some_and(|word| word != "up"))
+            .chain(self.nodes.iter().filter(|node| {
+                // Liveness is absent in a follower's response and for non-members.
+                node.word.is_none() && (node.down || node.linked == Some(false))
+            }))
+        {
+            let detail = node
+                .recovery()
+                .unwrap_or_else(|| format!("last heartbeat {}", node.heard()));
+            writeln!(
+                out,
+                "  {:<10}  {} at {}, {detail}",
+                node.word.as_deref().unwrap_or("offline"),
+                node.node,
+                node.endpoint
+            )?;
+        }
+        for change in self
+            .changes
+            .iter()
+            .filter(|change| matches!(change.state, "queued" | "running"))
+        {
+            writeln!(
+                out,
+                "  change {:<4} {}: {}",
+                change.id,
+                change.sentence(),
+                change.state
+            )?;
+        }
+        if let Some(transition) = &self.transition {
+            writeln!(
+                out,
+                "  transition  {}{}",
+                transition.sentence(),
+                self.chain_suffix()
+            )?;
+            for sentence in &transition.waiting_for {
+                writeln!(out, "  waits for   {sentence}")?;
+            }
+        }
+        if let Some(wave) = &self.wave {
+            let WaveView {
+                id,
+                owner,
+                successor,
+                ranges,
+            } = wave;
+            writeln!(
+                out,
+                "  handover    batch {id}: {ranges} slot(s) from {owner} to {successor}"
+            )?;
+        }
+        load::write_summary(out, "  ", &self.nodes, &self.skew)?;
+        tls::write_nodes(out, &self.nodes)?;
+        writeln!(out, "  epochs      nodes: {}", by_epoch(&self.nodes_at))?;
+        writeln!(
+            out,
+            "              watchers of this server: {}",
+            by_epoch(&self.watchers_at)
+        )?;
+        if let Some(count @ 1..) = self.unavailable_ranges {
+            writeln!(out, "  WARNING     {count} slot(s) are unavailable")?;
+        }
+        if self.short_ranges > 0 {
+            writeln!(
+                out,
+                "  WARNING     {} slot(s) have too few replicas",
+                self.short_ranges
+            )?;
+        }
+        if self.unspread_ranges > 0 {
+            let ranges = self.unspread_ranges;
+            writeln!(
+                out,
+                "  WARNING     {ranges} slot(s) are in fewer zones than possible"
+            )?;
+        }
+        for pin in &self.pins {
+            let owner = if pin.owner { ", which owns them" } else { "" };
+            writeln!(
+                out,
+                "  pinned      slots {} to {}{owner}",
+                pin.slots, pin.node
+            )?;
+        }
+        if self.retained_copies > 0 {
+            writeln!(
+                out,
+                "  retained    {} replicas await their grace period and deletion authorization",
+                self.retained_copies
+            )?;
+        }
+        let waits = self.transition.iter().flat_map(|one| &one.waiting_for);
+        self.warnings
+            .iter()
+            .filter(|warning| !waits.clone().any(|shown| shown == *warning))
+            .try_for_each(|warning| writeln!(out, "  note        {warning}"))
+    }
+}
+
+/// The status section, followed by the ring's settings, changes and nodes.
+impl Render for RingView {
+    fn table(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.screen(out)?;
+        let (soak, grace) = (span(self.soak_ms.0), span(self.grace_ms.0));
+        writeln!(
+            out,
+            "  settings    hash {} seed {}{}  soak {soak}  grace {grace}",
+            self.hash,
+            self.seed,
+            if self.hash_tags {
+                " with hash tags"
+            } else {
+                ""
+            }
+        )?;
+        if self.kind == "cache" {
+            let warm_up = match &self.warm_up {
+                None => "none, incoming replicas start cold".to_owned(),
+                Some(WarmUpView {
+                    limit_ms,
+                    hit_ratio_permille: 0,
+                }) => format!("{} at most", span(limit_ms.0)),
+                Some(WarmUpView {
+                    limit_ms,
+                    hit_ratio_permille: hits,
+                }) => format!("until {hits} hits per 1000, {} at most", span(limit_ms.0)),
+            };
+            let isolated = if self.serve_when_isolated {
+                "serves"
+            } else {
+                "stops"
+            };
+            writeln!(out, "  cache       warm-up {warm_up}  isolated {isolated}")?;
+        }
+        if let (Some(suspect), Some(down)) = (self.suspect_ms, self.down_ms) {
+            writeln!(
+                out,
+                "  liveness    suspect after {}  down after {}",
+                span(suspect.0),
+                span(down.0)
+            )?;
+        }
+        if let Some(window_ms) = self.safety_window_ms {
+            writeln!(out, "  isolation   safety window {}", span(window_ms.0))?;
+        }
+        if !self.changes.is_empty() {
+            writeln!(out)?;
+            write_changes(out, &self.changes)?;
+        }
+        writeln!(out)?;
+        write_nodes(out, &self.nodes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_screen_names_what_a_change_waits_for() {
+        let ring = RingView {
+            ring: "users".to_owned(),
+            founded: true,
+            transition: Some(TransitionView {
+                id: Wide(3),
+                step: 3,
+                step_name: TransitionView::name_of(3),
+                changed_ranges: 40,
+                copies: 40,
+                copied: 12,
+                verified: 0,
+                copied_bytes: Wide(1),
+                bytes_per_second: None,
+                idle_ms: None,
+                waiting_for: vec!["n7 to copy 28 ranges".to_owned()],
+                changes: vec![Wide(1)],
+            }),
+            ..RingView::default()
+        };
+        let mut out = Vec::new();
+        ring.screen(&mut out).expect("memory");
+        let text = String::from_utf8(out).expect("text");
+        assert!(text.contains("transition  3 at step 3 copying: 40 slot(s) change, copied 12/40"));
+        assert!(text.contains("waits for   n7 to copy 28 ranges"));
+    }
+
+    #[test]
+    fn json_has_wide_numbers_as_strings() {
+        let ring = RingView {
+            epoch: Wide(u64::MAX),
+            seed: Wide((1 << 53) + 1),
+            ..RingView::default()
+        };
+        let json = serde_json::to_value(&ring).expect("serializes");
+        assert_eq!(json["epoch"], u64::MAX.to_string());
+        assert_eq!(json["seed"], ((1_u64 << 53) + 1).to_string());
+        assert!(json["rf"].is_u64());
+    }
+}
