@@ -43,7 +43,7 @@ pub mod placement {
 
 /// Arguments of `plan`.
 pub mod plan {
-    pub use crate::commands::plan::{LookArgs, PlanCommand, SaidArgs};
+    pub use crate::commands::plan::{ConfirmArgs, EstimateArgs, PlanCommand};
 }
 
 /// Arguments of `redis`.

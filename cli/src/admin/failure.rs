@@ -8,7 +8,7 @@ use std::{
 use annulus_client::{AdminError, admin::ErrorLog};
 use annulus_membership::rejection::cause;
 
-use super::{released, survey::met};
+use super::{released, survey::server_errors};
 use crate::exit::{Failure, Kind};
 
 /// The next step after a malformed response.
@@ -55,7 +55,7 @@ impl From<AdminError> for Failure {
             _ => return Self::failed(error, REPORT_BUG),
         };
         // `survey::diagnose` adds the cause and the next step before the failure is printed.
-        let mut failure = Self::new(kind, met(&error), "");
+        let mut failure = Self::new(kind, server_errors(&error), "");
         failure.unanswered = Some(Arc::new(error));
         failure
     }

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn released_sentences_become_conditions() {
+    fn old_servers_status_messages_are_parsed_into_conditions() {
         for (sentence, expected) in [
             (
                 "n1 lost the data of 3 assigned slot(s)",
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn released_messages_fill_only_missing_metadata() {
+    fn old_servers_rejection_messages_fill_only_missing_metadata() {
         let mut metadata = BTreeMap::from([("node".to_owned(), "sent".to_owned())]);
         complete_metadata(
             "MayLose",

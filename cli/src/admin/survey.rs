@@ -27,7 +27,7 @@ pub async fn diagnose(global: &Global, failure: Failure) -> Failure {
         } else {
             "check --endpoints, or run `annulus status` as a viewer"
         };
-        return Failure::new(failure.kind(), met(error), next);
+        return Failure::new(failure.kind(), server_errors(error), next);
     }
     let survey = survey(global).await;
     match **error {
@@ -65,14 +65,14 @@ pub async fn survey(global: &Global) -> Survey {
         .max_by_key(|view| view.freshness.applied_index);
     Survey {
         stale: newest.cloned(),
-        strangers: answers
+        uninitialized: answers
             .iter()
             .filter(|(_, view)| view.as_ref().is_some_and(|view| view.servers.is_empty()))
             .map(|(endpoint, _)| endpoint.to_string())
             .filter(|endpoint| servers.iter().any(|server| server.endpoint == *endpoint))
             .collect(),
         servers,
-        silent: answers
+        unreachable: answers
             .iter()
             .filter(|(_, view)| view.is_none())
             .map(|(endpoint, _)| endpoint.to_string())
@@ -99,28 +99,28 @@ pub struct Survey {
     /// The cluster's servers, according to the best-informed response.
     servers: Vec<ServerView>,
     /// Endpoints that did not respond.
-    pub silent: Vec<String>,
+    pub unreachable: Vec<String>,
     /// Endpoints of cluster members that report belonging to no cluster.
-    strangers: Vec<String>,
+    uninitialized: Vec<String>,
 }
 
 impl Survey {
     /// Explains why the call that failed with `error` got no response.
     pub fn sentence(&self, error: &AdminError) -> String {
-        let error = met(error);
+        let error = server_errors(error);
         match &self.stale {
             None => format!("no server is reachable: {error}"),
             Some(_) if self.servers.is_empty() => {
                 "the servers are running but do not belong to a cluster yet".to_owned()
             }
             Some(_) => {
-                let silent = self.named(&self.silent);
-                let strangers = self.named(&self.strangers);
+                let unreachable = self.named(&self.unreachable);
+                let uninitialized = self.named(&self.uninitialized);
                 let voters = self.servers.iter().filter(|server| server.voter);
                 let all = voters.clone().count();
                 let there = voters
                     .map(|server| &server.endpoint)
-                    .filter(|at| !self.silent.contains(at) && !self.strangers.contains(at))
+                    .filter(|at| !self.unreachable.contains(at) && !self.uninitialized.contains(at))
                     .count();
                 let needed = all / 2 + 1;
                 let mut sentence = if there < needed {
@@ -130,14 +130,14 @@ impl Survey {
                         "{there} of {all} voters reachable, but none can reach a leader: {error}"
                     )
                 };
-                if there < needed && !silent.is_empty() {
-                    sentence.push_str(&format!("; no response from {}", silent.join(", ")));
+                if there < needed && !unreachable.is_empty() {
+                    sentence.push_str(&format!("; no response from {}", unreachable.join(", ")));
                 }
                 if there < needed && all < self.servers.len() {
                     sentence.push_str("; learners do not count");
                 }
-                for stranger in strangers {
-                    sentence.push_str(&format!("; {stranger} {STRANGER}"));
+                for name in uninitialized {
+                    sentence.push_str(&format!("; {name} {NO_CLUSTER}"));
                 }
                 sentence
             }
@@ -167,7 +167,7 @@ impl Survey {
                  with --initial-cluster, start every listed server instead. If the servers lost \
                  their data, see `annulus backup restore --help`"
             }
-            Some(_) if !self.strangers.is_empty() => {
+            Some(_) if !self.uninitialized.is_empty() => {
                 "restart each server with its original data directory; do not run `annulus \
                  cluster init` again. If most directories are lost, see `annulus cluster recover --help`"
             }
@@ -180,7 +180,7 @@ impl Survey {
 }
 
 /// Lists each server's last error, without the error kind, which the caller prints.
-pub(super) fn met(error: &AdminError) -> String {
+pub(super) fn server_errors(error: &AdminError) -> String {
     match error {
         AdminError::Unavailable { tried } | AdminError::Unknown { tried } if !tried.is_empty() => {
             let each = tried
@@ -196,21 +196,29 @@ pub(super) fn met(error: &AdminError) -> String {
 }
 
 /// The message for a listed server that knows nothing of the cluster.
-const STRANGER: &str = "reports that it belongs to no cluster: it was started without its \
+const NO_CLUSTER: &str = "reports that it belongs to no cluster: it was started without its \
  original data directory";
 
 /// Explains a failed `cluster init`, naming the unreachable servers or else quoting their errors.
-pub fn not_founded(error: &AdminError, servers: &[(u64, Endpoint)], silent: &[String]) -> Failure {
+pub fn init_failure(
+    error: &AdminError,
+    servers: &[(u64, Endpoint)],
+    unreachable: &[String],
+) -> Failure {
     if is_handshake(error) {
-        return Failure::unavailable(met(error), CHECK_TLS);
+        return Failure::unavailable(server_errors(error), CHECK_TLS);
     }
-    let silent: Vec<String> = servers
+    let unreachable: Vec<String> = servers
         .iter()
-        .filter(|(_, endpoint)| silent.iter().any(|silent| silent == endpoint.as_str()))
+        .filter(|(_, endpoint)| {
+            unreachable
+                .iter()
+                .any(|unreachable| unreachable == endpoint.as_str())
+        })
         .map(|(id, endpoint)| format!("server {id} at {endpoint} is unreachable"))
         .collect();
-    let what = match (silent.is_empty(), error) {
-        (false, _) => silent.join(", "),
+    let what = match (unreachable.is_empty(), error) {
+        (false, _) => unreachable.join(", "),
         (true, AdminError::Unavailable { tried }) => {
             let mut said: Vec<&str> = tried.iter().map(|(_, why)| why.as_str()).collect();
             said.dedup();
@@ -245,20 +253,20 @@ mod tests {
         }
     }
 
-    fn survey(servers: u64, silent: &[u64]) -> Survey {
+    fn survey(servers: u64, unreachable: &[u64]) -> Survey {
         Survey {
             stale: Some(ClusterView::from(v1::ClusterStatus::default())),
             servers: (1..=servers).map(server).collect(),
-            silent: silent.iter().map(|id| server(*id).endpoint).collect(),
-            strangers: Vec::new(),
+            unreachable: unreachable.iter().map(|id| server(*id).endpoint).collect(),
+            uninitialized: Vec::new(),
         }
     }
 
     #[test]
-    fn a_server_without_its_directory_is_named_and_not_told_to_found_another_cluster() {
+    fn wiped_server_is_named_and_the_advice_is_not_to_initialize_again() {
         let error = AdminError::Unavailable { tried: Vec::new() };
         let survey = Survey {
-            strangers: vec![server(3).endpoint],
+            uninitialized: vec![server(3).endpoint],
             ..survey(3, &[2])
         };
         let text = survey.failure(&error).to_string();
@@ -273,22 +281,22 @@ mod tests {
     }
 
     #[test]
-    fn a_founding_that_one_server_misses_names_that_server() {
+    fn failed_cluster_init_names_the_unreachable_server() {
         let at = |id: u64| (id, server(id).endpoint.parse().expect("an endpoint"));
         let tried = vec![(at(1).1, "something".to_owned())];
         let error = AdminError::Unavailable { tried };
-        let failure = not_founded(&error, &[at(1), at(2), at(3)], &[server(3).endpoint]);
+        let failure = init_failure(&error, &[at(1), at(2), at(3)], &[server(3).endpoint]);
         assert_eq!(failure.kind(), Kind::Unavailable);
         let text = failure.to_string();
         let expected =
             "unavailable: server 3 at 127.0.0.1:7003 is unreachable; nothing was changed\n";
         assert!(text.starts_with(expected), "{text}");
-        let text = not_founded(&error, &[at(1)], &[]).to_string();
+        let text = init_failure(&error, &[at(1)], &[]).to_string();
         assert!(text.contains("something; nothing was changed"), "{text}");
     }
 
     #[test]
-    fn a_lost_quorum_names_who_does_not_answer() {
+    fn lost_quorum_error_names_the_unreachable_servers() {
         let error = AdminError::Unavailable { tried: Vec::new() };
         let failure = survey(3, &[2, 3]).failure(&error);
         assert_eq!(failure.kind(), Kind::Unavailable);
@@ -306,11 +314,11 @@ mod tests {
     #[test]
     fn learners_do_not_count_toward_the_quorum() {
         let error = AdminError::Unavailable { tried: Vec::new() };
-        for (silent, expected) in [
+        for (unreachable, expected) in [
             ([2, 3], "no quorum: 1 of 3 reachable, 2 needed"),
             ([3, 4], "2 of 3 voters reachable"),
         ] {
-            let mut survey = survey(4, &silent);
+            let mut survey = survey(4, &unreachable);
             survey.servers[3].voter = false;
             let text = survey.sentence(&error);
             assert!(text.starts_with(expected), "{text}");
@@ -318,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_of_no_cluster_are_told_how_to_found_one() {
+    fn uninitialized_servers_get_the_advice_to_run_cluster_init() {
         let error = AdminError::Unavailable { tried: Vec::new() };
         let text = survey(0, &[]).failure(&error).to_string();
         assert!(text.contains("annulus cluster init"), "{text}");
@@ -330,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn an_undiagnosed_failure_names_its_kind_once() {
+    fn unavailable_error_says_unavailable_only_once() {
         let endpoint: Endpoint = server(1).endpoint.parse().expect("an endpoint");
         for tried in [vec![], vec![(endpoint, "timed out".to_owned())]] {
             let text = Failure::from(AdminError::Unavailable { tried }).to_string();

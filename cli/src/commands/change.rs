@@ -92,7 +92,7 @@ async fn wait(
     let expired = |_| {
         Failure::unknown(
             format!("change {id} of ring {ring} did not finish within --max-wait"),
-            progress::how_to_go_on(global, &ring, id),
+            progress::follow_up_hint(global, &ring, id),
         )
     };
     // The first request gets at least a second, so that a very short wait works as a poll.

@@ -121,8 +121,8 @@ pub async fn initialize(
     match admin.init_cluster_at(servers.clone(), level).await {
         Ok(id) => Ok(id.to_string()),
         Err(error @ AdminError::Unavailable { .. }) => {
-            let silent = survey::survey(&global).await.silent;
-            Err(survey::not_founded(&error, &servers, &silent))
+            let unreachable = survey::survey(&global).await.unreachable;
+            Err(survey::init_failure(&error, &servers, &unreachable))
         }
         Err(error) => Err(survey::diagnose(&global, error.into()).await),
     }

@@ -96,8 +96,8 @@ async fn explain_key(
         what: Some(what),
     };
     let answer = admin.explain_range(request).await?;
-    let story = RangeStory::new(ring.as_str(), Some(&key), answer);
-    render::print(global.output, &story)
+    let explanation = SlotExplanation::new(ring.as_str(), Some(&key), answer);
+    render::print(global.output, &explanation)
 }
 
 async fn explain_slot(
@@ -114,7 +114,10 @@ async fn explain_slot(
         what: Some(what),
     };
     let answer = admin.explain_range(request).await?;
-    render::print(global.output, &RangeStory::new(ring.as_str(), None, answer))
+    render::print(
+        global.output,
+        &SlotExplanation::new(ring.as_str(), None, answer),
+    )
 }
 
 async fn explain_change(
@@ -130,12 +133,12 @@ async fn explain_change(
         change_id: change,
     };
     let answer = admin.explain_change(request).await?;
-    let story = ChangeStory::new(ring.as_str(), answer);
-    render::print(global.output, &story)
+    let explanation = ChangeExplanation::new(ring.as_str(), answer);
+    render::print(global.output, &explanation)
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct RangeStory {
+pub(crate) struct SlotExplanation {
     ring: String,
     epoch: Wide,
     /// The key in hexadecimal, because it may not be text.
@@ -229,7 +232,7 @@ impl Event {
     }
 }
 
-impl RangeStory {
+impl SlotExplanation {
     pub(crate) fn new(ring: &str, key: Option<&[u8]>, answer: v1::ExplainRangeResponse) -> Self {
         // A valid server sends 1 to 20. Clamp other values, so that they cannot cause a panic.
         let bits = u8::try_from(answer.slot_bits).unwrap_or(1).clamp(1, 20);
@@ -263,7 +266,7 @@ impl RangeStory {
     }
 }
 
-impl Render for RangeStory {
+impl Render for SlotExplanation {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         if let Some(key) = &self.shown_key {
             writeln!(out, "key     {key}")?;
@@ -328,7 +331,7 @@ impl Render for RangeStory {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct ChangeStory {
+pub(crate) struct ChangeExplanation {
     ring: String,
     change: ChangeView,
     transition: Option<Wide>,
@@ -351,7 +354,7 @@ struct Moves {
     taken_over: u32,
 }
 
-impl ChangeStory {
+impl ChangeExplanation {
     pub(crate) fn new(ring: &str, mut answer: v1::ExplainChangeResponse) -> Self {
         let waits = answer.running.iter_mut().flat_map(|it| &mut it.waiting_for);
         let reason = answer.change.iter_mut().map(|change| &mut change.reason);
@@ -387,7 +390,7 @@ fn list(ids: &[Wide]) -> String {
     ids.join(", ")
 }
 
-impl Render for ChangeStory {
+impl Render for ChangeExplanation {
     fn table(&self, out: &mut dyn Write) -> io::Result<()> {
         let (id, state) = (self.change.id, self.change.state);
         let what = self.change.sentence();
@@ -450,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_told_with_what_moved_its_range() {
+    fn explain_key_shows_the_changes_that_moved_its_slot() {
         let join = v1::ChangeStatus {
             id: 5,
             kind: "join".to_owned(),
@@ -484,8 +487,8 @@ mod tests {
             ],
             ..v1::ExplainRangeResponse::default()
         };
-        let story = RangeStory::new("users", Some(b"greeting"), answer);
-        let told = text(&story);
+        let explanation = SlotExplanation::new("users", Some(b"greeting"), answer);
+        let output = text(&explanation);
         for part in [
             "key     \"greeting\"",
             "hash    ffffffffffffffff",
@@ -495,15 +498,15 @@ mod tests {
             "handed over to rebalance owners or relieve a node",
             "moved by transition 4: change 5 (join n7)",
         ] {
-            assert!(told.contains(part), "{part} is missing in\n{told}");
+            assert!(output.contains(part), "{part} is missing in\n{output}");
         }
-        let json = serde_json::to_value(&story).expect("serializes");
+        let json = serde_json::to_value(&explanation).expect("serializes");
         assert_eq!(json["hash"], "ffffffffffffffff");
         assert_eq!(json["epoch"], "9007199254740993");
     }
 
     #[test]
-    fn a_change_is_told_with_what_it_moves_and_waits_for() {
+    fn explain_change_shows_what_it_moves_and_waits_for() {
         let answer = v1::ExplainChangeResponse {
             change: Some(v1::ChangeStatus {
                 id: 5,
@@ -522,7 +525,7 @@ mod tests {
             waiting_for: vec!["transition 2 runs".to_owned()],
             ..v1::ExplainChangeResponse::default()
         };
-        let told = text(&ChangeStory::new("users", answer));
+        let output = text(&ChangeExplanation::new("users", answer));
         for part in [
             "change 5 of ring users: join n7, queued\n",
             "after       change 3, 4",
@@ -530,7 +533,7 @@ mod tests {
             "epochs      from 7\n",
             "waits for   transition 2 runs",
         ] {
-            assert!(told.contains(part), "{part} is missing in\n{told}");
+            assert!(output.contains(part), "{part} is missing in\n{output}");
         }
     }
 }

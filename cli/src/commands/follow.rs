@@ -30,7 +30,7 @@ pub struct ChangeArgs {
 }
 
 /// A change that the operator requested.
-pub struct Asked {
+pub struct RequestedChange {
     /// The ring to change.
     pub ring: RingName,
     /// A description, such as "join n7".
@@ -41,7 +41,7 @@ pub struct Asked {
     pub leaves: Vec<NodeId>,
 }
 
-impl Asked {
+impl RequestedChange {
     /// A change to the whole ring.
     pub fn of_ring(ring: RingName, what: String) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Asked {
 
 /// Returns a note for each of `nodes` that is not connected to the leader, since the change waits for
 /// them. Returns no notes if the status call fails.
-async fn unheard(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
+async fn disconnected_notes(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<String> {
     let Ok(status) = admin
         .ring(ring, Read::Linearizable)
         .await
@@ -91,11 +91,11 @@ async fn unheard(admin: &AdminClient, ring: &RingName, nodes: &[NodeId]) -> Vec<
 pub async fn follow(
     global: &Global,
     admin: &AdminClient,
-    asked: Asked,
+    asked: RequestedChange,
     accepted: MutationResponse,
     how: &ChangeArgs,
 ) -> Result {
-    let Asked {
+    let RequestedChange {
         ring,
         what,
         nodes,
@@ -103,7 +103,9 @@ pub async fn follow(
     } = asked;
     let mut accepted = accepted;
     let MutationResponse { change_id, .. } = accepted;
-    accepted.notes.extend(unheard(admin, &ring, &nodes).await);
+    accepted
+        .notes
+        .extend(disconnected_notes(admin, &ring, &nodes).await);
     if change_id == 0 {
         // Before the bootstrap, a join is only recorded and gets no change ID.
         return render::print(
@@ -116,14 +118,14 @@ pub async fn follow(
         );
     }
     if how.detach {
-        let told = format!("change {change_id}, {what}, is accepted");
-        let next = progress::how_to_go_on(global, &ring, change_id);
-        render::print(global.output, &Done::new(&ring, told, &accepted))?;
+        let message = format!("change {change_id}, {what}, is accepted");
+        let next = progress::follow_up_hint(global, &ring, change_id);
+        render::print(global.output, &Done::new(&ring, message, &accepted))?;
         eprintln!("{next}");
         return Ok(());
     }
     let sentence = format!("change {change_id}, {what}, is accepted");
-    progress::say_accepted(global, &sentence, &hints::notes(&accepted, &ring));
+    progress::print_accepted(global, &sentence, &hints::notes(&accepted, &ring));
     progress::wait(global, admin, &ring, change_id).await?;
     let epoch = admin
         .ring(&ring, Read::Linearizable)
@@ -134,10 +136,10 @@ pub async fn follow(
             "keep {node} running while `annulus status` lists it; its log says when it can be stopped"
         ));
     }
-    let told = format!("change {change_id}, {what}, is done");
+    let message = format!("change {change_id}, {what}, is done");
     render::print(
         global.output,
-        &Done::new(&ring, told, &MutationResponse { epoch, ..accepted }),
+        &Done::new(&ring, message, &MutationResponse { epoch, ..accepted }),
     )
 }
 

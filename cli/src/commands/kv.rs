@@ -109,9 +109,9 @@ pub struct KvLoadArgs {
 }
 
 /// A backstop timeout for a bulk load or read-back that keeps making progress.
-const WHOLE: Duration = Duration::from_secs(24 * 3_600);
+const BULK_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// How often a bulk load or read-back prints its progress.
-const SAY_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Creates a client for one ring's `kv` nodes, and waits for its first snapshot.
 ///
@@ -133,7 +133,7 @@ pub async fn connect(global: &Global, ring: &str, name: &str) -> Result<KvClient
     Ok(KvClient::with_config(client, config))
 }
 
-async fn of(global: &Global, ring: &RingName) -> Result<KvClient> {
+async fn client_for(global: &Global, ring: &RingName) -> Result<KvClient> {
     connect(global, ring.as_str(), "annulus kv").await
 }
 
@@ -184,7 +184,7 @@ async fn put(
             value
         }
     };
-    let written = of(global, &ring)
+    let written = client_for(global, &ring)
         .await?
         .put(&key, value)
         .await
@@ -194,7 +194,7 @@ async fn put(
 
 async fn delete(global: &Global, ring: RingName, key: KeyArgs) -> Result {
     let key = key::read(&key)?;
-    let written = of(global, &ring)
+    let written = client_for(global, &ring)
         .await?
         .delete(&key)
         .await
@@ -228,7 +228,7 @@ impl Render for Got {
 }
 
 async fn get(global: &Global, ring: &RingName, key: &[u8], any: bool) -> Result {
-    let kv = of(global, ring).await?;
+    let kv = client_for(global, ring).await?;
     let found = if any {
         kv.get_any(key).await
     } else {
@@ -407,8 +407,13 @@ impl Loaded {
 }
 
 /// Runs `work`, periodically printing its progress to standard error.
-async fn saying<T>(work: impl Future<Output = T>, done: &AtomicUsize, all: usize, what: &str) -> T {
-    let mut every = tokio::time::interval_at(Instant::now() + SAY_EVERY, SAY_EVERY);
+async fn with_progress<T>(
+    work: impl Future<Output = T>,
+    done: &AtomicUsize,
+    all: usize,
+    what: &str,
+) -> T {
+    let mut every = tokio::time::interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
@@ -424,7 +429,7 @@ async fn saying<T>(work: impl Future<Output = T>, done: &AtomicUsize, all: usize
 
 /// Converts a failed bulk load. The failure claims that nothing changed only if no key can have been
 /// written.
-pub fn not_filled(error: FillError) -> Failure {
+pub fn load_failure(error: FillError) -> Failure {
     let next = "written keys remain, and loading again overwrites them; \
                 `annulus status` shows node health and running changes";
     match (error.written, error.unknown) {
@@ -440,7 +445,7 @@ fn in_ms(us: u64) -> String {
 
 async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     let keys = match &args.keys {
-        Some(path) => keys_of(path, args.raw_keys)?,
+        Some(path) => read_keys(path, args.raw_keys)?,
         None => LoadConfig::synthetic_keys(args.count),
     };
     let count = keys.len();
@@ -449,20 +454,20 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
         ops_per_second: args.rate.and_then(std::num::NonZeroU32::new),
         ..LoadConfig::new(keys)
     };
-    let client = of(global, &args.ring).await?;
+    let client = client_for(global, &args.ring).await?;
     let mut load = Load::new(client, config)
         .map_err(|error| Failure::usage(error, "correct the keys or --value-bytes"))?;
     let limits = Limits {
-        deadline: WHOLE,
+        deadline: BULK_TIMEOUT,
         patience: global.timeout,
     };
     let written = AtomicUsize::new(0);
     let filling = load.fill_counting(limits, &written);
-    let filled = saying(filling, &written, count, "written").await;
+    let filled = with_progress(filling, &written, count, "written").await;
     let mut loaded = Loaded::new(count, &filled);
     if let Err(error) = filled {
         render::print(global.output, &loaded)?;
-        return Err(not_filled(error));
+        return Err(load_failure(error));
     }
     let Some(how_long) = args.run else {
         return render::print(global.output, &loaded);
@@ -475,7 +480,7 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     let read = AtomicUsize::new(0);
     let mut load = running.stop().await;
     let checking = load.check_counting(limits, &read);
-    let report = saying(checking, &read, count, "read back").await;
+    let report = with_progress(checking, &read, count, "read back").await;
     loaded.run = Some(Ran::from(&report));
     render::print(global.output, &loaded)?;
     if report.is_clean() {
@@ -496,7 +501,7 @@ async fn load(global: &Global, args: &KvLoadArgs) -> Result {
     ))
 }
 
-fn keys_of(path: &Path, raw: bool) -> Result<Vec<Bytes>> {
+fn read_keys(path: &Path, raw: bool) -> Result<Vec<Bytes>> {
     let file = key::read_file(path, raw)?;
     if file.empty_lines + file.repeated_lines > 0 {
         let (empty, repeated) = (file.empty_lines, file.repeated_lines);
@@ -524,18 +529,18 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_was_done_in_part_does_not_claim_that_nothing_was() {
-        let failure = not_filled(left(7, 0));
+    fn partial_bulk_load_does_not_claim_that_nothing_was_written() {
+        let failure = load_failure(left(7, 0));
         assert_eq!(failure.kind(), Kind::Failed);
         let text = failure.to_string();
         let expected = "7 of 8 keys written; n5 at 127.0.0.1:7105 is not reachable";
         assert!(text.contains(expected), "{text}");
-        assert_eq!(not_filled(left(0, 0)).kind(), Kind::Unavailable);
-        assert_eq!(not_filled(left(0, 1)).kind(), Kind::Unknown);
+        assert_eq!(load_failure(left(0, 0)).kind(), Kind::Unavailable);
+        assert_eq!(load_failure(left(0, 1)).kind(), Kind::Unknown);
     }
 
     #[test]
-    fn latencies_are_told_in_ms() {
+    fn latencies_are_printed_in_milliseconds() {
         assert_eq!((in_ms(0), in_ms(1_260)), ("0.0".into(), "1.2".into()));
     }
 }

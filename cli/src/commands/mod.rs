@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clap_finds_no_fault_with_the_definitions() {
+    fn command_definitions_pass_claps_validation() {
         command().debug_assert();
     }
 
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_refused_by_name_where_it_would_silently_mean_the_default() {
+    fn flags_reject_zero_where_it_would_silently_mean_the_default() {
         for (line, flag) in [
             ("ring create users --slot-bits 0", "--slot-bits"),
             ("ring create users --rf 0", "--rf"),

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::{
     admin::read_mode,
-    commands::follow::{Asked, ChangeArgs, Done, follow},
+    commands::follow::{ChangeArgs, Done, RequestedChange, follow},
     exit::{Failure, Result},
     input::{
         Global,
@@ -297,7 +297,7 @@ async fn join(global: &Global, admin: &AdminClient, args: JoinArgs) -> Result {
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.join_node(request).await?;
-    let asked = Asked::of(args.ring, "join", args.node);
+    let asked = RequestedChange::of(args.ring, "join", args.node);
     follow(global, admin, asked, accepted, &args.change).await
 }
 
@@ -310,9 +310,9 @@ async fn drain(global: &Global, admin: &AdminClient, args: DrainArgs) -> Result 
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.drain_node(request).await?;
-    let asked = Asked {
+    let asked = RequestedChange {
         leaves: vec![args.node.clone()],
-        ..Asked::of(args.ring, "drain", args.node)
+        ..RequestedChange::of(args.ring, "drain", args.node)
     };
     follow(global, admin, asked, accepted, &args.change).await
 }
@@ -335,12 +335,12 @@ async fn replace(global: &Global, admin: &AdminClient, args: ReplaceArgs) -> Res
     let what = format!("replace {}", args.node);
     // The change does not wait for a dead node, which need not be kept running either.
     let asked = if args.dead {
-        Asked {
+        RequestedChange {
             what,
-            ..Asked::of(args.ring, "replace", args.by)
+            ..RequestedChange::of(args.ring, "replace", args.by)
         }
     } else {
-        Asked {
+        RequestedChange {
             ring: args.ring,
             what,
             nodes: vec![args.node.clone(), args.by],
@@ -359,9 +359,9 @@ async fn remove(global: &Global, admin: &AdminClient, args: RemoveArgs) -> Resul
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.remove_node(request).await?;
-    let asked = Asked {
+    let asked = RequestedChange {
         nodes: Vec::new(),
-        ..Asked::of(args.ring, "remove", args.node)
+        ..RequestedChange::of(args.ring, "remove", args.node)
     };
     follow(global, admin, asked, accepted, &args.change).await
 }
@@ -376,7 +376,7 @@ async fn set_weight(global: &Global, admin: &AdminClient, args: WeightArgs) -> R
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.set_weight(request).await?;
-    let asked = Asked::of(args.ring, "weight", args.node);
+    let asked = RequestedChange::of(args.ring, "weight", args.node);
     follow(global, admin, asked, accepted, &args.change).await
 }
 
@@ -391,9 +391,9 @@ async fn set_zone(global: &Global, admin: &AdminClient, args: ZoneArgs) -> Resul
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.set_zone(request).await?;
-    let asked = Asked {
+    let asked = RequestedChange {
         what: format!("zone {node} to {zone}"),
-        ..Asked::of(args.ring, "zone", node)
+        ..RequestedChange::of(args.ring, "zone", node)
     };
     follow(global, admin, asked, accepted, &args.change).await
 }
@@ -441,7 +441,7 @@ async fn abort(global: &Global, admin: &AdminClient, args: AbortArgs) -> Result 
     };
     let aborted = admin.abort_change(request).await?;
     if aborted.change_id != 0 {
-        let asked = Asked::of_ring(ring, format!("reversal of aborted change {change}"));
+        let asked = RequestedChange::of_ring(ring, format!("reversal of aborted change {change}"));
         let how = ChangeArgs {
             detach: args.detach,
             expect_layout: None,

@@ -28,9 +28,9 @@ use crate::{
 };
 
 mod diff;
+mod syntax;
 mod table;
 pub(crate) mod view;
-mod words;
 
 const CHANGES: &str = "\
 Changes, applied in the given order:
@@ -68,7 +68,7 @@ pub enum PlanCommand {
         plan: u64,
         /// How it is looked at.
         #[command(flatten)]
-        look: LookArgs,
+        look: EstimateArgs,
         /// Read the contacted server's local state, which may be stale
         #[arg(long)]
         local: bool,
@@ -90,7 +90,7 @@ pub enum PlanCommand {
         plan: u64,
         /// How it is looked at.
         #[command(flatten)]
-        look: LookArgs,
+        look: EstimateArgs,
     },
     /// Compare two plans
     Diff(DiffArgs),
@@ -126,10 +126,10 @@ pub struct MakeArgs {
     pub changes: Vec<String>,
     /// What is said of them.
     #[command(flatten)]
-    pub said: SaidArgs,
+    pub said: ConfirmArgs,
     /// How it is looked at.
     #[command(flatten)]
-    pub look: LookArgs,
+    pub look: EstimateArgs,
 }
 
 /// `annulus plan diff`.
@@ -145,12 +145,12 @@ pub struct DiffArgs {
     pub other: u64,
     /// How they are looked at.
     #[command(flatten)]
-    pub look: LookArgs,
+    pub look: EstimateArgs,
 }
 
 /// The operator's confirmations for planned changes.
 #[derive(Clone, Debug, Default, Args)]
-pub struct SaidArgs {
+pub struct ConfirmArgs {
     /// Allow zone, drain-zone and replication changes that reduce zone spread or use unsafe quorums
     #[arg(long)]
     pub accept: bool,
@@ -165,7 +165,7 @@ pub struct SaidArgs {
 
 /// Options for a plan's estimates.
 #[derive(Clone, Copy, Debug, Default, Args)]
-pub struct LookArgs {
+pub struct EstimateArgs {
     /// Estimate the duration at this many bytes per second per node, such as 50MB [default: each
     /// node's own limit]
     #[arg(long, value_name = "RATE", value_parser = parse_nonzero_rate)]
@@ -195,7 +195,7 @@ pub async fn run(global: &Global, command: PlanCommand) -> Result {
 
 async fn make(global: &Global, admin: &AdminClient, args: MakeArgs) -> Result {
     let MakeArgs { ring, .. } = args;
-    let mut changes = words::parse(&args.changes, &args.said)?;
+    let mut changes = syntax::parse(&args.changes, &args.said)?;
     confirm_loss(admin, &ring, &mut changes, &args.said).await?;
     let request = v1::MakePlanRequest {
         request_id: admin.request_id(),
@@ -236,7 +236,7 @@ async fn list(global: &Global, admin: &AdminClient, ring: RingName, local: bool)
     render::print(global.output, &plans)
 }
 
-async fn export(admin: &AdminClient, ring: RingName, plan: u64, look: LookArgs) -> Result {
+async fn export(admin: &AdminClient, ring: RingName, plan: u64, look: EstimateArgs) -> Result {
     let plan = fetch(admin, &ring, plan, look.throttle, true, Read::Linearizable).await?;
     render::print(Output::Json, &Export::new(ring.as_str(), plan))
 }
@@ -277,7 +277,7 @@ async fn confirm_loss(
     admin: &AdminClient,
     ring: &RingName,
     changes: &mut [v1::PlannedChange],
-    said: &SaidArgs,
+    said: &ConfirmArgs,
 ) -> Result {
     use v1::planned_change::Change;
     for change in changes {
@@ -323,7 +323,7 @@ async fn show(
     admin: &AdminClient,
     ring: &RingName,
     plan: u64,
-    look: LookArgs,
+    look: EstimateArgs,
     read: Read,
 ) -> Result {
     let plan = fetch(admin, ring, plan, look.throttle, false, read).await?;
@@ -351,16 +351,16 @@ async fn commit(
     if detach {
         let what = format!("is committed as {changes}");
         render::print(global.output, &Done::new(ring, plan, what, &accepted))?;
-        eprintln!("{}", progress::how_to_go_on(global, ring, first));
+        eprintln!("{}", progress::follow_up_hint(global, ring, first));
         return Ok(());
     }
     let sentence = format!("plan {plan} is committed as {changes}");
-    progress::say_accepted(global, &sentence, &hints::notes(&accepted, ring));
+    progress::print_accepted(global, &sentence, &hints::notes(&accepted, ring));
     // Wait for each change. They start together, but in a chain a drain ends before the others.
     for change in &accepted.change_ids {
         progress::wait(global, admin, ring, *change).await?;
     }
-    let leavers: Vec<String> = planned.changes.iter().filter_map(words::leaver).collect();
+    let leavers: Vec<String> = planned.changes.iter().filter_map(syntax::leaver).collect();
     if !leavers.is_empty() {
         accepted.notes.push(format!(
             "keep {} running while `annulus status` lists them; their logs say when they can be \

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::{
     admin::{failure::REPORT_BUG, newest_snapshot, placement, read_mode},
-    commands::follow::{Asked, ChangeArgs, follow},
+    commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::{Failure, Result},
     input::{
         Global,
@@ -457,7 +457,7 @@ async fn export(admin: &AdminClient, ring: RingName, file: PathBuf, epoch: Optio
         .snapshot_bytes(&ring, epoch.map(Epoch), Read::Linearizable)
         .await?;
     let epoch = snapshot.epoch;
-    write_whole(&file, &bytes.encode_to_vec()).map_err(|error| {
+    replace_file(&file, &bytes.encode_to_vec()).map_err(|error| {
         let shown = file.display();
         Failure::failed(
             format!("cannot write {shown}: {error}"),
@@ -485,14 +485,14 @@ async fn set_replication(
     };
     let accepted = admin.set_replication(request).await?;
     let (rf, w, r) = (args.rf, args.w(), args.r());
-    let asked = Asked::of_ring(ring, format!("replication to rf {rf} w {w} r {r}"));
+    let asked = RequestedChange::of_ring(ring, format!("replication to rf {rf} w {w} r {r}"));
     follow(global, admin, asked, accepted, &args.change).await
 }
 
 async fn pin(global: &Global, admin: &AdminClient, args: PinArgs) -> Result {
     let PinArgs { ring, node, .. } = args;
     let slots = slots_of(global, &ring, &args.ranges).await?;
-    let what = format!("pin slots {} to {node}", slots::told(&slots.0));
+    let what = format!("pin slots {} to {node}", slots::to_text(&slots.0));
     let request = v1::PinRequest {
         request_id: admin.request_id(),
         ring: ring.to_string(),
@@ -503,7 +503,7 @@ async fn pin(global: &Global, admin: &AdminClient, args: PinArgs) -> Result {
     };
     let accepted = admin.pin_ranges(request).await?;
     let nodes = vec![node];
-    let asked = Asked {
+    let asked = RequestedChange {
         ring,
         what,
         nodes,
@@ -521,9 +521,9 @@ async fn unpin(global: &Global, admin: &AdminClient, args: UnpinArgs) -> Result 
         expected_layout_epoch: args.change.expect_layout,
     };
     let accepted = admin.unpin_ranges(request).await?;
-    let asked = Asked {
+    let asked = RequestedChange {
         nodes: Vec::new(),
-        ..Asked::of(args.ring, "unpin", args.node)
+        ..RequestedChange::of(args.ring, "unpin", args.node)
     };
     follow(global, admin, asked, accepted, &args.change).await
 }
@@ -801,7 +801,7 @@ impl Render for EpochList {
 }
 
 /// Replaces the file atomically, so that a client that follows it never reads a partial write.
-fn write_whole(file: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());

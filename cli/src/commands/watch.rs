@@ -32,9 +32,9 @@ pub struct WatchArgs {
 }
 
 /// How often to check for lost contact with the servers.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The snapshot age above which lost contact is reported.
-const QUIET: Duration = Duration::from_secs(8);
+const CONTACT_LOST_AFTER: Duration = Duration::from_secs(8);
 
 #[derive(Serialize)]
 struct Seen {
@@ -180,8 +180,8 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
     epochs.mark_changed();
     let mut shown: Option<Arc<Snapshot>> = None;
     let mut left = count;
-    let mut quiet = Quiet::default();
-    let mut look = tokio::time::interval(LOOK_EVERY);
+    let mut quiet = ContactMonitor::default();
+    let mut check = tokio::time::interval(CONTACT_CHECK_INTERVAL);
     while left != Some(0) {
         tokio::select! {
             changed = epochs.changed() => {
@@ -190,8 +190,8 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
                     return Ok(());
                 }
             }
-            _ = look.tick() => {
-                quiet.look(client);
+            _ = check.tick() => {
+                quiet.check(client);
                 continue;
             }
         }
@@ -222,20 +222,20 @@ async fn follow(client: &Client, output: Output, count: Option<u64>) -> Result {
 
 /// Prints one message when contact with the servers is lost, and one when it is restored.
 #[derive(Default)]
-struct Quiet {
-    said: bool,
+struct ContactMonitor {
+    reported: bool,
 }
 
-impl Quiet {
-    fn look(&mut self, client: &Client) {
+impl ContactMonitor {
+    fn check(&mut self, client: &Client) {
         let status = client.status();
-        let quiet = status.age.is_none_or(|age| age > QUIET);
-        if quiet && !self.said {
+        let quiet = status.age.is_none_or(|age| age > CONTACT_LOST_AFTER);
+        if quiet && !self.reported {
             let why = status.last_error.as_deref().unwrap_or("no response");
             eprintln!("lost contact with the control plane ({why}); retrying");
-        } else if !quiet && self.said {
+        } else if !quiet && self.reported {
             eprintln!("reconnected to the control plane");
         }
-        self.said = quiet;
+        self.reported = quiet;
     }
 }

@@ -28,8 +28,11 @@ const SLOWEST: usize = 10;
 
 /// Runs `annulus watchers`.
 pub async fn run(global: &Global, args: &WatchersArgs) -> Result {
-    let told = adoption(global, &args.ring).await?;
-    render::print(global.output, &Adopted::new(args.ring.to_string(), told))
+    let responses = adoption(global, &args.ring).await?;
+    render::print(
+        global.output,
+        &Adopted::new(args.ring.to_string(), responses),
+    )
 }
 
 /// Asks all servers concurrently about their watchers of the ring.
@@ -52,8 +55,8 @@ async fn adoption(
         Ok(status.adoption.unwrap_or_default())
     };
     let asked = servers.into_iter().map(async |server| {
-        let told = ask(server.endpoint.clone()).await;
-        (server.endpoint, told)
+        let responses = ask(server.endpoint.clone()).await;
+        (server.endpoint, responses)
     });
     Ok(join_all(asked).await)
 }
@@ -107,11 +110,14 @@ struct Slow {
 }
 
 impl Adopted {
-    pub(crate) fn new(ring: String, told: Vec<(String, Result<v1::Adoption, String>)>) -> Self {
-        let known = || told.iter().filter_map(|(_, one)| one.as_ref().ok());
+    pub(crate) fn new(
+        ring: String,
+        responses: Vec<(String, Result<v1::Adoption, String>)>,
+    ) -> Self {
+        let known = || responses.iter().filter_map(|(_, one)| one.as_ref().ok());
         let epoch = known().map(|one| one.epoch).max().unwrap_or_default();
         let mut slowest: Vec<Slow> = Vec::new();
-        for (server, one) in &told {
+        for (server, one) in &responses {
             let watchers = one.iter().flat_map(|one| &one.slowest);
             let behind = watchers.filter(|watcher| watcher.applied < epoch);
             slowest.extend(behind.map(|watcher| Slow {
@@ -125,7 +131,7 @@ impl Adopted {
         }
         slowest.sort_by_key(|slow| (slow.applied, slow.address.clone()));
         slowest.truncate(SLOWEST);
-        let forks = told.iter().filter_map(|(server, one)| {
+        let forks = responses.iter().filter_map(|(server, one)| {
             let fork = one.as_ref().ok()?.fork.as_ref()?;
             Some(Forked {
                 name: fork.name.clone(),
@@ -162,7 +168,7 @@ impl Adopted {
             epoch: Wide(epoch),
             watchers,
             adopted: all,
-            servers: told.into_iter().map(at_server).collect(),
+            servers: responses.into_iter().map(at_server).collect(),
             slowest,
             forks,
         }
@@ -234,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_added_up_by_the_newest_epoch_of_all() {
+    fn watchers_of_all_servers_are_counted_against_the_newest_epoch() {
         let watcher = |name: &str, applied| v1::Watcher {
             name: name.to_owned(),
             address: "10.0.0.1:5".to_owned(),
@@ -259,7 +265,7 @@ mod tests {
             }),
             ago_ms: 30_000,
         };
-        let told = vec![
+        let responses = vec![
             (
                 "a:1".to_owned(),
                 Ok(adoption(8, 9, vec![watcher("late", 7), watcher("w", 8)])),
@@ -274,7 +280,7 @@ mod tests {
             ("c:1".to_owned(), Err("no response".to_owned())),
         ];
         let mut out = Vec::new();
-        let adopted = Adopted::new("users".to_owned(), told);
+        let adopted = Adopted::new("users".to_owned(), responses);
         adopted.table(&mut out).expect("memory");
         let shown = String::from_utf8(out).expect("text");
         assert_eq!(

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_a_range_and_anything_else_a_node() {
+    fn numeric_argument_is_a_slot_and_anything_else_is_a_node() {
         assert_eq!(read(""), (None, None));
         assert_eq!(read("17"), (None, Some(17)));
         assert_eq!(read("n17"), (Some("n17".to_owned()), None));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_copies_wait_for_is_told_with_how_many_do() {
+    fn output_counts_the_retained_replicas_for_each_reason() {
         let kept = KeptView::from(v1::KeptCopies {
             node: "n2".to_owned(),
             session: 4,
@@ -195,9 +195,9 @@ mod tests {
             copies: vec![kept],
         };
         list.table(&mut out).expect("memory");
-        let told = String::from_utf8(out).expect("text");
+        let output = String::from_utf8(out).expect("text");
         assert_eq!(
-            told,
+            output,
             "n2 retains 13 replicas since transition 4 ended at epoch 9\n      \
              12  their grace has 3 s left\n"
         );

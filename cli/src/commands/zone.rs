@@ -6,7 +6,7 @@ use annulus_ring::{NodeId, RingName, Zone};
 use clap::Subcommand;
 
 use crate::{
-    commands::follow::{Asked, ChangeArgs, follow},
+    commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::Result,
     input::Global,
 };
@@ -56,7 +56,7 @@ pub async fn run(global: &Global, command: ZoneCommand) -> Result {
                 expected_layout_epoch: change.expect_layout,
             };
             let accepted = admin.drain_zone(request).await?;
-            let asked = Asked {
+            let asked = RequestedChange {
                 ring,
                 what: format!("drain zone {zone}"),
                 nodes: leaves.clone(),

@@ -26,7 +26,7 @@ use crate::{
 /// How long servers and nodes may take to come up.
 const START_LIMIT: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const ASK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The demo cluster's processes and an admin client for them.
 pub struct Cluster {
@@ -119,7 +119,7 @@ impl Cluster {
     }
 
     /// Starts the servers and the initial nodes, initializes the cluster and bootstraps the ring.
-    pub async fn found(&mut self, layout: Strategy) -> Result {
+    pub async fn bootstrap(&mut self, layout: Strategy) -> Result {
         let deadline = Instant::now() + START_LIMIT;
         self.servers.iter_mut().try_for_each(Process::start)?;
         let servers: Vec<(u64, String)> = (1..).zip(self.endpoints.iter().cloned()).collect();
@@ -127,13 +127,13 @@ impl Cluster {
             while TcpStream::connect(&endpoint).await.is_err() {
                 let failure =
                     Failure::failed(format!("{endpoint} is not listening"), "read the logs");
-                self.again(failure, deadline).await?;
+                self.wait_to_retry(failure, deadline).await?;
             }
         }
         loop {
             match initialize(&self.options, &servers, None).await {
                 Ok(_) => break,
-                Err(failure) => self.again(failure, deadline).await?,
+                Err(failure) => self.wait_to_retry(failure, deadline).await?,
             }
         }
         let ring: RingName = plan::RING.parse().expect("a plain word is a name");
@@ -161,34 +161,34 @@ impl Cluster {
         loop {
             match self.admin.create_ring(create_request(&create)).await {
                 Ok(_) => break,
-                Err(failure) => self.again(failure, deadline).await?,
+                Err(failure) => self.wait_to_retry(failure, deadline).await?,
             }
         }
         // Start the nodes only now. A node whose ring does not exist yet is rejected and backs off.
         self.nodes[..plan::NODES]
             .iter_mut()
             .try_for_each(Process::start)?;
-        let founders: Vec<NodeId> = (1..=plan::NODES)
+        let initial_members: Vec<NodeId> = (1..=plan::NODES)
             .map(|number| node_name(number).parse().expect("a plain word is a name"))
             .collect();
         // The bootstrap is rejected until every node has registered.
         loop {
-            let request = bootstrap_request(&ring, &founders, false);
+            let request = bootstrap_request(&ring, &initial_members, false);
             match self.admin.found_ring(request).await {
                 Ok(_) => return Ok(()),
-                Err(failure) => self.again(failure, deadline).await?,
+                Err(failure) => self.wait_to_retry(failure, deadline).await?,
             }
         }
     }
 
     /// Sleeps before a retry. Fails instead at the deadline, on a usage error or if a child has exited.
-    async fn again(&mut self, failure: impl Into<Failure>, deadline: Instant) -> Result {
+    async fn wait_to_retry(&mut self, failure: impl Into<Failure>, deadline: Instant) -> Result {
         let failure: Failure = failure.into();
         self.check()?;
         if Instant::now() >= deadline || failure.kind() == Kind::Usage {
             return Err(failure);
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         Ok(())
     }
 

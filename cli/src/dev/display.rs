@@ -10,11 +10,11 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use crate::output::render::grouped;
 
 /// How often a plain status line is printed while the step stays the same.
-const PLAIN_EVERY: Duration = Duration::from_secs(2);
+const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The demo's state at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Picture {
+pub struct Frame {
     /// Nodes by state, as a sentence.
     pub nodes: String,
     /// Epoch of the ring, if known.
@@ -37,7 +37,7 @@ pub struct Picture {
 pub struct Display {
     bars: Option<Bars>,
     start: Instant,
-    last: Option<(Instant, Picture)>,
+    last: Option<(Instant, Frame)>,
 }
 
 struct Bars {
@@ -74,19 +74,19 @@ impl Display {
     }
 
     /// Shows the current state.
-    pub fn show(&mut self, picture: Picture) {
+    pub fn show(&mut self, frame: Frame) {
         if let Some(bars) = &self.bars {
-            bars.show(&picture);
+            bars.show(&frame);
             return;
         }
         let due = self.last.as_ref().is_none_or(|(at, last)| {
-            last.step != picture.step
-                || (last.lost, last.wrong) != (picture.lost, picture.wrong)
-                || at.elapsed() >= PLAIN_EVERY
+            last.step != frame.step
+                || (last.lost, last.wrong) != (frame.lost, frame.wrong)
+                || at.elapsed() >= PLAIN_LINE_INTERVAL
         });
         if due {
-            self.say(plain(&picture));
-            self.last = Some((Instant::now(), picture));
+            self.say(plain(&frame));
+            self.last = Some((Instant::now(), frame));
         }
     }
 
@@ -128,42 +128,42 @@ impl Bars {
         }
     }
 
-    fn show(&self, picture: &Picture) {
+    fn show(&self, frame: &Frame) {
         self.nodes
-            .set_message(format!("epoch {}  {}", picture.epoch, picture.nodes));
-        let (copied, copies) = picture.copied;
+            .set_message(format!("epoch {}  {}", frame.epoch, frame.nodes));
+        let (copied, copies) = frame.copied;
         self.copies.set_length(copies.max(1));
         self.copies.set_position(copied);
-        self.copies.set_message(match picture.step.as_str() {
+        self.copies.set_message(match frame.step.as_str() {
             "" => String::new(),
-            step => format!("{copied}/{copies}, {} verified; {step}", picture.verified),
+            step => format!("{copied}/{copies}, {} verified; {step}", frame.verified),
         });
         self.load
-            .set_message(format!("{} operations/s", grouped(picture.ops_per_s)));
-        self.verdict.set_message(verdict(picture));
+            .set_message(format!("{} operations/s", grouped(frame.ops_per_s)));
+        self.verdict.set_message(verdict(frame));
     }
 }
 
-fn verdict(picture: &Picture) -> String {
+fn verdict(frame: &Frame) -> String {
     format!(
         "acknowledged writes lost {}, wrong reads {}",
-        picture.lost, picture.wrong
+        frame.lost, frame.wrong
     )
 }
 
-fn plain(picture: &Picture) -> String {
-    let mut line = format!("epoch {}  {}", picture.epoch, picture.nodes);
-    if !picture.step.is_empty() {
-        let (copied, copies) = picture.copied;
-        let (step, verified) = (&picture.step, picture.verified);
+fn plain(frame: &Frame) -> String {
+    let mut line = format!("epoch {}  {}", frame.epoch, frame.nodes);
+    if !frame.step.is_empty() {
+        let (copied, copies) = frame.copied;
+        let (step, verified) = (&frame.step, frame.verified);
         line.push_str(&format!(
             "  {step}: copied {copied}/{copies}, verified {verified}"
         ));
     }
     line.push_str(&format!(
         "  {} ops/s  {}",
-        grouped(picture.ops_per_s),
-        verdict(picture)
+        grouped(frame.ops_per_s),
+        verdict(frame)
     ));
     line
 }

@@ -17,7 +17,7 @@ mod children;
 mod cluster;
 mod display;
 mod plan;
-mod story;
+mod scenario;
 mod summary;
 
 use std::{
@@ -74,7 +74,7 @@ pub struct DevArgs {
 }
 
 /// The timeout of one read or write.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long loading, and reading everything back, may take.
 const FILL_LIMIT: Duration = Duration::from_secs(180);
 const CHECK_LIMIT: Duration = Duration::from_secs(180);
@@ -85,7 +85,7 @@ const READY_LIMIT: Duration = Duration::from_secs(20);
 pub async fn run(global: &Global, args: &DevArgs) -> Result {
     let start = Instant::now();
     let plan = Plan::new(args)?;
-    let mut home = Home::new(args)?;
+    let mut home = DemoDir::new(args)?;
     let certs = if args.tls {
         Certs::create(home.dir.join("certs"))?
     } else {
@@ -94,28 +94,28 @@ pub async fn run(global: &Global, args: &DevArgs) -> Result {
     let mut cluster = Cluster::prepare(global, &home.dir, &plan, certs, args.serve)?;
     let display = Display::new();
     let mut closing = Closing::listen()?;
-    let told = tokio::select! {
-        told = tell(global, &mut home, &mut cluster, display, plan, start) => told,
+    let result = tokio::select! {
+        result = run_demo(global, &mut home, &mut cluster, display, plan, start) => result,
         why = closing.wait(false) => {
             Err(Failure::failed(format!("stopped by {why} before the end"), "run it again"))
         }
     };
     // The demo is over, so from here on a signal is a normal way to stop.
-    let told = match told {
+    let result = match result {
         Ok(()) if args.serve => serve(&cluster, &mut closing).await,
         Ok(()) => Ok(()),
         Err(failure) => Err(survey::diagnose(&cluster.options, failure).await),
     };
     cluster.stop().await;
-    if told.is_err() {
+    if result.is_err() {
         home.keep();
     }
-    told
+    result
 }
 
-async fn tell(
+async fn run_demo(
     global: &Global,
-    home: &mut Home,
+    home: &mut DemoDir,
     cluster: &mut Cluster,
     mut display: Display,
     plan: Plan,
@@ -137,10 +137,10 @@ async fn tell(
             dir.display()
         ));
     }
-    cluster.found(plan.layout).await?;
+    cluster.bootstrap(plan.layout).await?;
     let app = Global {
         tls: cluster.certs.args(certs::APP),
-        ..global.at(cluster.endpoints.clone(), PATIENCE)
+        ..global.at(cluster.endpoints.clone(), REQUEST_TIMEOUT)
     };
     let client = kv::connect(&app, plan::RING, "annulus dev").await?;
     first_write(&client, &plan.keys[0]).await?;
@@ -159,12 +159,12 @@ async fn tell(
     };
     let mut load =
         Load::new(client, config).map_err(|error| Failure::usage(error, "correct the keys"))?;
-    let filled = load.fill(FILL_LIMIT).await.map_err(kv::not_filled)?;
+    let filled = load.fill(FILL_LIMIT).await.map_err(kv::load_failure)?;
     let (keys, took) = (grouped(filled.keys as u64), filled.elapsed.as_secs_f64());
     display.say(format!("{keys} keys loaded in {took:.2} s"));
 
     let running = load.start();
-    let (figures, ended) = story::run(cluster, &running, &plan, &mut display).await;
+    let (figures, ended) = scenario::run(cluster, &running, &plan, &mut display).await;
     // Check the acknowledged writes even if the scenario failed early.
     let mut load = running.stop().await;
     let counts = load.counts();
@@ -240,12 +240,12 @@ async fn serve(cluster: &Cluster, closing: &mut Closing) -> Result {
 }
 
 /// The directory for the demo's data and logs.
-struct Home {
+struct DemoDir {
     dir: PathBuf,
     temporary: Option<tempfile::TempDir>,
 }
 
-impl Home {
+impl DemoDir {
     fn new(args: &DevArgs) -> Result<Self> {
         let Some(dir) = &args.data_dir else {
             let temporary = tempfile::Builder::new().prefix("annulus-dev-").tempdir()?;

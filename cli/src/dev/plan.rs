@@ -46,7 +46,7 @@ pub struct Plan {
     /// The steady load's target rate of reads and writes per second.
     pub ops_per_s: Option<NonZeroU32>,
     /// How long the steady load runs before, between and after the changes.
-    pub calm: Duration,
+    pub steady_load: Duration,
     /// An incoming replica's copy rate limit, so that copying lasts long enough to kill the leader during
     /// it.
     pub throttle_bytes_per_s: u64,
@@ -96,14 +96,14 @@ impl Plan {
             ));
         }
         let throttle_bytes_per_s = throttle(&keys);
-        let calm = Duration::from_millis(if args.short { 500 } else { 1_500 });
+        let steady_load = Duration::from_millis(if args.short { 500 } else { 1_500 });
         let keys = keys.into_iter().map(Bytes::from).collect();
         Ok(Self {
             layout: args.layout,
             keys,
             notes,
             ops_per_s: NonZeroU32::new(4_000),
-            calm,
+            steady_load,
             throttle_bytes_per_s,
         })
     }

@@ -8,7 +8,7 @@ use std::{
 use annulus_kv::load::{Filled, Report};
 use serde::{Serialize, Serializer, ser::SerializeStruct};
 
-use super::story::{ChangeFigures, Figures};
+use super::scenario::{ChangeFigures, Figures};
 use crate::{
     exit::{Failure, Result},
     output::render::{Render, Wide, grouped},

@@ -32,7 +32,7 @@ impl Spans {
 
 /// Formats slot ranges as in `3,5-7`.
 #[must_use]
-pub fn told(spans: &[SlotSpan]) -> String {
+pub fn to_text(spans: &[SlotSpan]) -> String {
     let span = |span: &SlotSpan| {
         if span.first == span.last {
             span.first.to_string()
@@ -93,8 +93,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_read_in_any_order_and_told_sorted() {
-        let read = |text: &str| parse(text).map(|spans| told(&spans.0));
+    fn slot_lists_parse_in_any_order_and_print_sorted() {
+        let read = |text: &str| parse(text).map(|spans| to_text(&spans.0));
         assert_eq!(read("3,5-7"), Ok("3,5-7".to_owned()));
         assert_eq!(read("7,5, 6,3"), Ok("3,5-7".to_owned()));
         assert_eq!(read("0-4,2-9,11"), Ok("0-9,11".to_owned()));
@@ -102,6 +102,6 @@ mod tests {
             assert!(parse(bad).is_err(), "{bad:?}");
         }
         let more = parse("4,8").expect("slots").with([Slot(5), Slot(8)]);
-        assert_eq!(told(&more.0), "4-5,8");
+        assert_eq!(to_text(&more.0), "4-5,8");
     }
 }

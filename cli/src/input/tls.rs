@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn incomplete_settings_never_mean_plaintext() {
+    fn incomplete_tls_settings_fail_instead_of_falling_back_to_plaintext() {
         let none = TlsArgs::default();
         assert!(none.load(None).expect("plaintext").is_none());
         assert!(none.load(Some(Mode::Require)).is_err());

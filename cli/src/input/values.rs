@@ -154,13 +154,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_no_address_to_listen_on() {
-        let told = parse_address("localhost:7009").expect_err("a name");
-        assert!(told.contains("IP:PORT, such as 127.0.0.1:7009"), "{told}");
+    fn host_name_is_rejected_as_a_listen_address() {
+        let output = parse_address("localhost:7009").expect_err("a name");
+        assert!(
+            output.contains("IP:PORT, such as 127.0.0.1:7009"),
+            "{output}"
+        );
     }
 
     #[test]
-    fn durations_carry_their_unit() {
+    fn durations_require_a_valid_unit() {
         for (text, ms) in [
             ("0s", 0),
             ("250ms", 250),

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_works_or_is_rejected() {
+    fn log_filter_accepts_valid_settings_and_rejects_unknown_levels() {
         for (setting, meaning) in [
             (" ", "info"),
             ("WARNING", "warn,openraft=error"),

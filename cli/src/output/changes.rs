@@ -369,33 +369,33 @@ mod tests {
         new
     }
 
-    fn told(old: &Snapshot, new: &Snapshot) -> Vec<String> {
+    fn describe(old: &Snapshot, new: &Snapshot) -> Vec<String> {
         between(old, new).iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn an_equal_snapshot_has_no_changes() {
-        assert_eq!(told(&snapshot(1), &snapshot(2)), Vec::<String>::new());
+        assert_eq!(describe(&snapshot(1), &snapshot(2)), Vec::<String>::new());
     }
 
     #[test]
-    fn a_transition_is_told_from_begin_to_end() {
+    fn snapshot_diff_reports_a_transitions_start_steps_and_end() {
         assert_eq!(
-            told(&snapshot(1), &moving(2, Step::Prepared)),
+            describe(&snapshot(1), &moving(2, Step::Prepared)),
             [
                 "n2 is a member: copying, zone z1, weight 100",
                 "transition 4 begins, prepared: 1 slot(s), 1 copies",
             ]
         );
         assert_eq!(
-            told(&moving(2, Step::Prepared), &moving(3, Step::Writing)),
+            describe(&moving(2, Step::Prepared), &moving(3, Step::Writing)),
             ["transition 4 prepared -> writing"]
         );
         let mut settled = snapshot(9);
         settled.members.push(member(2, MemberState::Active));
         settled.layout.slots.set(Slot(0), &[Handle(0), Handle(2)]);
         assert_eq!(
-            told(&moving(8, Step::Switched), &settled),
+            describe(&moving(8, Step::Switched), &settled),
             [
                 "n2 copying -> active",
                 "1 slot(s) have a new replica set, 0 of them a new owner",
@@ -403,7 +403,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            told(&moving(8, Step::Copying), &snapshot(9)),
+            describe(&moving(8, Step::Copying), &snapshot(9)),
             [
                 "n2 left the ring (was copying)",
                 "transition 4 was aborted: replica sets are unchanged",
@@ -412,10 +412,10 @@ mod tests {
     }
 
     #[test]
-    fn a_hand_over_changes_owners() {
+    fn snapshot_diff_reports_a_handover_as_a_new_owner() {
         let mut new = snapshot(2);
         new.layout.slots.set(Slot(0), &[Handle(1), Handle(0)]);
         let expected = ["1 slot(s) have a new replica set, 1 of them a new owner"];
-        assert_eq!(told(&snapshot(1), &new), expected);
+        assert_eq!(describe(&snapshot(1), &new), expected);
     }
 }

@@ -38,7 +38,7 @@ impl From<v1::Condition> for ConditionView {
         Self {
             code: condition.code,
             node: Some(condition.node).filter(|node| !node.is_empty()),
-            slots: slots::told(&condition.slots),
+            slots: slots::to_text(&condition.slots),
             slot_count: condition.slot_count,
             since_ms: condition.since_ms.map(Into::into),
             recoverable: condition.recoverable,

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_figures_say_how_many_nodes_reported() {
+    fn partial_load_summary_says_how_many_nodes_reported() {
         let node = NodeView {
             state: "active".to_owned(),
             weight: 1,

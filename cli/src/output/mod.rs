@@ -1,8 +1,8 @@
 //! Tables, JSON, progress and hints that several commands share.
 
-mod answers;
 pub mod changes;
 mod conditions;
+mod convert;
 pub mod hints;
 pub mod load;
 pub mod progress;

@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// How often the ring's status is polled.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time between plain lines within one step.
-const PLAIN_EVERY: Duration = Duration::from_secs(2);
+const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Waits until the change has ended; Ctrl-C ends only the waiting.
 pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change: u64) -> Result {
@@ -33,14 +33,14 @@ pub async fn wait(global: &Global, admin: &AdminClient, ring: &RingName, change:
             interrupted?;
             Err(Failure::unknown(
                 format!("stopped waiting; change {change} of ring {ring} continues"),
-                how_to_go_on(global, ring, change),
+                follow_up_hint(global, ring, change),
             ))
         }
     }
 }
 
 /// Returns the commands that follow or abort a running change.
-pub fn how_to_go_on(global: &Global, ring: &RingName, change: u64) -> String {
+pub fn follow_up_hint(global: &Global, ring: &RingName, change: u64) -> String {
     let endpoints = global.endpoints.join(",");
     let with = if endpoints == DEFAULT_ENDPOINTS {
         String::new()
@@ -70,7 +70,7 @@ pub async fn wait_until_converted(admin: &AdminClient, ring: &RingName, begun: u
 
 async fn until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Result<u64> {
     let mut meter = None;
-    let mut every = tokio::time::interval(ASK_EVERY);
+    let mut every = tokio::time::interval(POLL_INTERVAL);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
@@ -109,7 +109,7 @@ async fn until_converted(admin: &AdminClient, ring: &RingName, begun: u64) -> Re
 
 async fn until_ended(admin: &AdminClient, ring: &RingName, change: u64) -> Result {
     let mut meter = Meter::new();
-    let mut every = tokio::time::interval(ASK_EVERY);
+    let mut every = tokio::time::interval(POLL_INTERVAL);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
@@ -256,7 +256,8 @@ impl Meter {
             return;
         }
         let news = self.last.as_ref().is_none_or(|(at, last)| {
-            *last != message && (at.elapsed() >= PLAIN_EVERY || step_of(last) != step_of(&message))
+            *last != message
+                && (at.elapsed() >= PLAIN_LINE_INTERVAL || step_of(last) != step_of(&message))
         });
         if news {
             let count = self.unit.map(|unit| format!("; {done}/{all} {unit}"));
@@ -279,7 +280,7 @@ fn step_of(message: &str) -> &str {
 }
 
 /// Prints the acceptance message and any notes to standard error. JSON mode prints only the notes.
-pub fn say_accepted(global: &Global, sentence: &str, notes: &[String]) {
+pub fn print_accepted(global: &Global, sentence: &str, notes: &[String]) {
     if global.output == Output::Table {
         eprintln!("{sentence}");
     }

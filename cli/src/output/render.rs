@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wide_numbers_survive_readers_that_know_only_doubles() {
+    fn json_encodes_64_bit_numbers_as_strings() {
         // 2^53 + 1 is the first integer that a double cannot represent.
         for number in [0, 1, (1 << 53) + 1, u64::MAX] {
             let json = serde_json::to_string(&Wide(number)).expect("serializes");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_spans_read_well() {
+    fn numbers_durations_and_sizes_are_formatted_for_people() {
         assert_eq!(grouped(0), "0");
         assert_eq!(grouped(999), "999");
         assert_eq!(grouped(1_234_567), "1,234,567");

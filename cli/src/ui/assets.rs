@@ -42,7 +42,7 @@ pub fn find(path: &str) -> Option<(&'static str, &'static str)> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn every_file_is_embedded() {
+    fn every_dashboard_asset_is_embedded() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/ui/assets");
         for entry in std::fs::read_dir(dir).expect("a directory") {
             let name = entry.expect("an entry").file_name();

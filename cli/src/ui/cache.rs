@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_and_refreshes_are_bounded() {
+    async fn cached_answers_and_running_refreshes_are_bounded() {
         let cache = Cache::new();
         for key in 0..2 * CAPACITY {
             assert_eq!(get(&cache, key, Duration::MAX, key).await, Some(key));

@@ -23,7 +23,7 @@ use crate::{
     commands::{
         audit::Record,
         check,
-        explain::{ChangeStory, RangeStory},
+        explain::{ChangeExplanation, SlotExplanation},
         plan::view::{Head, PlanView},
         watchers::Adopted,
     },
@@ -151,13 +151,13 @@ impl Source {
                 let what = Some(What::Key(key.clone().into()));
                 let request = v1::ExplainRangeRequest { ring, mode, what };
                 let range = admin.explain_range(request).await?;
-                encode(RangeStory::new(name.as_str(), Some(key), range))
+                encode(SlotExplanation::new(name.as_str(), Some(key), range))
             }
             RingQuery::Slot(slot) => {
                 let what = Some(What::Slot(slot));
                 let request = v1::ExplainRangeRequest { ring, mode, what };
                 let range = admin.explain_range(request).await?;
-                encode(RangeStory::new(name.as_str(), None, range))
+                encode(SlotExplanation::new(name.as_str(), None, range))
             }
             RingQuery::Change(change_id) => {
                 let request = v1::ExplainChangeRequest {
@@ -166,7 +166,7 @@ impl Source {
                     change_id,
                 };
                 let change = admin.explain_change(request).await?;
-                encode(ChangeStory::new(name.as_str(), change))
+                encode(ChangeExplanation::new(name.as_str(), change))
             }
             RingQuery::Plans => {
                 let list = admin.plans(v1::ListPlansRequest { ring, mode }).await?;

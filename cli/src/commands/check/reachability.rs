@@ -177,7 +177,7 @@ mod tests {
     use crate::output::views::ConditionView;
 
     #[test]
-    fn a_stalled_disk_is_named_and_its_running_node_is_not_called_lost() {
+    fn stalled_disk_is_reported_without_advising_removal_of_the_running_node() {
         let node = NodeView {
             node: "n1".to_owned(),
             down: true,

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_follow_the_codes_of_conditions_without_any_sentence() {
+    fn findings_depend_on_condition_codes_not_on_message_text() {
         let codes = |outage| checked(Vec::new(), outage).codes();
         assert!(codes(None).is_empty());
         assert_eq!(codes(Some((Code::OwnerDown, true))), ["slots_unavailable"]);

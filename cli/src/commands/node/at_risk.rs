@@ -30,7 +30,7 @@ pub(super) async fn run(
             .iter()
             .map(|span| (span.first..=span.last).count())
             .sum(),
-        slots: slots::told(spans),
+        slots: slots::to_text(spans),
         digest,
     };
     let view = AtRisk {

@@ -236,17 +236,17 @@ mod tests {
         (PlanView::new("users", status), lists)
     }
 
-    fn told(one: (PlanView, Vec<ListView>), other: (PlanView, Vec<ListView>)) -> String {
+    fn describe(one: (PlanView, Vec<ListView>), other: (PlanView, Vec<ListView>)) -> String {
         let mut out = Vec::new();
         Diff::new(one, other).table(&mut out).expect("memory");
         String::from_utf8(out).expect("text")
     }
 
     #[test]
-    fn plans_differ_in_changes_and_lists() {
+    fn plan_diff_shows_differing_changes_and_replica_sets() {
         let one = plan(1, &["a", "b"], &[(0, &["c", "d"]), (1, &["c"])]);
         let other = plan(2, &["b", "c"], &[(1, &["c"]), (3, &["d"])]);
-        let text = told(one, other);
+        let text = describe(one, other);
         for part in [
             "only in plan 1: drain a\n",
             "only in plan 2: drain c\n",
@@ -257,6 +257,6 @@ mod tests {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
         let same = || plan(1, &["a"], &[(0, &["c"])]);
-        assert!(told(same(), same()).contains("no difference"));
+        assert!(describe(same(), same()).contains("no difference"));
     }
 }

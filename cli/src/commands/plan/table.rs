@@ -82,7 +82,7 @@ impl Render for PlanView {
         outlook.pairs(out)?;
         outlook.nodes(out)?;
         outlook.zones(out)?;
-        outlook.ways_back(out)?;
+        outlook.undo_options(out)?;
         if !outlook.warnings.is_empty() {
             writeln!(out)?;
         }
@@ -177,7 +177,7 @@ impl Outlook {
         render::write_table(out, &table)
     }
 
-    fn ways_back(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn undo_options(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
         let mut table = render::columns(&["UNDO AT", "METHOD", "WASTED", "COST"]);
         for undo in &self.undo {
@@ -334,8 +334,8 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_told_with_its_load_its_disks_and_its_ways_back() {
-        let told = text(&PlanView::new("users", status()));
+    fn plan_output_shows_load_disk_use_and_undo_options() {
+        let output = text(&PlanView::new("users", status()));
         for part in [
             "plan 3 of ring users: join x",
             "open, on layout epoch 9007199254740993",
@@ -347,28 +347,28 @@ mod tests {
             "7 switched  roll back",
             "WARNING: look out",
         ] {
-            assert!(told.contains(part), "{part} is missing in\n{told}");
+            assert!(output.contains(part), "{part} is missing in\n{output}");
         }
     }
 
     #[test]
-    fn a_plan_says_when_it_no_longer_holds() {
+    fn plan_output_says_when_the_plan_is_stale_or_committed() {
         let mut stale = status();
         stale.layout_epoch += 1;
         stale.outlook = None;
-        let told = text(&PlanView::new("users", stale));
-        assert!(told.contains("STALE: made on layout epoch"), "{told}");
-        assert!(told.contains("no longer stored"), "{told}");
+        let output = text(&PlanView::new("users", stale));
+        assert!(output.contains("STALE: made on layout epoch"), "{output}");
+        assert!(output.contains("no longer stored"), "{output}");
         let mut committed = status();
         committed.layout_epoch += 1;
         committed.committed = vec![7, 8];
-        let told = text(&PlanView::new("users", committed));
-        assert!(told.contains("committed as change 7, 8"), "{told}");
+        let output = text(&PlanView::new("users", committed));
+        assert!(output.contains("committed as change 7, 8"), "{output}");
     }
 
     /// Values that may exceed 2^53 must be strings, because many JSON parsers use doubles.
     #[test]
-    fn c10_an_export_survives_readers_that_know_only_doubles() {
+    fn plan_export_loses_no_precision_in_json_parsers_that_use_doubles() {
         let export = text(&Export::new("users", status()));
         let json: serde_json::Value = serde_json::from_str(&export).expect("json");
         fn small(value: &serde_json::Value) -> bool {

@@ -4,7 +4,7 @@ use annulus_proto::v1;
 use annulus_ring::Slot;
 use serde::Serialize;
 
-use super::words;
+use super::syntax;
 use crate::output::{
     hints,
     render::{Hex64, Wide},
@@ -42,7 +42,7 @@ impl Head {
         Self {
             ring: ring.to_owned(),
             plan: plan.id.into(),
-            changes: plan.changes.iter().map(words::show).collect(),
+            changes: plan.changes.iter().map(syntax::show).collect(),
             base_layout_epoch: plan.base_layout_epoch.into(),
             layout_epoch: plan.layout_epoch.into(),
             state: match (plan.committed.is_empty(), stale) {

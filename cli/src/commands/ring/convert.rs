@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 
 use super::{print_done, repartition};
 use crate::{
-    commands::follow::{Asked, ChangeArgs, follow},
+    commands::follow::{ChangeArgs, RequestedChange, follow},
     exit::Result,
     input::{
         Global,
@@ -80,7 +80,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
         return follow(
             global,
             admin,
-            Asked::of_ring(ring, what),
+            RequestedChange::of_ring(ring, what),
             accepted,
             &args.change,
         )
@@ -89,7 +89,7 @@ pub(super) async fn run(global: &Global, admin: &AdminClient, args: ConvertArgs)
     if args.change.detach {
         return print_done(global, &ring, "converting", &accepted);
     }
-    progress::say_accepted(
+    progress::print_accepted(
         global,
         "the conversion is accepted",
         &hints::notes(&accepted, &ring),

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn c10_64_bit_tokens_survive_readers_that_know_only_doubles() {
+    fn ring_dump_loses_no_precision_in_json_parsers_that_use_doubles() {
         let mut slots = SlotTable::empty(4, 1);
         slots.slots().for_each(|slot| slots.set(slot, &[Handle(7)]));
         let member = annulus_ring::Member {

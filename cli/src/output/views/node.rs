@@ -78,7 +78,7 @@ impl NodeView {
 /// Counts nodes by state in lifecycle order, as in "1 copying, 5 active".
 #[must_use]
 pub fn nodes_by_state(nodes: &[NodeView]) -> String {
-    const LIFE: [&str; 7] = [
+    const LIFECYCLE: [&str; 7] = [
         "registered",
         "joining",
         "copying",
@@ -89,15 +89,15 @@ pub fn nodes_by_state(nodes: &[NodeView]) -> String {
     ];
     let mut counts = BTreeMap::<usize, usize>::new();
     for node in nodes {
-        let place = LIFE
+        let place = LIFECYCLE
             .iter()
             .position(|state| *state == node.state)
-            .unwrap_or(LIFE.len() - 1);
+            .unwrap_or(LIFECYCLE.len() - 1);
         *counts.entry(place).or_default() += 1;
     }
     let words: Vec<String> = counts
         .into_iter()
-        .map(|(place, count)| format!("{count} {}", LIFE[place]))
+        .map(|(place, count)| format!("{count} {}", LIFECYCLE[place]))
         .collect();
     let down = nodes
         .iter()
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn states_are_told_in_the_order_of_a_life() {
+    fn node_states_are_counted_in_lifecycle_order() {
         let nodes = [
             node("a", "active"),
             node("b", "copying"),

@@ -372,7 +372,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screen_names_what_a_change_waits_for() {
+    fn status_shows_what_a_transition_waits_for() {
         let ring = RingView {
             ring: "users".to_owned(),
             founded: true,
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_wide_numbers_as_strings() {
+    fn ring_json_has_64_bit_numbers_as_strings() {
         let ring = RingView {
             epoch: Wide(u64::MAX),
             seed: Wide((1 << 53) + 1),

@@ -4,10 +4,10 @@ use annulus_proto::v1::{self, planned_change::Change};
 use annulus_ring::{NodeId, Zone};
 
 use crate::{
-    commands::plan::SaidArgs,
+    commands::plan::ConfirmArgs,
     exit::{Failure, Result},
     input::{
-        slots::{self, told},
+        slots::{self, to_text},
         values::token_count,
     },
 };
@@ -33,28 +33,31 @@ const VERBS: [&str; 13] = [
 ///
 /// # Errors
 /// A usage error that names the invalid word.
-pub fn parse(words: &[String], said: &SaidArgs) -> Result<Vec<v1::PlannedChange>> {
+pub fn parse(words: &[String], flags: &ConfirmArgs) -> Result<Vec<v1::PlannedChange>> {
     let mut changes = Vec::new();
     let mut verb: Option<(&str, bool)> = None;
     for word in words {
         match verb {
             // A verb needs at least one argument.
             Some((kind, false)) => {
-                changes.push(change(kind, word, said)?);
+                changes.push(change(kind, word, flags)?);
                 verb = Some((kind, true));
             }
             _ if VERBS.contains(&word.as_str()) => verb = Some((word.as_str(), false)),
-            Some((kind, true)) => changes.push(change(kind, word, said)?),
+            Some((kind, true)) => changes.push(change(kind, word, flags)?),
             None => {
-                return Err(wrong(format!("{word:?} is not a change")));
+                return Err(syntax_error(format!("{word:?} is not a change")));
             }
         }
     }
     if let Some((kind, false)) = verb {
-        return Err(wrong(format!("{kind:?} needs an argument")));
+        return Err(syntax_error(format!("{kind:?} needs an argument")));
     }
-    let dead = changes.iter().filter(|change| buries(change)).count();
-    if dead != 1 && (said.lost.is_some() || said.stopped.is_some()) {
+    let dead = changes
+        .iter()
+        .filter(|change| is_forced_removal(change))
+        .count();
+    if dead != 1 && (flags.lost.is_some() || flags.stopped.is_some()) {
         return Err(Failure::usage(
             format!(
                 "--lost and --stopped apply to exactly one dead member, but the plan has {dead}"
@@ -70,7 +73,7 @@ pub fn parse(words: &[String], said: &SaidArgs) -> Result<Vec<v1::PlannedChange>
         .collect())
 }
 
-fn buries(change: &Change) -> bool {
+fn is_forced_removal(change: &Change) -> bool {
     match change {
         Change::Remove(_) => true,
         Change::Replace(replace) => replace.burial.is_some(),
@@ -78,36 +81,36 @@ fn buries(change: &Change) -> bool {
     }
 }
 
-fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
+fn change(kind: &str, word: &str, flags: &ConfirmArgs) -> Result<Change> {
     let node = |text: &str| -> Result<String> {
         let node: Result<NodeId, _> = text.parse();
-        let node = node.map_err(|error| wrong(format!("{kind} {word}: {error}")))?;
+        let node = node.map_err(|error| syntax_error(format!("{kind} {word}: {error}")))?;
         Ok(node.to_string())
     };
     let zone = |text: &str| -> Result<String> {
         let zone: Result<Zone, _> = text.parse();
-        let zone = zone.map_err(|error| wrong(format!("{kind} {word}: {error}")))?;
+        let zone = zone.map_err(|error| syntax_error(format!("{kind} {word}: {error}")))?;
         Ok(zone.to_string())
     };
     let pair = |example: &str| {
         word.split_once('=')
-            .ok_or_else(|| wrong(format!("{kind} {word}: expected {example}")))
+            .ok_or_else(|| syntax_error(format!("{kind} {word}: expected {example}")))
     };
     let spans = |text: &str| -> Result<Vec<v1::SlotSpan>> {
         let spans = slots::parse(text);
         Ok(spans
-            .map_err(|error| wrong(format!("{kind} {word}: {error}")))?
+            .map_err(|error| syntax_error(format!("{kind} {word}: {error}")))?
             .0)
     };
     let burial = || v1::Burial {
         // Filled in by `confirm_loss`, which may need a server.
         lost: Vec::new(),
-        stopped: said.stopped.clone(),
+        stopped: flags.stopped.clone(),
         // Slots without a live replica are recreated empty before anything moves, so a plan cannot
         // predict the result.
         empty: Vec::new(),
     };
-    let accept = said.accept;
+    let accept = flags.accept;
     Ok(match kind {
         "join" => Change::Join(v1::PlannedJoin {
             node: node(word)?,
@@ -118,7 +121,7 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
             let (name, weight) = pair("NODE=WEIGHT, such as n3=200")?;
             let weight = weight
                 .parse()
-                .map_err(|_| wrong(format!("weight {word}: {weight:?} is not a weight")))?;
+                .map_err(|_| syntax_error(format!("weight {word}: {weight:?} is not a weight")))?;
             Change::Weight(v1::PlannedWeight {
                 node: node(name)?,
                 weight,
@@ -151,7 +154,7 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
         "replication" => {
             let numbers: Vec<u32> = word.split('/').map_while(|one| one.parse().ok()).collect();
             let [rf, w, r] = numbers[..] else {
-                return Err(wrong(format!(
+                return Err(syntax_error(format!(
                     "replication {word}: expected RF/W/R, such as 5/3/3"
                 )));
             };
@@ -162,7 +165,7 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
             let tokens = count.map(token_count).transpose();
             Change::Layout(v1::PlannedLayout {
                 layout: name.unwrap_or(word).to_owned(),
-                tokens: tokens.map_err(|error| wrong(format!("layout {word}: {error}")))?,
+                tokens: tokens.map_err(|error| syntax_error(format!("layout {word}: {error}")))?,
             })
         }
         "pin" | "pin-owner" => {
@@ -186,7 +189,7 @@ fn change(kind: &str, word: &str, said: &SaidArgs) -> Result<Change> {
     })
 }
 
-fn wrong(what: String) -> Failure {
+fn syntax_error(what: String) -> Failure {
     Failure::usage(
         what,
         "write changes as in `join n7 drain n1 n2 weight n3=200 replace n4=n8`; `annulus plan make \
@@ -218,10 +221,10 @@ pub fn show(change: &v1::PlannedChange) -> String {
         },
         Some(Change::Pin(pin)) => {
             let verb = if pin.owner { "pin-owner" } else { "pin" };
-            format!("{verb} {}={}", pin.node, told(&pin.slots))
+            format!("{verb} {}={}", pin.node, to_text(&pin.slots))
         }
         Some(Change::Unpin(unpin)) if unpin.slots.is_empty() => format!("unpin {}", unpin.node),
-        Some(Change::Unpin(unpin)) => format!("unpin {}={}", unpin.node, told(&unpin.slots)),
+        Some(Change::Unpin(unpin)) => format!("unpin {}={}", unpin.node, to_text(&unpin.slots)),
         // The server is newer than this CLI.
         None => "unknown change (the server is newer than this CLI)".to_owned(),
     }
@@ -252,17 +255,17 @@ mod tests {
     use super::*;
     use crate::exit::Kind;
 
-    fn read_as(line: &str, said: &SaidArgs) -> Result<Vec<String>> {
+    fn read_as(line: &str, flags: &ConfirmArgs) -> Result<Vec<String>> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Ok(parse(&words, said)?.iter().map(show).collect())
+        Ok(parse(&words, flags)?.iter().map(show).collect())
     }
 
     fn read(line: &str) -> Result<Vec<String>> {
-        read_as(line, &SaidArgs::default())
+        read_as(line, &ConfirmArgs::default())
     }
 
     #[test]
-    fn changes_are_read_as_they_are_shown() {
+    fn planned_changes_round_trip_through_their_syntax() {
         let all = [
             "join n7",
             "join n8",
@@ -305,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_change_is_named() {
+    fn malformed_planned_change_is_named_in_the_error() {
         for (line, word) in [
             ("n7", "\"n7\" is not a change"),
             ("join", "\"join\" needs an argument"),
@@ -329,20 +332,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_the_dead_is_said_of_one() {
-        let said = SaidArgs {
+    fn stopped_flag_needs_exactly_one_dead_node_in_the_plan() {
+        let flags = ConfirmArgs {
             stopped: Some("ops, it burnt".to_owned()),
-            ..SaidArgs::default()
+            ..ConfirmArgs::default()
         };
         let words = ["remove".to_owned(), "n3".to_owned()];
-        let changes = parse(&words, &said).expect("parses");
+        let changes = parse(&words, &flags).expect("parses");
         let Some(Change::Remove(remove)) = &changes[0].change else {
             panic!("{changes:?}");
         };
         let burial = remove.burial.as_ref().expect("a burial");
-        assert_eq!(burial.stopped, said.stopped);
+        assert_eq!(burial.stopped, flags.stopped);
         for line in ["remove n3 n4", "join n7"] {
-            let failure = read_as(line, &said).expect_err(line);
+            let failure = read_as(line, &flags).expect_err(line);
             assert_eq!(failure.kind(), Kind::Usage);
             assert!(failure.to_string().contains("one dead member"), "{failure}");
         }

@@ -218,7 +218,7 @@ impl From<v1::ChangeStatus> for ChangeView {
 impl From<v1::PinStatus> for PinView {
     fn from(pin: v1::PinStatus) -> Self {
         let v1::PinStatus { node, owner, slots } = pin;
-        let slots = slots::told(&slots);
+        let slots = slots::to_text(&slots);
         Self { node, owner, slots }
     }
 }

@@ -9,7 +9,7 @@ use annulus_ring::RingName;
 
 use super::{
     cluster::{Cluster, node_name},
-    display::{Display, Picture},
+    display::{Display, Frame},
     plan::{self, Plan},
 };
 use crate::{
@@ -25,7 +25,7 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(180);
 /// How long the killed leader stays down.
 const DOWN_FOR: Duration = Duration::from_secs(1);
 /// How often the ring's status is polled.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The scenario's measurements, for the summary.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +71,7 @@ pub async fn run(
     plan: &Plan,
     display: &mut Display,
 ) -> (Figures, Result) {
-    let mut story = Story {
+    let mut scenario = Scenario {
         name: plan::RING.parse().expect("a plain word is a name"),
         cluster,
         display,
@@ -79,11 +79,11 @@ pub async fn run(
         rate: Rate::new(),
         figures: Figures::default(),
     };
-    let ended = story.tell(plan).await;
-    (story.figures, ended)
+    let ended = scenario.run(plan).await;
+    (scenario.figures, ended)
 }
 
-struct Story<'a> {
+struct Scenario<'a> {
     name: RingName,
     cluster: &'a mut Cluster,
     display: &'a mut Display,
@@ -99,10 +99,10 @@ enum Leader {
     IsKilledWhileCopying,
 }
 
-impl Story<'_> {
-    async fn tell(&mut self, plan: &Plan) -> Result {
+impl Scenario<'_> {
+    async fn run(&mut self, plan: &Plan) -> Result {
         let ring = self.name.clone();
-        self.calm(plan.calm).await?;
+        self.steady_load(plan.steady_load).await?;
 
         let joiner = node_name(plan::JOINER);
         self.display.say(format!(
@@ -121,14 +121,14 @@ impl Story<'_> {
             match self.cluster.admin.join_node(request.clone()).await {
                 Ok(accepted) => break accepted,
                 Err(failure) if start.elapsed() > CHANGE_LIMIT => return Err(failure.into()),
-                Err(_) => self.look().await?,
+                Err(_) => self.poll().await?,
             };
         };
         let join = self
             .follow(accepted, "join", &joiner, Leader::IsKilledWhileCopying)
             .await?;
         self.figures.join = Some(join);
-        self.calm(plan.calm).await?;
+        self.steady_load(plan.steady_load).await?;
 
         let leaver = node_name(plan::LEAVER);
         self.display.say(format!("draining {leaver}"));
@@ -146,25 +146,25 @@ impl Story<'_> {
         self.cluster.stop_node(plan::LEAVER).await;
         self.display
             .say(format!("{leaver} was removed and its process stopped"));
-        self.calm(plan.calm).await
+        self.steady_load(plan.steady_load).await
     }
 
     /// Keeps updating the display while the load runs for `how_long`.
-    async fn calm(&mut self, how_long: Duration) -> Result {
+    async fn steady_load(&mut self, how_long: Duration) -> Result {
         let start = Instant::now();
         while start.elapsed() < how_long {
-            self.look().await?;
+            self.poll().await?;
         }
         Ok(())
     }
 
     /// Sleeps briefly and updates the display. A failed status call is expected while the leader is down.
-    async fn look(&mut self) -> Result<()> {
+    async fn poll(&mut self) -> Result<()> {
         self.ring().await.map(drop)
     }
 
     async fn ring(&mut self) -> Result<Option<RingView>> {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         self.cluster.check()?;
         let ring = self
             .cluster
@@ -174,25 +174,25 @@ impl Story<'_> {
             .map(RingView::from)
             .ok();
         let counts = self.load.counts();
-        let mut picture = Picture {
+        let mut frame = Frame {
             ops_per_s: self.rate.per_second(counts.reads + counts.acknowledged()),
             lost: counts.lost,
             wrong: counts.wrong_reads,
             epoch: self.figures.epoch,
             nodes: "leader unreachable".to_owned(),
-            ..Picture::default()
+            ..Frame::default()
         };
         if let Some(ring) = &ring {
             self.figures.epoch = self.figures.epoch.max(ring.epoch.0);
-            picture.epoch = ring.epoch.0;
-            picture.nodes = nodes_by_state(&ring.nodes);
+            frame.epoch = ring.epoch.0;
+            frame.nodes = nodes_by_state(&ring.nodes);
             if let Some(transition) = &ring.transition {
-                picture.step = format!("step {} {}", transition.step, transition.step_name);
-                picture.copied = (transition.copied.into(), transition.copies.into());
-                picture.verified = transition.verified.into();
+                frame.step = format!("step {} {}", transition.step, transition.step_name);
+                frame.copied = (transition.copied.into(), transition.copies.into());
+                frame.verified = transition.verified.into();
             }
         }
-        self.display.show(picture);
+        self.display.show(frame);
         Ok(ring)
     }
 
@@ -294,11 +294,11 @@ impl Story<'_> {
                     self.display.say(format!("server {id} is the new leader"));
                     break start.elapsed();
                 }
-                _ => self.look().await?,
+                _ => self.poll().await?,
             }
         };
         while start.elapsed() < DOWN_FOR {
-            self.look().await?;
+            self.poll().await?;
         }
         self.cluster.start_server(server)?;
         self.display.say(format!("restarted server {server}"));
