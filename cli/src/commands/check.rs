@@ -36,7 +36,7 @@ const LAG_AFTER: Duration = Duration::from_secs(30);
 pub struct CheckArgs {
     /// Check only this ring and the servers [default: all rings]
     pub ring: Option<RingName>,
-    /// How to check.
+    /// Thresholds and probe settings.
     #[command(flatten)]
     pub options: Options,
     /// Exit with code 1 on warnings as well as on critical findings

@@ -51,10 +51,10 @@ Exit codes:
 #[derive(Debug, Parser)]
 #[command(name = "annulus", version, after_help = AFTER_HELP, propagate_version = true)]
 pub struct Cli {
-    /// What holds for every command.
+    /// The global options.
     #[command(flatten)]
     pub global: Global,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }

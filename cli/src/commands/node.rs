@@ -122,7 +122,7 @@ pub struct JoinArgs {
     /// Allow the node to get a replica of every slot, as the only node in a zone may
     #[arg(long)]
     pub accept: bool,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -137,7 +137,7 @@ pub struct DrainArgs {
     /// Spread the change over N transitions
     #[arg(long = "in", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -154,10 +154,10 @@ pub struct ReplaceArgs {
     /// The replaced node is permanently lost; do not wait for it
     #[arg(long)]
     pub dead: bool,
-    /// What is known of the dead.
+    /// Confirmations for the forced removal.
     #[command(flatten)]
     pub burial: BurialArgs,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -172,10 +172,10 @@ pub struct RemoveArgs {
     /// Confirm that the node is permanently lost (use `node drain` for a live node)
     #[arg(long, required = true)]
     pub dead: bool,
-    /// What is known of the dead.
+    /// Confirmations for the forced removal.
     #[command(flatten)]
     pub burial: BurialArgs,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -192,7 +192,7 @@ pub struct WeightArgs {
     /// Spread the change over N transitions
     #[arg(long = "ramp", value_name = "N", value_parser = value_parser!(u32).range(2..=100))]
     pub steps: Option<u32>,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -209,7 +209,7 @@ pub struct ZoneArgs {
     /// Allow the node to get a replica of every slot, as the only node in a zone may
     #[arg(long)]
     pub accept: bool,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }

@@ -66,7 +66,7 @@ pub enum PlanCommand {
         /// Plan ID
         #[arg(value_parser = from_one::<u64>)]
         plan: u64,
-        /// How it is looked at.
+        /// Options for the estimates.
         #[command(flatten)]
         look: EstimateArgs,
         /// Read the contacted server's local state, which may be stale
@@ -88,7 +88,7 @@ pub enum PlanCommand {
         /// Plan ID
         #[arg(value_parser = from_one::<u64>)]
         plan: u64,
-        /// How it is looked at.
+        /// Options for the estimates.
         #[command(flatten)]
         look: EstimateArgs,
     },
@@ -124,10 +124,10 @@ pub struct MakeArgs {
     /// Changes to plan; see the syntax below
     #[arg(required = true, value_name = "CHANGE")]
     pub changes: Vec<String>,
-    /// What is said of them.
+    /// The operator's confirmations.
     #[command(flatten)]
     pub said: ConfirmArgs,
-    /// How it is looked at.
+    /// Options for the estimates.
     #[command(flatten)]
     pub look: EstimateArgs,
 }
@@ -143,7 +143,7 @@ pub struct DiffArgs {
     /// Second plan ID
     #[arg(value_parser = from_one::<u64>)]
     pub other: u64,
-    /// How they are looked at.
+    /// Options for the estimates.
     #[command(flatten)]
     pub look: EstimateArgs,
 }

@@ -99,7 +99,7 @@ pub enum RingCommand {
     Replication {
         /// Ring name
         ring: RingName,
-        /// What.
+        /// The new replication settings.
         #[command(flatten)]
         args: ReplicationArgs,
     },
@@ -184,13 +184,13 @@ pub struct PinArgs {
     pub ring: RingName,
     /// Node name
     pub node: NodeId,
-    /// The ranges.
+    /// The slots to pin.
     #[command(flatten)]
     pub ranges: RangeArgs,
     /// Also make the node the owner of the slots
     #[arg(long)]
     pub owner: bool,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -205,7 +205,7 @@ pub struct UnpinArgs {
     /// Slots to unpin, such as 3,5-7 [default: all slots pinned to the node]
     #[arg(long, value_name = "SLOT,..", value_parser = slots::parse)]
     pub slots: Option<Spans>,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -322,7 +322,7 @@ pub struct ReplicationArgs {
     /// Allow quorums that risk lost writes or split brain
     #[arg(long)]
     pub accept: bool,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }

@@ -35,10 +35,10 @@ use crate::{
 #[derive(Clone, Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct SimulateArgs {
-    /// Something else than a simulation.
+    /// A subcommand to run instead of a simulation.
     #[command(subcommand)]
     pub command: Option<SimulateCommand>,
-    /// What is simulated.
+    /// The simulation to run.
     #[command(flatten)]
     pub run: SimulateRun,
 }
@@ -59,7 +59,7 @@ pub struct TraceArgs {
     /// Output file; .tsv is tab-separated and .gz is compressed
     #[arg(long, value_name = "FILE")]
     pub out: PathBuf,
-    /// What the keys are.
+    /// Settings for the generated keys.
     #[command(flatten)]
     pub keys: KeyArgs,
 }
@@ -70,7 +70,7 @@ pub struct SimulateRun {
     /// Read nodes, layout, keys and events from this file (TOML); flags override it
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Who is there.
+    /// The simulated nodes.
     #[command(flatten)]
     pub nodes: NodeArgs,
     /// Placement algorithm: slots, tokens, rendezvous, jump, ketama, modulo or redis-slots
@@ -97,7 +97,7 @@ pub struct SimulateRun {
     /// each]
     #[arg(long = "event", value_name = "EVENT")]
     pub events: Vec<String>,
-    /// Where keys come from.
+    /// The source of the keys.
     #[command(flatten)]
     pub source: SourceArgs,
     /// Cache read rate, used to estimate the load on the backing store
@@ -109,7 +109,7 @@ pub struct SimulateRun {
     /// Skip the comparison of slot and token counts
     #[arg(long)]
     pub no_sweep: bool,
-    /// What comes out.
+    /// Options for the report.
     #[command(flatten)]
     pub out: ReportArgs,
 }
@@ -129,7 +129,7 @@ pub struct CompareArgs {
     /// With --live: tokens for a node of weight 100 [default: 256]
     #[arg(long, value_name = "N", requires = "live", conflicts_with_all = ["hashes", "claims"])]
     pub tokens: Option<u32>,
-    /// Who is there.
+    /// The simulated nodes.
     #[command(flatten)]
     pub nodes: NodeArgs,
     /// Divide the hash space into 2^K slots [default: 14]
@@ -141,10 +141,10 @@ pub struct CompareArgs {
     /// Number of random rings to sample [default: 100 for --hashes, 1000 for --claims]
     #[arg(long, value_name = "N")]
     pub rings: Option<u32>,
-    /// Where keys come from.
+    /// The source of the keys.
     #[command(flatten)]
     pub source: SourceArgs,
-    /// What comes out.
+    /// Options for the report.
     #[command(flatten)]
     pub out: ReportArgs,
 }
@@ -178,7 +178,7 @@ pub struct SourceArgs {
     /// Number of synthetic keys [default: 1000000]
     #[arg(long, value_name = "N")]
     pub key_count: Option<u64>,
-    /// What synthetic keys are.
+    /// Settings for synthetic keys.
     #[command(flatten)]
     pub made: KeyArgs,
 }

@@ -24,7 +24,7 @@ pub enum ZoneCommand {
         /// Allow replicas to span fewer zones
         #[arg(long)]
         accept: bool,
-        /// How to wait and what to expect.
+        /// Whether to wait, and the expected layout epoch.
         #[command(flatten)]
         change: ChangeArgs,
     },

@@ -48,7 +48,7 @@ pub struct ConvertArgs {
     /// Token rings: tokens of a node of weight 100 [default: unchanged, or 256]
     #[arg(long, group = "what", value_name = "N", value_parser = token_count)]
     pub tokens: Option<u32>,
-    /// How to wait and what to expect.
+    /// Whether to wait, and the expected layout epoch.
     #[command(flatten)]
     pub change: ChangeArgs,
 }
