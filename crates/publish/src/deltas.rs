@@ -1,5 +1,5 @@
-//! What leads to one published epoch from those that readers have: made once per base, for all
-//! streams of this server, and links of data nodes.
+//! Deltas from older epochs to a published one. Each is computed once per base epoch, and shared by this
+//! server's watch streams and control streams.
 
 use std::{
     collections::BTreeMap,
@@ -18,14 +18,14 @@ use tokio::sync::OnceCell;
 use super::{frames::Frame, hub::Published};
 use crate::Source;
 
-/// So many bases of one epoch get a delta; whoever has another one gets the full snapshot. Bounds
-/// what is kept for an epoch to as many times half of its size.
+/// How many bases get a delta to one epoch; readers with another base get the full snapshot. A delta is
+/// at most half the snapshot's size, so this bounds the memory per epoch.
 const MAX_BASES: usize = 32;
 
-/// None where the full snapshot serves better.
+/// A lazily computed delta. `None` if the full snapshot should be sent instead.
 type Made = Arc<OnceCell<Option<Arc<Frame>>>>;
 
-/// Those of one epoch; gone with it.
+/// The cached deltas to one epoch, dropped with that epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Deltas {
     by_base: Mutex<BTreeMap<(Epoch, Checksum), Made>>,
@@ -48,9 +48,9 @@ impl Deltas {
 }
 
 impl Published {
-    /// What leads here from `base`; none if that is not kept, is of another generation, or is so
-    /// different that the full snapshot is hardly longer. The first caller has it made, in
-    /// O(members + slots x rf) on a thread for such work; the others wait for that.
+    /// The delta from `base` to this epoch. `None` if `base` is no longer stored, is of another
+    /// generation, or differs so much that a delta saves little. The first caller computes it on a
+    /// blocking thread, in O(members + slots x rf), and other callers wait for the result.
     pub(crate) async fn delta<S: Source>(
         self: &Arc<Self>,
         source: &S,
@@ -63,7 +63,7 @@ impl Published {
         let kept = || source.kept(ring, base);
         let made = match self.deltas.known(base) {
             Some(made) => made,
-            // A reader may name anything; what is not kept takes nobody's place.
+            // A reader can name any base, so only a stored snapshot may take up a cache entry.
             None => {
                 kept()?;
                 self.deltas.enter(base)?
@@ -80,7 +80,7 @@ impl Published {
         made.get_or_init(make).await.clone()
     }
 
-    /// The same as a message, for who puts it into one of its own. Shares the bytes.
+    /// The delta from `base`, for embedding in another protobuf message. Shares the cached bytes.
     pub async fn delta_message<S: Source>(
         self: &Arc<Self>,
         source: &S,
@@ -107,7 +107,7 @@ impl Published {
                 .ok()
                 .map(Arc::new)
         };
-        // The bytes that are kept are of `from`: its epoch and checksum.
+        // The caller found `kept` by its checksum, so comparing generation and epoch is enough.
         let is_base =
             |before: &&Arc<Snapshot>| (before.generation, before.epoch) == (self.generation, from);
         let before = self.before.as_ref().filter(is_base);

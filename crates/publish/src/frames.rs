@@ -1,5 +1,4 @@
-//! Messages of watch streams as they go over the wire: made once, and shared by every stream that
-//! sends them.
+//! Watch events in gRPC wire format, encoded once and shared by every stream that sends them.
 
 use std::io::Write as _;
 
@@ -12,21 +11,21 @@ use tokio::sync::OnceCell;
 
 use crate::Source;
 
-/// gRPC's prefix of a message: a flag, 1 where it is compressed, and its length.
+/// The gRPC message prefix: a compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
-/// Shorter messages fit into a packet or two as they are.
+/// Shorter messages are not compressed, because they already fit in a packet or two.
 const WORTH_PACKING_BYTES: usize = 2_048;
 
-/// One event with its prefix. A stream that sends it holds a reference, whatever its length.
+/// One encoded event with its gRPC prefix. Streams share the bytes instead of copying them.
 #[derive(Debug)]
 pub(crate) struct Frame {
     plain: Bytes,
-    /// For streams that take gzip; the plain one where that is hardly longer.
+    /// The gzip-compressed frame, or the plain one if compression saves little.
     packed: OnceCell<Bytes>,
 }
 
 impl Frame {
-    /// Copies the event's bytes once.
+    /// Encodes the event, which copies its bytes once.
     pub(crate) fn new(ring: &RingName, event: Event) -> Self {
         let event = WatchEvent {
             ring: ring.to_string(),
@@ -41,19 +40,19 @@ impl Frame {
         }
     }
 
-    /// As it is.
+    /// The uncompressed frame.
     pub(crate) fn plain(&self) -> Bytes {
         self.plain.clone()
     }
 
-    /// What it was made from; shares the bytes.
+    /// Decodes the event again, without copying its bytes.
     pub(crate) fn event(&self) -> Option<Event> {
         let message = WatchEvent::decode(self.plain.slice(PREFIX_BYTES..));
         message.ok()?.event
     }
 
-    /// What goes out to a reader that takes gzip, or does not. Whoever is the first to want it packed
-    /// has that done, on a thread for such work, and the others wait for it.
+    /// The bytes to send, compressed if the reader accepts gzip. The first caller compresses them on a
+    /// blocking thread, and other callers wait for the result.
     pub(crate) async fn bytes<S: Source>(&self, packs: bool) -> Bytes {
         if !packs || self.plain.len() < WORTH_PACKING_BYTES {
             return self.plain.clone();
@@ -72,7 +71,7 @@ fn put_prefix(buffer: &mut impl bytes::BufMut, packed: bool, len: usize) {
     buffer.put_u32(u32::try_from(len).expect("a message has at most 64 MiB"));
 }
 
-/// None if it would hardly be shorter.
+/// Compresses a frame with gzip. `None` if that saves less than 10%.
 fn pack(plain: &Bytes) -> Option<Bytes> {
     let message = &plain[PREFIX_BYTES..];
     let mut packer = GzEncoder::new(Vec::new(), Compression::fast());

@@ -1,6 +1,7 @@
-//! The newest bytes of every ring, and whom a new epoch wakes.
+//! Holds each ring's newest encoded snapshot, and wakes the streams when it changes.
 //!
-//! A stream holds a receiver and looks only at the newest value: a slow reader skips epochs, and costs no queue (BOUNDED).
+//! A stream reads only the newest value, so a slow reader skips epochs and needs no queue (invariant
+//! BOUNDED).
 
 use std::{
     collections::BTreeMap,
@@ -20,37 +21,37 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{deltas::Deltas, frames::Frame};
 
-/// One epoch of one ring, as it was encoded by the server that made it.
+/// One snapshot of one ring, in the encoding of the server that created it.
 #[derive(Debug)]
 pub struct Published {
-    /// Rises when a backup is restored.
+    /// The snapshot's generation, which rises when a backup is restored.
     pub generation: Generation,
-    /// Of the snapshot.
+    /// The snapshot's epoch.
     pub epoch: Epoch,
-    /// Sections as `Bytes`: a clone shares them.
+    /// The encoded snapshot. Clones share its buffers.
     pub bytes: v1::SnapshotBytes,
-    /// When it came here.
+    /// When this process published the snapshot.
     pub(crate) since: Instant,
-    /// The whole of it for streams; made for the first that needs it.
+    /// The frame with the full snapshot, encoded on first use.
     full: OnceLock<Frame>,
     /// The server list, by version and log index. Streams share it because revocations can make it large.
     servers: Mutex<Option<((u64, u64), Frame)>>,
-    /// The same as a value, if whoever published it had it, or a delta was made.
+    /// The decoded snapshot, either supplied by the publisher or decoded for the first delta.
     pub(super) decoded: OnceLock<Option<Arc<Snapshot>>>,
-    /// The one before, which most readers have.
+    /// The previous decoded snapshot, which is the delta base for most readers.
     pub(super) before: Option<Arc<Snapshot>>,
-    /// From older epochs.
+    /// Deltas from older epochs to this one.
     pub(super) deltas: Deltas,
 }
 
 impl Published {
-    /// Snapshots are ordered by this.
+    /// The generation and epoch, by which snapshots are ordered.
     #[must_use]
     pub fn place(&self) -> (Generation, Epoch) {
         (self.generation, self.epoch)
     }
 
-    /// What a reader that applied it names as its base.
+    /// The generation, epoch and checksum that identify this snapshot as a delta base.
     pub(crate) fn reference(&self) -> Option<EpochRef> {
         let checksum = self.bytes.checksum[..].try_into().ok()?;
         Some(EpochRef {
@@ -76,11 +77,11 @@ fn revocations_version(servers: &v1::ServerList) -> (u64, u64) {
 
 type Newest = watch::Sender<Arc<Published>>;
 
-/// Newest bytes by ring.
+/// The newest encoded snapshot of each ring.
 #[derive(Debug, Default)]
 pub struct Hub {
     rings: Mutex<BTreeMap<RingName, Newest>>,
-    /// Each stream fills in its ring's generation.
+    /// The server list sent to watchers. Each stream fills in its ring's generation.
     servers: Mutex<v1::ServerList>,
     /// Counts changes of `servers`, so that streams can check for one without a lock.
     servers_version: AtomicU64,
@@ -91,7 +92,7 @@ impl Hub {
         self.rings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest of `ring`, and a wake-up for each newer one. `None`: not known here.
+    /// Subscribes to the newest snapshot of `ring`. `None` if the ring is not published here.
     #[must_use]
     pub fn subscribe(&self, ring: &RingName) -> Option<watch::Receiver<Arc<Published>>> {
         self.rings().get(ring).map(watch::Sender::subscribe)
@@ -180,14 +181,14 @@ impl Hub {
         }
     }
 
-    /// How far `ring` is.
+    /// The generation and epoch of the newest snapshot of `ring`.
     #[must_use]
     pub fn place(&self, ring: &RingName) -> Option<(Generation, Epoch)> {
         self.rings().get(ring).map(|newest| newest.borrow().place())
     }
 
-    /// Takes it in and wakes the streams, if it is newer than what is here. `decoded` spares making it from
-    /// the bytes where a delta is wanted; one of another epoch is not used.
+    /// Publishes a snapshot and wakes the streams, unless it is no newer than the current one. `decoded`
+    /// saves decoding `bytes` for deltas, and is ignored if it is of another epoch.
     pub fn offer(
         &self,
         ring: &RingName,
@@ -213,7 +214,7 @@ impl Hub {
             })
         };
         match rings.get(ring) {
-            // WATCH-MONOTONE starts here: offers are serial under the lock, and rise.
+            // Invariant WATCH-MONOTONE: the lock serializes offers, and the epoch only rises.
             Some(newest) if newest.borrow().place() >= place => {}
             Some(newest) => {
                 let next = published(Some(&newest.borrow()));

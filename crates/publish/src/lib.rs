@@ -1,5 +1,5 @@
-//! Watch streams: whoever has verified snapshots of rings serves them, byte for byte, to any number of
-//! readers.
+//! Watch streams. Servers and relays use this crate to send verified ring snapshots, byte for byte, to
+//! any number of readers.
 //!
 //! ```text
 //!   a server's applied state --\                 frames made once        reader
@@ -7,8 +7,8 @@
 //!   a relay's own watches -----/                                          reader
 //! ```
 //!
-//! A [`Source`] says what it has; [`Watch`] is the gRPC service over it. What streams share is in
-//! [`Publisher`]: the newest bytes of each ring, who watches, and counters.
+//! A [`Source`] supplies the snapshots, and [`Watch`] is the gRPC service over it. [`Publisher`] holds
+//! the state that streams share: each ring's newest snapshot, the watchers and the metrics.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -39,38 +39,38 @@ pub use shared_body::Shared;
 pub use stream::Watch;
 pub use watchers::{Adoption, Fork, TooManyStreams, WatcherStatus, Watchers};
 
-/// Bounds of streams.
+/// Timeouts and limits of watch streams.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Between two signs of life.
+    /// The interval between `Progress` events, which show that a stream is alive.
     pub progress: Duration,
-    /// How long the source may not know that it is up to date before it sends its readers elsewhere.
+    /// How long the source may go without confirming that it is current before it redirects its readers.
     pub behind: Duration,
-    /// How long a reader that is ahead is kept waiting.
+    /// How long a reader with a newer epoch than the source's waits before it is redirected.
     pub ahead: Duration,
-    /// Streams open at once.
+    /// The limit on open streams.
     pub streams: u32,
-    /// Of these, from one address; 0 = as many as all together.
+    /// The limit on open streams from one IP address; 0 means no separate limit.
     pub streams_per_address: u32,
 }
 
-/// What all streams of one process share.
+/// The state shared by all watch streams of one process.
 #[derive(Debug)]
 pub struct Publisher {
-    /// The newest bytes of every ring.
+    /// The newest encoded snapshot of every ring.
     pub hub: Hub,
-    /// Who watches.
+    /// The open streams and the epochs that their watchers report.
     pub watchers: Arc<Watchers>,
-    /// Counters.
+    /// Prometheus metrics of the streams.
     pub metrics: Metrics,
-    /// Bounds.
+    /// Timeouts and limits of the streams.
     pub settings: Settings,
-    /// The process ends.
+    /// Cancelled at shutdown, which ends all streams.
     pub stop: CancellationToken,
 }
 
 impl Publisher {
-    /// Nothing to publish yet.
+    /// Creates a publisher without any ring.
     #[must_use]
     pub fn new(settings: Settings, stop: CancellationToken) -> Self {
         Self {
@@ -86,37 +86,37 @@ impl Publisher {
 /// Why a stream is refused.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// A field breaks its rules.
+    /// A request field is malformed.
     #[error(transparent)]
     Convert(#[from] ConvertError),
-    /// A field cannot be as it is.
+    /// A request field has an unacceptable value.
     #[error("{field}: {reason}")]
     Field {
-        /// As in the .proto file.
+        /// The field's name in the `.proto` file.
         field: &'static str,
         /// What was found and what was expected.
         reason: String,
     },
-    /// As many are open as may be.
+    /// A limit on open streams was reached.
     #[error(transparent)]
     TooMany(#[from] TooManyStreams),
-    /// Nobody here knows it.
+    /// The source does not know the ring.
     #[error("ring {0} does not exist")]
     UnknownRing(RingName),
 }
 
-/// Who has snapshots to serve.
+/// A provider of snapshots: a control-plane server or a relay.
 pub trait Source: Send + Sync + Sized + 'static {
-    /// What its streams share.
+    /// The state shared by this source's streams.
     fn publisher(&self) -> &Publisher;
 
-    /// The bytes of an older snapshot, while they are kept: what a delta starts from.
+    /// An older encoded snapshot, if it is still stored. Used as the base of a delta.
     fn kept(&self, ring: &RingName, at: EpochRef) -> Option<v1::SnapshotBytes>;
 
-    /// What is kept here under this epoch, to notice a fork.
+    /// The checksum of the snapshot stored for this epoch, used to detect a fork.
     fn checksum(&self, ring: &RingName, at: (Generation, Epoch)) -> Option<Checksum>;
 
-    /// For how long it has not known that what it has is the newest.
+    /// The time since the source last confirmed that its snapshot of `ring` is current.
     fn behind(&self, ring: &RingName) -> Duration;
 
     /// Why the source must serve nothing for now. New streams fail with this status, and open
@@ -125,33 +125,33 @@ pub trait Source: Send + Sync + Sized + 'static {
         None
     }
 
-    /// What to tell the readers of a ring that [`Hub::retain`] removed.
+    /// The reason sent to the readers of a ring that [`Hub::retain`] removed.
     fn withdrawn(&self, _ring: &RingName) -> v1::bye::Reason {
         v1::bye::Reason::UnknownRing
     }
 
-    /// Where else its readers may go.
+    /// Other endpoints that readers can be redirected to.
     fn others(&self) -> Vec<String>;
 
-    /// Looks for a ring that is not in the hub, and puts it there if it exists. `metadata` has the caller's
-    /// deadline.
+    /// Looks up a ring that is not in the hub, and publishes it if it exists. `metadata` holds the
+    /// caller's deadline.
     fn find(
         &self,
         ring: &RingName,
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<(), Status>> + Send;
 
-    /// A refusal in the form that its callers know.
+    /// Converts a refusal to the gRPC status that this source's clients expect.
     fn refuse(&self, refusal: Refusal) -> Status;
 
-    /// Where work goes that takes long: [`tokio::task::spawn_blocking`], unless a simulation must know
-    /// what comes first.
+    /// Runs CPU-heavy work, by default with [`tokio::task::spawn_blocking`]. Simulations override this to
+    /// stay deterministic.
     fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         tokio::task::spawn_blocking(work)
     }
 }
 
-/// The service over `source`, to be added to a tonic server.
+/// The `Watch` service over `source`, to be added to a tonic server.
 pub fn service<S: Source>(source: Arc<S>) -> Shared<WatchServer<Watch<S>>> {
     let server = WatchServer::new(Watch::new(source))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -1,4 +1,4 @@
-//! Connections that many readers keep open for days, and what one that is gone costs.
+//! Listener setup for long-lived watch connections, including the detection of dead peers.
 
 use std::{io, time::Duration};
 
@@ -9,21 +9,20 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::{Router, TcpIncoming};
 
-/// A connection that carries nothing is asked whether it lives after so long. Streams have signs of life in
-/// between, which `UNANSWERED` watches over; pings as often would be most of the work of a server with
-/// ten thousand quiet readers.
+/// The HTTP/2 ping interval on an idle connection. Progress events and `TCP_USER_TIMEOUT` detect dead
+/// watchers sooner. More frequent pings would dominate the load of a server with 10,000 idle readers.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The answer must come within this.
+/// How long to wait for the response to a ping.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The system ends a connection on which something sent was not acknowledged for so long.
+/// The kernel closes a connection when sent data stays unacknowledged for this long.
 const UNANSWERED: Duration = Duration::from_secs(10);
 
-/// The connections of a listener, set up for streams.
+/// The listener's incoming connections, with the socket options for watch streams.
 ///
 /// # Errors
-/// If the system refuses the settings.
+/// If the operating system rejects a socket option.
 pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
-    // Connections take it over from the listener.
+    // Accepted connections inherit this option from the listener.
     #[cfg(target_os = "linux")]
     SockRef::from(&listener).set_tcp_user_timeout(Some(UNANSWERED))?;
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))

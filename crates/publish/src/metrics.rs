@@ -1,4 +1,4 @@
-//! Counters of watch streams, by ring.
+//! Metrics of watch streams, by ring.
 
 use std::{
     collections::BTreeSet,
@@ -26,13 +26,13 @@ fn label(ring: &RingName) -> RingLabel {
     }
 }
 
-/// Seconds that watchers' news may be old, as they report it: a few with a server that follows its leader,
-/// more behind relays, and without bound where one is cut off.
+/// Histogram buckets, in seconds, for the snapshot age that watchers report. The age is a few seconds on
+/// a healthy server, higher behind relays, and unbounded during a partition.
 const NEWS_AGES: [f64; 6] = [5.0, 15.0, 60.0, 300.0, 3_600.0, 86_400.0];
 
 type Ages = Family<RingLabel, Histogram, fn() -> Histogram>;
 
-/// Raised where things happen.
+/// Prometheus metrics of watch streams.
 #[derive(Debug)]
 pub struct Metrics {
     forks: Counter,
@@ -69,7 +69,7 @@ struct AdoptionLabel {
     percent: u8,
 }
 
-/// An open stream's counters: it is one of the gauge until dropped.
+/// The counters of one stream, which counts in the open-streams gauge until this is dropped.
 #[derive(Debug)]
 pub(crate) struct OpenStream {
     open: Gauge,
@@ -96,14 +96,14 @@ impl OpenStream {
         self.bytes.inc_by(bytes as u64);
     }
 
-    /// A watcher never saw so many epochs: newer ones were there when it had room.
+    /// Counts epochs that a slow watcher never received, because newer ones superseded them.
     pub(crate) fn skipped(&self, epochs: u64) {
         self.skipped.inc_by(epochs);
     }
 }
 
 impl Metrics {
-    /// Puts them into a process's registry.
+    /// Adds the metrics to `registry`.
     pub fn register(&self, registry: &mut Registry) {
         macro_rules! register {
             ($($name:literal, $help:literal, $metric:expr;)*) => {

@@ -6,7 +6,7 @@ use annulus_daemon::{Health, http};
 use tokio::{net::TcpListener, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-/// Serves what `text` gives, in the OpenMetrics text form, until `stop`. Gives the address it has.
+/// Serves the OpenMetrics output of `text` until `stop`. Returns the bound address and the task.
 ///
 /// # Errors
 /// The address cannot be listened on.

@@ -1,9 +1,9 @@
-//! Streams whose messages are bytes already.
+//! Sends gRPC streams of already encoded messages.
 //!
-//! tonic encodes every message for every stream: 250 KB for ten thousand watchers are 2.5 GB of
-//! copies. Here the generated handler answers with an empty stream and leaves the real one, of
-//! frames that all streams share, in the response's extensions; [`Shared`] puts it in the place of the body.
-//! Routing, decoding of the request, limits and errors stay tonic's, and clients notice nothing.
+//! tonic encodes every message once per stream, so a 250 KB snapshot for 10,000 watchers would cost 2.5
+//! GB of copies. Instead, the handler returns an empty stream and puts the real one, made of shared
+//! frames, in the response's extensions. [`Shared`] then uses it as the body. tonic still handles
+//! routing, request decoding, limits and errors, and clients see no difference.
 
 use std::{
     convert::Infallible,
@@ -19,11 +19,11 @@ use http_body::Frame;
 use tonic::{body::Body, server::NamedService};
 use tower::Service;
 
-/// Framed messages, each with whether it is the last.
+/// A stream of encoded gRPC messages, each with a flag that marks the last one.
 pub(crate) type Frames = Pin<Box<dyn Stream<Item = (Bytes, bool)> + Send>>;
 
-/// What a handler leaves in its response's extensions. They want everything to be `Clone`; whoever
-/// takes the frames first has them.
+/// The real response body, which a handler puts in the response's extensions. Extensions must be `Clone`,
+/// so the frames are behind a mutex and can be taken once.
 #[derive(Clone)]
 pub(crate) struct SharedBody {
     frames: Arc<Mutex<Option<Frames>>>,
@@ -31,7 +31,7 @@ pub(crate) struct SharedBody {
 }
 
 impl SharedBody {
-    /// `packs`: some messages may be compressed by gzip.
+    /// `gzip` says whether some of the frames may be compressed.
     pub(crate) fn new(frames: Frames, packs: bool) -> Self {
         Self {
             frames: Arc::new(Mutex::new(Some(frames))),
@@ -45,9 +45,9 @@ impl SharedBody {
     }
 }
 
-/// A response's body: the frames, and gRPC's word that all went well.
+/// A response body that sends the frames and then the gRPC trailer with status OK.
 struct Sending {
-    /// None when the last one is out.
+    /// `None` after the last frame was sent.
     frames: Option<Frames>,
     trailers: Option<HeaderMap>,
 }
@@ -75,7 +75,7 @@ impl http_body::Body for Sending {
     }
 }
 
-/// A generated service whose handlers may leave a `SharedBody`.
+/// Wraps a generated service, and sends the `SharedBody` that its handler attaches to a response.
 #[derive(Clone, Debug)]
 pub struct Shared<S>(S);
 

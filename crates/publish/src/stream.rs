@@ -1,19 +1,19 @@
-//! Streams: from what the source has, never an epoch at or below the reader's.
+//! The `Watch` service. A stream sends only epochs newer than the one that its reader has.
 //!
 //! ```text
-//!   reader has (g, e)   newest here (g, n)
-//!   e < n               n at once, then every newer one: as a Delta from what the reader has,
-//!                       where that is kept and the delta is less than half; else Full
-//!   e = n, or nothing   wait; Progress every 5 s
-//!   e > n               wait; after 5 s Bye(AHEAD)
-//!   no leader for 5 s   Bye(BEHIND), after the newest that is known here; later for a reader that
-//!                       was sent away everywhere, or ten thousand would run from server to
-//!                       server while these elect
+//!   With the reader at epoch e, and this source at epoch n:
+//!
+//!   e < n               send n at once, then each newer epoch: as a Delta if the base is stored
+//!                       and the delta is under half the snapshot's size, otherwise in Full
+//!   e = n, or no epoch  wait, and send Progress every 5 s
+//!   e > n               wait, and send Bye(AHEAD) after 5 s
+//!   no leader for 5 s   send the newest known epoch, then Bye(BEHIND). A reader that all servers
+//!                       have turned away may stay longer, to avoid reconnect storms in an election
 //! ```
 //!
-//! The stream is pulled: it looks at the newest bytes whenever the transport has room. A slow
-//! reader skips epochs and holds up nobody (BOUNDED). What it is sent are frames that all streams
-//! share (`publish/frames.rs`, `shared_body.rs`); of its own it has little more than a timer.
+//! The transport pulls the stream, which reads the newest snapshot whenever there is room to send. A slow
+//! reader therefore skips epochs and delays no other reader (invariant BOUNDED). Streams share their
+//! frames (`frames.rs`, `shared_body.rs`), so each needs little more than a timer.
 
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
@@ -40,17 +40,17 @@ use crate::{
     watchers::{Fork, Registered, Said},
 };
 
-/// Rings on one stream.
+/// The limit on rings per stream.
 const MAX_RINGS: usize = 64;
-/// Watchers of a server that stops are asked to come back within so long per hundred of them.
+/// Reconnect delays are spread over this long per 100 watchers, to avoid a thundering herd.
 const RETURN_PER_HUNDRED: Duration = Duration::from_millis(20);
-/// None is asked to stay away for longer.
+/// The longest reconnect delay that a watcher is given.
 const LATEST_RETURN: Duration = Duration::from_secs(3);
-/// How long a reader is kept without a leader that says that it has nowhere else to go. Half of them for
-/// less, so that they do not leave together.
+/// How long a `patient` reader, which has no other server to try, may stay on an out-of-date source. Each
+/// gets 50% to 100% of this, so that they do not all leave at once.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The service over a [`Source`].
+/// The `Watch` gRPC service over a [`Source`].
 #[derive(Debug)]
 pub struct Watch<S> {
     source: Arc<S>,
@@ -157,7 +157,7 @@ impl<S: Source> Watch<S> {
             give_up_behind: if takes.patient { now + patience } else { now },
             late,
             told_late: !late,
-            // Those that came together, as after a restart, are not told together for ever.
+            // Jitter, so that readers that connected together do not get progress events together.
             next_progress: now + settings.progress.mul_f64(0.5 + registered.spread() / 2.0),
             look_again: now,
             timer: Box::pin(tokio::time::sleep_until(now)),
@@ -173,7 +173,7 @@ impl<S: Source> Watch<S> {
         }
     }
 
-    /// The ring's newest bytes. A ring that is not known here may only be not applied here yet.
+    /// Subscribes to a ring. An unknown ring is looked up first, because this server may lag.
     async fn subscribe(
         &self,
         ring: &RingName,
@@ -188,8 +188,8 @@ impl<S: Source> Watch<S> {
         hub.subscribe(ring).ok_or_else(unknown)
     }
 
-    /// Whether this server keeps the reader's epoch under another checksum. EPOCH-UNIQUE says
-    /// that this cannot be; if it is, somebody must know at once.
+    /// Checks whether this server stores the reader's epoch with a different checksum. That would violate
+    /// the invariant EPOCH-UNIQUE, so it is logged and counted.
     fn look_for_fork(
         &self,
         ring: &RingName,
@@ -242,42 +242,42 @@ fn text_of(watcher: String) -> Result<String, Refusal> {
     Ok(watcher)
 }
 
-/// What a reader can read.
+/// The options that a reader asked for.
 #[derive(Clone, Copy, Debug)]
 struct Takes {
     gzip: bool,
     deltas: bool,
-    /// A source without news.
+    /// Whether the reader wants to stay even if the source is out of date.
     patient: bool,
     servers: bool,
 }
 
-/// Whether the reader's gRPC library takes messages that are packed by gzip.
+/// Whether the reader's gRPC library accepts gzip-compressed messages.
 fn takes_gzip(metadata: &tonic::metadata::MetadataMap) -> bool {
     let accepted = metadata.get("grpc-accept-encoding");
     let accepted = accepted.and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.split(',').any(|one| one.trim() == "gzip"))
 }
 
-/// One ring of a stream: how far its reader is.
+/// The state of one ring on one stream.
 struct Reader<S> {
     source: Arc<S>,
     ring: RingName,
     newest: Receiver<Arc<Published>>,
     have: (Generation, Epoch),
-    /// The same with its checksum: what it said that it has, or was sent last.
+    /// The delta base: the snapshot that the reader named in its request, or was sent last.
     base: Option<EpochRef>,
-    /// The newest that was here when the stream began, or was sent on it.
+    /// The last epoch sent, or the newest one at the start of the stream. Used to count skipped epochs.
     seen: (Generation, Epoch),
     give_up_ahead: Instant,
     give_up_behind: Instant,
-    /// As the reader knows it: what is sent here is not fresh.
+    /// Whether the source was out of date, as last reported to the reader.
     late: bool,
     told_late: bool,
     next_progress: Instant,
-    /// When the timer is set for.
+    /// The timer's deadline.
     look_again: Instant,
-    /// Kept from event to event: a new epoch for ten thousand readers must not set as many timers.
+    /// Reused across events, so that a new epoch does not create a timer for each of 10,000 readers.
     timer: Pin<Box<Sleep>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     takes: Takes,
@@ -289,7 +289,7 @@ struct Reader<S> {
 }
 
 impl<S: Source> Reader<S> {
-    /// Each event's bytes as they go out; the last is a Bye.
+    /// The stream of encoded events, which ends with a `Bye`.
     fn frames(self) -> impl futures::Stream<Item = (Bytes, bool)> + Send {
         stream::unfold(self, |mut reader| async move {
             if reader.ended {
@@ -306,15 +306,15 @@ impl<S: Source> Reader<S> {
             if let Some(servers) = self.changed_servers(&newest) {
                 return servers;
             }
-            // WATCH-MONOTONE: strictly newer than what the reader has, or nothing.
+            // Invariant WATCH-MONOTONE: send only snapshots strictly newer than the reader's.
             if newest.place() > self.have {
-                // Before it, as a reader takes what it is sent for the newest of now.
+                // Report staleness first, or the reader would treat the snapshot as current.
                 if !std::mem::replace(&mut self.told_late, true) {
                     return self.progress((Generation(0), Epoch(0)));
                 }
                 return self.send(&newest).await;
             }
-            // Only when it is time: ten thousand readers come by here with every epoch.
+            // Check deadlines only when one is due, because every epoch sends all readers through here.
             let now = Instant::now();
             if now >= self.look_again {
                 if let Some(event) = self.look(now, &newest) {
@@ -324,7 +324,7 @@ impl<S: Source> Reader<S> {
             }
             tokio::select! {
                 biased;
-                // First: ten thousand readers come by here at once, and `stop` is a lock that they share.
+                // Polled first, because polling `stop` takes a lock that all readers share.
                 changed = self.newest.changed() => if changed.is_err() {
                     return self.bye(self.source.withdrawn(&self.ring));
                 },
@@ -341,7 +341,7 @@ impl<S: Source> Reader<S> {
         (changed && self.takes.servers).then(|| hub.servers_frame(&self.ring, newest))?
     }
 
-    /// What time brings by itself; else when to look again.
+    /// Returns the `Bye` or `Progress` event that is due. If there is none, schedules the next check.
     fn look(&mut self, now: Instant, newest: &Published) -> Option<Bytes> {
         let Settings {
             behind: bound,
@@ -360,7 +360,7 @@ impl<S: Source> Reader<S> {
             self.next_progress = now + progress;
             return Some(self.progress(newest.place()));
         }
-        // When the bound could be reached at the earliest, and whatever comes before.
+        // Check again at the next progress event, or as soon as the source could be too far behind.
         let reached = now + bound.saturating_sub(behind) + Duration::from_millis(1);
         self.look_again = self.next_progress.min(reached.max(self.give_up_behind));
         if ahead {
@@ -379,8 +379,7 @@ impl<S: Source> Reader<S> {
             None => newest.full(&self.ring).bytes::<S>(self.takes.gzip).await,
         };
         self.counts.sent(delta.is_some(), bytes.len());
-        // Epochs that came and went while this reader had no room for them. Those before its stream are no
-        // fault of it.
+        // Count the epochs that this reader was too slow for, but not those before its stream began.
         let (generation, last) = self.seen;
         if newest.generation == generation && newest.epoch > last.next() {
             self.counts.skipped(newest.epoch.0 - last.0 - 1);
@@ -388,7 +387,7 @@ impl<S: Source> Reader<S> {
         self.seen = newest.place();
         self.have = self.seen;
         if self.late {
-            // Is it still? The reader counts this snapshot as old as it was told.
+            // The reader assumes that this snapshot is stale too, so report the current lag at once.
             self.next_progress = Instant::now();
             self.look_again = self.next_progress;
         }
@@ -396,7 +395,7 @@ impl<S: Source> Reader<S> {
         bytes
     }
 
-    /// An event for this reader alone.
+    /// Encodes an event that is not shared with other readers.
     fn own(&self, event: Event) -> Bytes {
         Frame::new(&self.ring, event).plain()
     }
@@ -410,7 +409,7 @@ impl<S: Source> Reader<S> {
         let watchers = self.source.publisher().watchers.count();
         let within = (RETURN_PER_HUNDRED * watchers / 100).min(LATEST_RETURN);
         let retry_after = within.mul_f64(self.registered.spread());
-        // Most readers take the first: each is the first for as many.
+        // Most readers try the first endpoint, so rotate the list to spread them evenly.
         let mut others = self.source.others();
         let first = self.registered.turn(others.len());
         others.rotate_left(first);
@@ -435,7 +434,7 @@ impl<S: Source> Reader<S> {
 
 #[tonic::async_trait]
 impl<S: Source> v1::watch_server::Watch for Watch<S> {
-    /// What this says nothing of, the response's extensions carry: see `shared_body.rs`.
+    /// Always empty: the real stream travels in the response's extensions (see `shared_body.rs`).
     type WatchStream = stream::Empty<Result<v1::WatchEvent, Status>>;
 
     async fn watch(

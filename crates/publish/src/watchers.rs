@@ -1,4 +1,4 @@
-//! Who watches here, and which epoch each says it acts by.
+//! Tracks the open watch streams, and the epoch that each watcher reports as applied.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use crate::Settings;
 
-/// Shares of a ring's watchers whose arrival at an epoch is noted, in percent.
+/// The percentages of a ring's watchers for which the time to adopt an epoch is recorded.
 pub const SHARES: [u8; 3] = [50, 99, 100];
 
-/// Open streams. One entry each, so bounded by their limit.
+/// The registry of open streams. It has one entry per stream, so the stream limit bounds its size.
 #[derive(Debug, Default)]
 pub struct Watchers {
     inner: Mutex<Inner>,
@@ -26,28 +26,28 @@ pub struct Watchers {
 struct Inner {
     next: u64,
     open: BTreeMap<u64, Watcher>,
-    /// Streams by the connection that they came on; reports come on the same.
+    /// Stream IDs by connection. A watcher sends its reports on the same connection as its stream.
     by_connection: BTreeMap<SocketAddr, Vec<u64>>,
     by_address: BTreeMap<IpAddr, u32>,
     rings: BTreeMap<RingName, Followed>,
-    /// The last of each ring that is known here.
+    /// The most recent fork detected in each ring.
     forks: BTreeMap<RingName, Fork>,
 }
 
-/// Somebody held another snapshot than this process under the same epoch, which must not be.
+/// A watcher's snapshot differs from this process's for the same epoch, which must never happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fork {
-    /// Who, as it calls itself.
+    /// The watcher's self-reported name.
     pub text: String,
-    /// Where it comes from.
+    /// The watcher's address.
     pub remote: Option<SocketAddr>,
-    /// What it held.
+    /// The epoch and checksum that the watcher reported.
     pub held: EpochRef,
-    /// When that was seen.
+    /// When the fork was detected.
     pub at: Instant,
 }
 
-/// What a watcher says of itself and of those behind it.
+/// A watcher's report of its applied epoch and, for a relay, the epochs of its readers.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub epoch: Epoch,
@@ -58,55 +58,55 @@ pub(crate) struct Said {
 /// One ring's watchers.
 #[derive(Debug, Default)]
 struct Followed {
-    /// How many say that they act by it, or are said to; 0: not said. Wide enough for whatever every
-    /// watcher may claim at once.
+    /// Watchers per applied epoch, including those behind relays. Epoch 0 means not yet reported. The
+    /// counts are `u64`, so that a sum of reported `u32` values cannot overflow.
     by_epoch: BTreeMap<Epoch, u64>,
     adoption: Adoption,
 }
 
-/// How the newest epoch that anybody reported came to the watchers of this process.
+/// How far the newest epoch has spread among this process's watchers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Adoption {
-    /// Which.
+    /// The epoch that is being adopted.
     pub epoch: Epoch,
-    /// Streams open, and whoever is served behind relays.
+    /// The number of watchers, including those behind relays.
     pub watchers: u32,
-    /// Of these, how many act by it.
+    /// How many of the watchers have applied the epoch.
     pub adopted: u32,
-    /// From when it was published here until each of `SHARES` had reported it.
+    /// The time from publication until 50%, 99% and 100% of the watchers reported the epoch.
     pub after: [Option<Duration>; SHARES.len()],
 }
 
-/// One watcher, for operators.
+/// The status of one watcher, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatcherStatus {
-    /// As it calls itself.
+    /// The watcher's self-reported name.
     pub text: String,
-    /// Where it comes from.
+    /// The watcher's address.
     pub remote: Option<SocketAddr>,
-    /// What it acts by; 0 until it reports.
+    /// The epoch that the watcher has applied; 0 until its first report.
     pub applied: Epoch,
-    /// For how long its stream has been open.
+    /// How long the stream has been open.
     pub open: Duration,
-    /// How old its snapshot was when it last said so.
+    /// The age of the watcher's snapshot in its last report.
     pub age: Option<Duration>,
 }
 
-/// A stream more than a limit allows.
+/// A new stream would exceed a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TooManyStreams {
-    /// `limits.watch_streams`.
+    /// The process has reached `limits.watch_streams`.
     #[error("this server has reached its limit of {0} watch streams; use another server")]
     InAll(u32),
-    /// `limits.watch_streams_per_address`.
+    /// The reader's address has reached `limits.watch_streams_per_address`.
     #[error(
         "this server has reached its limit of {limit} watch streams from {address}; share one \
          stream or use another server"
     )]
     FromAddress {
-        /// The reader's.
+        /// The reader's IP address.
         address: IpAddr,
-        /// The limit.
+        /// The limit on streams per address.
         limit: u32,
     },
 }
@@ -114,28 +114,28 @@ pub enum TooManyStreams {
 #[derive(Debug)]
 struct Watcher {
     ring: RingName,
-    /// As it calls itself; not unique.
+    /// The watcher's self-reported name, which need not be unique.
     text: String,
     remote: Option<SocketAddr>,
-    /// 0 until it reports.
+    /// The applied epoch; 0 until the first report.
     applied: Epoch,
     age: Option<Duration>,
-    /// Whom it serves, as a relay.
+    /// If the watcher is a relay, the epochs of its own readers.
     readers: Readers,
     since: Instant,
 }
 
-/// How many act by which epoch.
+/// The number of readers at each applied epoch.
 pub(crate) type Readers = Vec<(Epoch, u32)>;
 
 impl Watcher {
-    /// What it counts for.
+    /// This watcher's contribution to the counts per epoch: itself and its readers.
     fn counts(&self) -> impl Iterator<Item = (Epoch, u32)> {
         std::iter::once((self.applied, 1)).chain(self.readers.iter().copied())
     }
 }
 
-/// An open stream's entry; gone when dropped.
+/// A stream's entry in the registry, removed on drop.
 #[derive(Debug)]
 pub(crate) struct Registered {
     watchers: Arc<Watchers>,
@@ -143,13 +143,13 @@ pub(crate) struct Registered {
 }
 
 impl Registered {
-    /// From 0 to 1, evenly for streams that come one after the other; the same for good.
+    /// A fixed jitter value from 0 to 1. Consecutive streams get evenly spread values.
     pub(crate) fn spread(&self) -> f64 {
         const GOLDEN: f64 = 0.618_033_988_749_894_9;
         (self.id as f64 * GOLDEN).fract()
     }
 
-    /// Which of so many is its turn: another one for each that comes after it.
+    /// A round-robin index below `count`. Consecutive streams get consecutive indexes.
     pub(crate) fn turn(&self, count: usize) -> usize {
         self.id as usize % count.max(1)
     }
@@ -179,7 +179,7 @@ impl Drop for Registered {
 }
 
 impl Inner {
-    /// A watcher of `ring` counts for something else, begins or ends.
+    /// Updates the counts per epoch when a watcher of `ring` connects, reports or disconnects.
     fn moved(
         &mut self,
         ring: &RingName,
@@ -209,10 +209,10 @@ impl Watchers {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters a stream.
+    /// Registers a new stream.
     ///
     /// # Errors
-    /// If as many are open as may be.
+    /// If a limit on open streams was reached.
     pub(crate) fn enter(
         self: &Arc<Self>,
         limits: &Settings,
@@ -254,9 +254,9 @@ impl Watchers {
         })
     }
 
-    /// Notes what the watchers of this name on this connection act by, and whom they serve. `newest` is what
-    /// was published here last, and when: a word of anything beyond it counts as a word of it.
-    /// O(log watchers).
+    /// Records a report for the streams with this watcher name on this connection. `newest` is the last
+    /// published epoch and its time of publication; higher reported epochs are clamped to it. O(log
+    /// watchers).
     pub(crate) fn applied(
         &self,
         ring: &RingName,
@@ -283,7 +283,7 @@ impl Watchers {
                 continue;
             }
             let before: Readers = watcher.counts().collect();
-            // Epochs fall where a backup was restored, and only there.
+            // The applied epoch may go down only after a backup was restored.
             if watcher.applied < epoch || watcher.applied > last {
                 watcher.applied = epoch;
             }
@@ -329,7 +329,7 @@ impl Watchers {
         })
     }
 
-    /// So many of a ring's watchers that act by the oldest epochs, oldest first. O(watchers).
+    /// The `count` watchers of a ring with the oldest applied epochs, oldest first. Scans all watchers.
     #[must_use]
     pub fn slowest(&self, ring: &RingName, count: usize) -> Vec<WatcherStatus> {
         let inner = self.lock();
@@ -351,19 +351,19 @@ impl Watchers {
         self.lock().forks.insert(ring.clone(), fork);
     }
 
-    /// The last fork of a ring that was seen here.
+    /// The most recent fork detected in a ring.
     #[must_use]
     pub fn fork(&self, ring: &RingName) -> Option<Fork> {
         self.lock().forks.get(ring).cloned()
     }
 
-    /// Streams open.
+    /// The number of open streams.
     #[must_use]
     pub fn count(&self) -> u32 {
         u32::try_from(self.lock().open.len()).unwrap_or(u32::MAX)
     }
 
-    /// Watchers of a ring by the epoch they act by, sorted; 0: not said.
+    /// The number of a ring's watchers per applied epoch. Epoch 0 means not yet reported.
     #[must_use]
     pub fn by_epoch(&self, ring: &RingName) -> BTreeMap<Epoch, u32> {
         let inner = self.lock();
@@ -437,20 +437,20 @@ mod tests {
         assert_eq!(watchers.by_epoch(&ring), counts);
         assert_eq!(watchers.slowest(&ring, 1)[0].remote, at(2));
         tokio::time::advance(Duration::from_secs(1)).await;
-        // One that claims what cannot be yet counts as one that is up to date.
+        // A watcher that reports an unpublished epoch counts as up to date.
         let all = applied(2, u64::MAX).expect("it is followed");
         let third = Some(Duration::from_secs(2));
         assert_eq!(all.after, [second_one, third, third]);
-        // An older word changes nothing, and a stranger's is nobody's.
+        // A report of an older epoch changes nothing, and one from an unknown connection is ignored.
         assert_eq!(applied(1, 6), Some(all));
         assert_eq!(applied(9, 7), None);
-        // The second is a relay, and one of those whom it serves is behind.
+        // The second watcher is a relay, and one of its readers lags.
         let behind = vec![(Epoch(5), 1), (Epoch(9), 30)];
         let relayed = tells(2, 7, behind).expect("it is followed");
         assert_eq!((relayed.watchers, relayed.adopted), (33, 32));
         assert_eq!(watchers.by_epoch(&ring)[&Epoch(5)], 1);
         assert_eq!(applied(2, 7).expect("it is followed").watchers, 2);
-        // A backup is restored: its epochs begin lower.
+        // After a backup is restored, the epochs are lower.
         let restored = (Epoch(3), Instant::now());
         let third_epoch = said(3, Readers::new());
         let one = watchers.applied(&ring, "w", at(1), third_epoch, restored);

@@ -1,4 +1,4 @@
-//! Streams of a source that the test makes late, restarts and stops, as a reader on the wire sees them.
+//! Watch streams as a gRPC client sees them, when the source lags, recovers or stops.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +26,7 @@ use tonic::{
 const RING: &str = "r";
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Keeps nothing old, and is as late as it is told to be.
+/// A source that stores no older snapshots and reports the lag that the test sets.
 struct Stage {
     publisher: Publisher,
     behind_ms: AtomicU64,
@@ -148,7 +148,7 @@ async fn next(stream: &mut Streaming<v1::WatchEvent>) -> Event {
         .expect("it says something")
 }
 
-/// The end of a stream.
+/// Reads the stream up to its final `Bye` event.
 async fn bye(mut stream: Streaming<v1::WatchEvent>) -> v1::Bye {
     loop {
         if let Event::Bye(bye) = next(&mut stream).await {
@@ -187,7 +187,7 @@ async fn what_a_late_source_sends_is_not_taken_for_news() {
     assert_eq!((late.epoch, late.behind_ms), (0, 3_600_000));
     assert!(matches!(next(&mut stream).await, Event::Full(_)));
     assert_eq!(bye(stream).await.reason(), Reason::Behind);
-    // One that is up to date has nothing to say before it.
+    // A source that is up to date sends the snapshot without a progress event first.
     served.is_behind(Duration::ZERO);
     let mut stream = served.watch(None, false).await;
     assert!(matches!(next(&mut stream).await, Event::Full(_)));
@@ -204,7 +204,7 @@ async fn whoever_was_sent_away_everywhere_is_kept_without_a_leader() {
         };
         assert_eq!(progress.behind_ms, 3_600_000);
     }
-    // The leader is back: who stayed has its word at once.
+    // The leader is back, and the reader that stayed gets the new epoch at once.
     served.is_behind(Duration::ZERO);
     served.publish(8);
     loop {
@@ -214,7 +214,7 @@ async fn whoever_was_sent_away_everywhere_is_kept_without_a_leader() {
             other => panic!("{other:?}"),
         }
     }
-    // And is told without delay that the news is fresh, not when its turn comes.
+    // A progress event follows immediately, to report that the snapshot is current.
     let Event::Progress(fresh) = next(&mut stream).await else {
         panic!("how old the snapshot is was said otherwise before");
     };
@@ -227,7 +227,7 @@ async fn a_reader_that_was_away_is_not_counted_as_slow() {
     let mut stream = served.watch(Some(2), false).await;
     assert!(matches!(next(&mut stream).await, Event::Full(_)));
     assert_eq!(served.skipped(), "0");
-    // Three epochs while the stream's task has no turn: the last alone is sent.
+    // Three epochs are published before the stream's task runs, so only the last one is sent.
     (8..=10).for_each(|epoch| served.publish(epoch));
     while !matches!(next(&mut stream).await, Event::Full(_)) {}
     assert_eq!(served.skipped(), "2");

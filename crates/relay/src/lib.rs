@@ -1,17 +1,16 @@
-//! Relays: a hundred thousand watchers cost the control plane what ten do.
+//! A relay fans one watch stream out to many clients, so that they add no load to the control plane.
 //!
 //! ```text
 //!   servers --- watch ---> relay --- watch ---> relay --- watch ---> programs
-//!                          one verified copy    chains are as good
+//!                          one verified copy    relays can be chained
 //! ```
 //!
-//! A relay watches like any client, and serves what it has taken in by the same API. It has no place in
-//! raft, keeps nothing that it could lose, and any number of them may stand side by side. Snapshots travel
-//! through it as the bytes that a server made, with their checksum and the chain to the epoch before: a
-//! relay that damages or mixes up anything is found out by whoever reads from it. One that *lies*, with a
-//! snapshot of its own making, is not: nothing is signed yet.
+//! A relay watches like any client, and serves the snapshots through the same API. It is not a Raft
+//! member and needs no durable state, so any number of relays can run side by side. It forwards the
+//! server's bytes unchanged, with their checksum and the previous epoch's checksum, so readers detect
+//! corruption. They cannot detect a forged snapshot, because snapshots are not signed.
 //!
-//! Rings are taken up when somebody first asks for them.
+//! A relay starts to watch a ring when a reader first asks for it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,43 +39,43 @@ use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::{Code, Status, metadata::MetadataMap, service::Routes};
 
-/// As many as a control plane has.
+/// The limit on watched rings, which equals the control plane's limit on rings.
 const MAX_RINGS: usize = 256;
-/// Older epochs of a ring that deltas may start from, and their bytes.
+/// Limits on the snapshots stored per ring as delta bases: their number and their total size.
 const KEPT: usize = 256;
 const KEPT_BYTES: usize = 32 << 20;
-/// How long a reader waits for the first snapshot of a ring. Less than it gives a server to answer; where
-/// it takes longer, the reader comes again, and finds it.
+/// How long a request waits for a ring's first snapshot. It is shorter than the client's timeout. If
+/// upstream takes longer, the client retries and then finds the snapshot.
 const FIRST: Duration = Duration::from_millis(700);
-/// Between two looks at what readers act by.
+/// How often the epochs that readers have applied are collected for the report to upstream.
 const LOOK: Duration = Duration::from_secs(1);
-/// Streams open at once, unless the configuration says otherwise.
+/// The default limit on open streams.
 pub const STREAMS: u32 = 100_000;
-/// Calls and streams open at once on one connection, as at a server.
+/// The limit on concurrent calls per connection, the same as on a server.
 const STREAMS_PER_CONNECTION: u32 = 1_000;
-/// How long open streams may take to end.
+/// How long shutdown waits for open streams to end.
 const GOODBYE: Duration = Duration::from_secs(3);
 
 /// Settings of a relay.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Whom it watches: servers, or other relays.
+    /// The servers or relays to watch.
     pub upstream: Vec<Endpoint>,
-    /// Where it listens.
+    /// The address on which to serve watch streams.
     pub listen: SocketAddr,
-    /// Rings to take up at once; others follow when somebody asks.
+    /// Rings to watch from startup. Other rings are added when a reader asks for them.
     pub rings: Vec<RingName>,
-    /// Keeps the last good snapshots here, and starts from them.
+    /// A directory that caches the last verified snapshots, which are served after a restart.
     pub cache_dir: Option<PathBuf>,
-    /// Serves `/metrics`, `/livez` and `/readyz` here.
+    /// The address on which to serve `/metrics`, `/livez` and `/readyz`.
     pub metrics_listen: Option<SocketAddr>,
-    /// Bounds of its own streams.
+    /// Timeouts and limits of the streams that the relay serves.
     pub streams: Settings,
 }
 
 impl Config {
-    /// With every default. A relay hears from upstream every five seconds, and a chain of them adds up: so
-    /// its readers are sent away only after half a minute without news.
+    /// The default settings. Upstream confirms its epoch every 5 s, and that delay adds up along a chain
+    /// of relays, so readers are redirected only after 30 s without a confirmation.
     #[must_use]
     pub fn new(upstream: Vec<Endpoint>, listen: SocketAddr) -> Self {
         Self {
@@ -100,15 +99,15 @@ impl Config {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Upstream, or a ring, makes no sense.
+    /// The upstream endpoints or a configured ring are invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The address cannot be listened on.
     #[error("cannot listen on {address}: {source}; free the address or choose another")]
     Listen {
-        /// Which.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The certificate does not suit a relay.
@@ -141,12 +140,12 @@ struct Inner {
 struct Ring {
     client: Client,
     _follows: AbortOnDropHandle<()>,
-    /// Newest last.
+    /// Recent snapshots, stored as delta bases. The newest is last.
     kept: VecDeque<(EpochRef, v1::SnapshotBytes)>,
 }
 
 impl Relay {
-    /// Listens, and takes up the rings that are named.
+    /// Binds the listener, and starts to watch the configured rings.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -240,7 +239,7 @@ impl Relay {
         })
     }
 
-    /// Where it listens.
+    /// The address on which the relay serves watch streams.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
@@ -252,13 +251,13 @@ impl Relay {
         self.metrics_addr
     }
 
-    /// Comes back if it serves no more, which nobody asked for.
+    /// Completes if the relay fails, for example because one of its tasks panicked.
     pub async fn ended(&mut self) {
         let reason = self.inner.health.failed().await;
         tracing::error!(reason, "relay failed");
     }
 
-    /// Ends streams with a word, each with another time to come back.
+    /// Stops the relay. Each stream ends with a `Bye` that has its own reconnect delay.
     pub async fn shutdown(mut self) {
         self.inner.health.begin_stop();
         self.inner.publisher.stop.cancel();
@@ -306,7 +305,7 @@ impl Inner {
             .collect()
     }
 
-    /// Its counters, in the OpenMetrics text form.
+    /// The relay's metrics in the OpenMetrics text format.
     fn metrics(&self) -> String {
         let clients = self.monitored_clients();
         let mut registry = Registry::with_prefix("annulus");
@@ -319,7 +318,7 @@ impl Inner {
         out
     }
 
-    /// The client that watches `ring` upstream, made if nobody has asked for it yet.
+    /// The client that watches `ring` upstream. It is created on first use.
     fn take_up(self: &Arc<Self>, ring: &RingName) -> Result<Client, ConfigError> {
         if self
             .gate
@@ -347,7 +346,7 @@ impl Inner {
             return Ok(known.client.clone());
         }
         if rings.len() >= MAX_RINGS {
-            // Names that somebody once asked for, and upstream does not know.
+            // Evict rings that a reader asked for but that upstream never delivered.
             rings.retain(|_, ring| ring.client.held().is_some());
         }
         if rings.len() >= MAX_RINGS {
@@ -382,7 +381,7 @@ impl Inner {
         Ok(client)
     }
 
-    /// Offers each epoch to the streams, and tells upstream who has it, for as long as the relay lives.
+    /// Publishes each new epoch, and reports the readers' epochs upstream, until the relay stops.
     async fn follow(
         self: Arc<Self>,
         ring: RingName,
@@ -460,7 +459,7 @@ impl Inner {
     }
 }
 
-/// What a relay's streams are served from.
+/// The [`Source`] of a relay's streams.
 #[derive(Debug)]
 struct Copies(Arc<Inner>);
 
@@ -493,7 +492,7 @@ impl Source for Copies {
     }
 
     fn others(&self) -> Vec<String> {
-        // Upstream is not for its readers: that is what it is there for.
+        // Never redirect readers upstream: the relay exists to keep their load away from it.
         Vec::new()
     }
 

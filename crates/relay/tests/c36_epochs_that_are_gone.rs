@@ -1,4 +1,4 @@
-//! C36: readers who come back with an epoch that is just kept, just no more, or long gone.
+//! Readers that reconnect get a delta if the relay still stores their epoch, and else a full snapshot.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -17,11 +17,11 @@ use tonic::{Streaming, transport::Channel};
 
 mod shop;
 
-/// Epochs that a relay keeps.
+/// The number of epochs that a relay stores as delta bases.
 const KEPT: u64 = 256;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Forty members, of which one has another weight in each epoch.
+/// A ring of 40 members, in which one member's weight changes with each epoch.
 fn ring(epoch: u64, previous_checksum: Checksum) -> Snapshot {
     let mut slots = SlotTable::empty(4, 1);
     for slot in slots.slots() {
@@ -57,7 +57,7 @@ fn ring(epoch: u64, previous_checksum: Checksum) -> Snapshot {
     }
 }
 
-/// The next snapshot on a stream; words of life are passed over.
+/// The next event on a stream, skipping progress events.
 async fn next(stream: &mut Streaming<v1::WatchEvent>) -> Event {
     loop {
         let event = tokio::time::timeout(PATIENCE, stream.message()).await;
@@ -104,7 +104,7 @@ async fn c36_whoever_comes_back_after_ten_times_the_kept_epochs_has_the_newest()
     tokio::time::timeout(PATIENCE, kept).await.unwrap();
     drop(stopped);
 
-    // One that is there all the while: so the relay has taken each of them.
+    // This reader waits for each epoch, which ensures that the relay stores every one.
     let mut present = watch(&relay, None).await;
     assert!(matches!(next(&mut present).await, Event::Full(_)));
     let mut checksums = vec![shop.offer(&ring(10, Checksum::default()))];

@@ -1,6 +1,5 @@
-//! C39: snapshots beyond the 4 MiB at which gRPC libraries stop by default, up to the largest that a ring
-//! can have, on the way that every reader's take: from a publisher, through a relay, into a client, to disk
-//! and back.
+//! Snapshots larger than gRPC's default limit of 4 MiB, up to the largest possible ring, pass from a
+//! publisher through a relay to a client and its disk cache.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should fail")]
 
@@ -22,7 +21,7 @@ mod shop;
 const MIB: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Every list is of the last `rf` of so many members; where ranges move, every one of them does.
+/// A ring whose slots are all on its last `rf` members. If `moving`, a transition covers every slot.
 fn ring(members: u16, slot_bits: u8, rf: u8, moving: bool) -> Snapshot {
     let mut slots = SlotTable::empty(slot_bits, rf);
     let list: Vec<Handle> = (0..u16::from(rf))
@@ -79,7 +78,7 @@ fn ring(members: u16, slot_bits: u8, rf: u8, moving: bool) -> Snapshot {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c39_snapshots_up_to_the_largest_take_every_way() {
-    // Just below the usual limit, just above, and the most that a ring can have.
+    // Sizes just below gRPC's default limit, just above it, and the largest possible.
     let rings = [
         ("below 4 MiB", 3 * MIB..4 * MIB, ring(10_000, 17, 7, false)),
         ("above 4 MiB", 4 * MIB..8 * MIB, ring(10_000, 18, 5, false)),
@@ -118,7 +117,7 @@ async fn c39_snapshots_up_to_the_largest_take_every_way() {
                     client.lookup(b"key").unwrap().members().count(),
                     usize::from(snapshot.layout.replication.rf)
                 );
-                // The next one begins with this file.
+                // Wait for the cache file, from which the next client starts.
                 let kept = async {
                     while client.status().cached.is_none() {
                         tokio::time::sleep(Duration::from_millis(10)).await;

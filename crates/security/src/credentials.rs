@@ -139,7 +139,8 @@ impl Credentials {
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .build()
                 .map_err(|error| Error::file(&files.ca, error))?;
-        // Given hints, some clients withhold a certificate from another CA, which hides the cause.
+        // Send no CA hints: some clients would withhold a certificate from another CA, which hides why
+        // the handshake failed.
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .clear_root_hint_subjects()
             .build()

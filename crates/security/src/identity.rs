@@ -153,13 +153,13 @@ impl Identity {
         &self.principal[self.role.as_str().len() + 1..]
     }
 
-    /// The rings that it is limited to. Empty means every ring.
+    /// The rings that the identity is limited to. Empty means every ring.
     #[must_use]
     pub fn rings(&self) -> &[String] {
         &self.rings
     }
 
-    /// Whether it may use `ring`.
+    /// Whether the identity may use `ring`.
     #[must_use]
     pub fn covers(&self, ring: &str) -> bool {
         self.rings.is_empty() || self.rings.iter().any(|own| own == ring)

@@ -1,4 +1,4 @@
-//! A long-lived channel that connects again when it has reached the wrong party.
+//! A long-lived channel that reconnects when it has reached the wrong peer.
 //!
 //! A name is resolved only when a connection is made. If two processes swap IP addresses while DNS
 //! lags, a connection to the wrong one stays healthy, so only its responses can end it.
@@ -25,7 +25,7 @@ use crate::lock;
 /// A response header: `true` if the request named another cluster, ring or node, else `false`.
 pub const MISDIRECTED_HEADER: &str = "annulus-misdirected";
 
-/// The least time between two connections, so that stale DNS does not cost one per request.
+/// The minimum time between reconnects, so that stale DNS does not cause one for every request.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A channel that replaces its connection after a response from the wrong party, at most once a
@@ -78,7 +78,7 @@ impl KeptChannel {
         self
     }
 
-    /// Has the connection replaced. For a caller that finds the wrong party in a response's body.
+    /// Schedules a reconnect. Call it when a response's body shows that the wrong peer answered.
     pub fn reconnect(&self) {
         lock(&self.connection).suspect = true;
     }

@@ -25,11 +25,11 @@ pub enum Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Policy {
-    /// The roles that may call it.
+    /// The roles that may call the RPC.
     pub roles: &'static [Role],
-    /// The effect of a ring limit.
+    /// How the RPC treats an identity that is limited to some rings.
     pub scope: Scope,
-    /// Whether it counts toward the mutation rate.
+    /// Whether the RPC counts toward the mutation rate limit.
     pub mutation: bool,
     /// Whether the gate receives the whole request first, to limit it and to read its ring.
     pub buffered: bool,

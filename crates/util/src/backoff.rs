@@ -39,7 +39,7 @@ impl Backoff {
         self.ceilings.next().unwrap_or(self.cap).min(self.cap)
     }
 
-    /// The next delay, drawn from the upper half below the ceiling with this thread's `fastrand`.
+    /// The next delay: a random 50% to 100% of the next ceiling, drawn from this thread's `fastrand`.
     pub fn next_delay(&mut self) -> Duration {
         let ceiling = self.next_ceiling();
         ceiling / 2 + ceiling.mul_f64(fastrand::f64() / 2.0)

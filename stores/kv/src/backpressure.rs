@@ -13,7 +13,7 @@ use crate::{
     refused::{Cause, Refused},
 };
 
-/// Batched writes in progress: enough to keep the disk and the replicas busy at the same time.
+/// The limit on batched writes in progress: enough to keep the disk and the replicas busy at once.
 pub(crate) const WINDOW: usize = 3 * MAX_BATCH_ITEMS;
 /// A batch of large values counts as one write per this many bytes.
 const BYTES_PER_WRITE: usize = 2 << 10;

@@ -1,9 +1,10 @@
-//! The client: keys to owners by the ring, results by what a caller would do about them.
+//! The key-value client. It routes each key to its owner, and tells callers whether a failed write may
+//! have been applied.
 //!
 //! ```text
-//!   Ok          it was done, or found
-//!   Unknown     it may have been done: never sent again by itself, unless said to be harmless
-//!   the rest    nothing was done
+//!   Ok             the request succeeded
+//!   Unknown        the write may have been applied; it is retried only if marked idempotent
+//!   other errors   the request had no effect
 //! ```
 
 mod batch;
@@ -26,52 +27,52 @@ use crate::{
     refused::{Cause, Refused, reconnect_if_misdirected, refused_at_gate},
 };
 
-/// Why a request came to nothing, or may have.
+/// Why a request failed, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The request breaks a limit; it was not sent.
+    /// The request exceeds a size limit and was not sent.
     #[error(transparent)]
     Limit(#[from] LimitError),
-    /// No node served it before the deadline. Nothing was done.
+    /// No node served the request before the deadline. It had no effect.
     #[error(transparent)]
     Refused(annulus_client::Error),
-    /// A write of a batch was refused until the deadline. Nothing of it was done.
+    /// A node rejected a write in a batch, and retries did not help. The write had no effect.
     #[error("{node} at {endpoint} rejected the write {refused}")]
     RefusedWrite {
-        /// Who was asked last.
+        /// The last node that was tried.
         node: NodeId,
-        /// Where.
+        /// That node's address.
         endpoint: Endpoint,
-        /// Its answer.
+        /// The node's reason for the rejection.
         refused: Refused,
     },
-    /// The owner of a batch's write was not reached until the deadline. Nothing of it was done.
+    /// The owner for a write in a batch was unreachable until the deadline. The write had no effect.
     #[error("{node} at {endpoint} is not reachable: {why}")]
     NotReached {
-        /// Who was asked last.
+        /// The last node that was tried.
         node: NodeId,
-        /// Where.
+        /// That node's address.
         endpoint: Endpoint,
-        /// What happened.
+        /// The connection error.
         why: String,
     },
-    /// Nobody is known to own the key of a batch's write. Nothing of it was done.
+    /// No owner is known for the key of a write in a batch. The write had no effect.
     #[error("{0}")]
     NoRoute(String),
-    /// It may have been done, and may still come to be seen.
+    /// The outcome is unknown: the write may have been applied, or may still take effect later.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 
 impl Error {
-    /// Whether the write may have been done.
+    /// Whether the write may have been applied.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown(_))
     }
 
-    /// Whether the same request may succeed later, without harm if it is made again.
+    /// Whether a retry is safe and may succeed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -92,25 +93,26 @@ impl From<annulus_client::Error> for Error {
     }
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The value; absent = the key does not exist.
+    /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// The record's version. Absent: the key was never written. Present without a value: deleted.
+    /// The record's version, or `None` if the key has no record. A version without a value is a
+    /// tombstone.
     pub version: Option<Position>,
-    /// How far the answering copy has got.
+    /// The position up to which the responding replica has every write.
     pub watermark: Option<Position>,
-    /// The epoch by which the node answered.
+    /// The epoch of the responding node.
     pub epoch: Epoch,
 }
 
 /// An acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Its place in the order of its range's writes.
+    /// The write's position in its slot's order.
     pub version: Position,
-    /// The epoch by which the node answered.
+    /// The epoch of the responding node.
     pub epoch: Epoch,
 }
 
@@ -119,26 +121,26 @@ pub struct Written {
 pub struct BatchItem {
     /// The key.
     pub key: Bytes,
-    /// The new value; absent = delete.
+    /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
 }
 
-/// How a write is made.
+/// Options of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// How long to try; absent = the client's own deadline.
+    /// How long to keep trying. `None` uses the client's deadline.
     pub deadline: Option<Duration>,
-    /// Whether doing it twice is harmless, also with others' writes between. Then it is sent again
-    /// when its outcome is unknown. Default no.
+    /// Whether the write is safe to apply twice, even with other writes in between. If so, it is retried
+    /// after an unknown outcome. Default false.
     pub idempotent: bool,
 }
 
 /// Settings of a client.
 #[derive(Clone, Debug)]
 pub struct KvClientConfig {
-    /// How long a request is tried. Default 5 s.
+    /// How long to keep trying a request. Default 5 s.
     pub deadline: Duration,
-    /// Bounds of routing. Default 50 attempts, paused up to 200 ms, within the deadline.
+    /// Retry limits. The default is 50 attempts within the deadline, with a backoff of up to 200 ms.
     pub router: RouterConfig,
     /// How connections to data nodes are made. The default inherits the ring client's TLS.
     pub dial: Dial,
@@ -168,13 +170,13 @@ pub struct KvClient {
 }
 
 impl KvClient {
-    /// A client that routes by `client`, with default settings.
+    /// Creates a client with default settings that routes by the ring that `client` watches.
     #[must_use]
     pub fn new(client: Client) -> Self {
         Self::with_config(client, KvClientConfig::default())
     }
 
-    /// A client that routes by `client`.
+    /// Creates a client that routes by the ring that `client` watches.
     #[must_use]
     pub fn with_config(client: Client, config: KvClientConfig) -> Self {
         Self {
@@ -184,25 +186,25 @@ impl KvClient {
         }
     }
 
-    /// The client that says where.
+    /// The ring client used for routing.
     #[must_use]
     pub fn ring(&self) -> &Client {
         self.router.client()
     }
 
-    /// How many requests and attempts there were.
+    /// Counts of requests and attempts.
     #[must_use]
     pub fn stats(&self) -> annulus_client::RouterStats {
         self.router.stats()
     }
 
-    /// How long a request is tried.
+    /// How long the client keeps trying a request.
     #[must_use]
     pub fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// Reads a key from its owner: sees every write acknowledged before the call.
+    /// A linearizable read from the key's owner. It sees every write acknowledged before the call.
     ///
     /// # Errors
     /// [`Error::Limit`], [`Error::Refused`]; never [`Error::Unknown`].
@@ -210,7 +212,7 @@ impl KvClient {
         self.read(key, pb::ReadMode::Exact).await
     }
 
-    /// Reads a key from whichever member of its list answers; may be old.
+    /// A stale read from any replica of the key. It may miss recent writes.
     ///
     /// # Errors
     /// As [`KvClient::get`].
@@ -221,13 +223,14 @@ impl KvClient {
     /// Sets a key's value.
     ///
     /// # Errors
-    /// [`Error::Limit`], [`Error::Refused`]: nothing was done. [`Error::Unknown`]: it may have been.
+    /// After [`Error::Limit`] or [`Error::Refused`], the write had no effect. After [`Error::Unknown`],
+    /// it may have been applied.
     pub async fn put(&self, key: &[u8], value: impl Into<Bytes>) -> Result<Written, Error> {
         self.write(key, Some(value.into()), WriteOptions::default())
             .await
     }
 
-    /// Deletes a key; one that does not exist as well.
+    /// Deletes a key. Succeeds even if the key does not exist.
     ///
     /// # Errors
     /// As [`KvClient::put`].
@@ -320,7 +323,7 @@ impl KvClient {
         });
         match found.await {
             Ok(found) => Ok(found),
-            // A read does nothing, so whatever became of it, nothing was done.
+            // A read has no effect, so its outcome is never reported as unknown.
             Err(error) => Err(Error::Refused(error)),
         }
     }
@@ -373,7 +376,7 @@ impl KvClient {
         reconnect_if_misdirected(&self.channels, &target.node_id, &target.endpoint, refused);
     }
 
-    /// A node that is ahead served this all the same: the ring is refreshed beside it.
+    /// Starts a background refresh of the ring if the node responded with a newer epoch.
     fn note(&self, target: &Target, seen: u64) {
         if Epoch(seen) > target.stamp.epoch {
             self.ring().refresh(target.stamp.epoch);
@@ -381,7 +384,7 @@ impl KvClient {
     }
 }
 
-/// A request's stamp, and the ms that its caller still waits.
+/// A request's stamp and its remaining time in milliseconds.
 fn head(target: &Target) -> (Option<pb::Stamp>, u32) {
     let stamp = pb::Stamp {
         ring: target.stamp.ring.to_string(),
@@ -394,11 +397,11 @@ fn head(target: &Target) -> (Option<pb::Stamp>, u32) {
 
 fn timeout_ms(deadline: Instant) -> u32 {
     let left = deadline.saturating_duration_since(Instant::now());
-    // 0 means "the node's own limit", which a caller in a hurry does not mean.
+    // Send at least 1 ms, because 0 would select the node's default timeout.
     u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1)
 }
 
-/// A call that broke: certainly not made, or perhaps made.
+/// Classifies a failed gRPC call by whether the node may have executed it.
 fn broken(status: &Status) -> CallError {
     match refused_at_gate(status) {
         Some(Cause::Unavailable(text)) => return CallError::Unavailable(text.into()),
@@ -416,7 +419,7 @@ fn broken(status: &Status) -> CallError {
 fn call_error(refused: Refused) -> CallError {
     let Refused { epoch, cause } = refused;
     match cause {
-        // Whoever cannot refresh goes where the node says.
+        // Follow the node's redirect, which works even if this client cannot refresh the ring.
         Cause::Stale { nodes } if !nodes.is_empty() => CallError::NotOwner {
             epoch,
             owner: nodes.into_iter().next(),

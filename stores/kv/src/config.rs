@@ -6,42 +6,42 @@ use annulus_agent::CopyLimits;
 use annulus_client::Dial;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
 
-/// Everything a data node must be told. [`KvConfig::new`] fills in the defaults.
+/// The configuration of a data node. [`KvConfig::new`] fills in the defaults.
 #[derive(Clone, Debug)]
 pub struct KvConfig {
-    /// Data directory; made when missing. One node, one ring, one directory.
+    /// The data directory, created if missing. It belongs to one node of one ring.
     pub dir: PathBuf,
-    /// Where to listen, for clients and for other nodes. Port 0 takes a free one.
+    /// The address on which to serve clients and other nodes. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// How others reach this node. Default: the address listened on. Set it where that one is not
-    /// reachable from outside, such as behind 0.0.0.0.
+    /// The address at which others reach this node. Defaults to `listen`. Set it if that address is not
+    /// reachable from outside, such as 0.0.0.0.
     pub advertise: Option<Endpoint>,
     /// The ring to serve.
     pub ring: RingName,
-    /// This node's name, for life.
+    /// The node's permanent ID.
     pub node_id: NodeId,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The node's relative share of the slots. With 0 it gets none.
     pub weight: Weight,
-    /// Servers of the control plane, any of them; at least one.
+    /// Endpoints of one or more control-plane servers.
     pub control: Vec<Endpoint>,
-    /// Where `/metrics` is served over HTTP. Default: nowhere.
+    /// The address on which to serve `/metrics` over HTTP. Disabled by default.
     pub metrics_listen: Option<SocketAddr>,
-    /// How fast ranges move through this node.
+    /// Throttles for copying slots to and from this node.
     pub copy_limits: CopyLimits,
-    /// [`annulus_agent::AgentConfig::shadow_reads`].
+    /// The sampling rate of shadow reads; see [`annulus_agent::AgentConfig::shadow_reads`].
     pub shadow_reads: Option<NonZeroU32>,
     /// How connections are made. With [`Dial::tls`], the listener uses the same credentials.
     pub dial: Dial,
-    /// For tests: how many ms later this node takes in what is replicated to it, or fetched by it
-    /// for a copy that was complete. Default 0.
+    /// For tests: a delay in milliseconds before this node stores replicated writes, or records fetched
+    /// to repair a complete replica. Default 0.
     #[doc(hidden)]
     pub replicate_delay_ms: u64,
 }
 
 impl KvConfig {
-    /// The defaults around what only the caller knows; weight 100.
+    /// Creates a configuration from the required settings, with weight 100 and defaults for the rest.
     #[must_use]
     pub fn new(
         dir: PathBuf,

@@ -1,4 +1,4 @@
-//! The order of one slot's writes at its owner, and those that are not acknowledged yet.
+//! Lanes: the owner's per-slot state that orders writes and tracks the unacknowledged ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -10,39 +10,39 @@ use annulus_ring::{Epoch, Position, Slot};
 
 use crate::write::Write;
 
-/// One slot at its owner.
+/// Assigns positions to one slot's writes on its owner, and tracks them until they are acknowledged.
 pub(crate) struct Lane {
     pub slot: Slot,
     state: Mutex<State>,
-    /// Held by whoever opens the lane for a reign.
+    /// Held while the lane is being opened for an ownership term.
     pub opening: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The reign that the lane was opened for.
+    /// The ownership term that the lane was opened for.
     reign: Option<Epoch>,
-    /// The position assigned last.
+    /// The last position that was assigned.
     last: Position,
     pending: BTreeMap<Position, Arc<Write>>,
-    /// A write of this reign failed: what is acknowledged cannot be told by one position.
+    /// A write failed in this term, so the acknowledged writes no longer form a contiguous prefix.
     holed: bool,
 }
 
-/// Why nothing was assigned.
+/// Why no positions were assigned.
 pub(crate) enum NotAssigned {
-    /// The lane is open for another reign than the admission's.
+    /// The lane is not open for the ownership term in which the write was admitted.
     OtherReign,
-    /// The store did not take the records.
+    /// The store rejected the records.
     Store(StoreError),
 }
 
-/// How a record stands that was found in the store.
+/// Whether a record that a read found in the store is acknowledged.
 pub(crate) enum Standing {
     Acknowledged,
-    /// It may come to be seen by nobody else.
+    /// The write has not reached a quorum, so it may still be lost.
     Pending(Arc<Write>),
-    /// The lane is no longer open for that reign: it cannot be told here.
+    /// The lane is no longer open for that ownership term, so the record's status is unknown.
     Closed,
 }
 
@@ -52,7 +52,7 @@ impl State {
             return None;
         }
         Some(match self.pending.first_key_value() {
-            // Below the first of a reign lies at least the base.
+            // Sequence number 0 stands for the data that the owner held when the term began.
             Some((first, _)) => Position::new(first.reign, first.seq.saturating_sub(1)),
             None => self.last,
         })
@@ -76,14 +76,14 @@ impl Lane {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the lane takes writes of this reign.
+    /// Whether the lane accepts writes in this ownership term.
     pub fn is_open(&self, reign: Epoch) -> bool {
         let state = self.state();
         state.reign == Some(reign) && !state.holed
     }
 
-    /// Opens the lane for a reign: writes go on after `last`, and `open_ends`, which may not be
-    /// acknowledged, are pending again. Answers what was pending before, to be failed.
+    /// Opens the lane for an ownership term. New positions follow `last`, and the `unconfirmed` writes
+    /// become pending again. Returns the previously pending writes, which the caller must fail.
     pub fn open(&self, reign: Epoch, last: Position, open_ends: &[Arc<Write>]) -> Vec<Arc<Write>> {
         let mut state = self.state();
         let last = last.max(Position::new(reign, 0));
@@ -99,11 +99,11 @@ impl Lane {
         former.pending.into_values().collect()
     }
 
-    /// Gives each record the next position and hands them all to `submit`, in that order and with
-    /// what is acknowledged so far. They are pending when this returns.
+    /// Gives each of `count` writes the next position, and passes them to `submit` along with the
+    /// acknowledged position. The writes are pending when this returns.
     ///
-    /// Positions are assigned and submitted under one lock, so the store commits them in order,
-    /// without a hole: a position is never given twice in a reign, nor left out.
+    /// Assigning and submitting happen under one lock, so the store commits the writes in order. No
+    /// position is skipped or used twice in an ownership term.
     pub fn assign(
         self: &Arc<Self>,
         reign: Epoch,
@@ -126,16 +126,16 @@ impl Lane {
         Ok(writes)
     }
 
-    /// Forgets everything: the node stops, or another process has its place.
+    /// Clears the lane, because the node is stopping or another process has replaced it.
     pub fn close(&self) {
         *self.state() = State::default();
     }
 
-    /// A write is over.
+    /// Removes a write that was acknowledged or has failed.
     pub fn settle(&self, write: &Arc<Write>, failed: bool) {
         let mut state = self.state();
         let version = &write.record.version;
-        // Another write stands at this position when the lane was opened anew meanwhile.
+        // If the lane was reopened meanwhile, another write may have this position.
         if !state
             .pending
             .get(version)
@@ -147,13 +147,13 @@ impl Lane {
         state.holed |= failed;
     }
 
-    /// Every write up to here is acknowledged; `None`: not known.
+    /// The position up to which every write is acknowledged. `None` after a failed write.
     pub fn acknowledged(&self) -> Option<Position> {
         self.state().acknowledged()
     }
 
-    /// How a record of this version stands, which was found in the store while the lane was open
-    /// for `reign`. Records are pending before they can be found.
+    /// The status of a record that was read from the store during the ownership term `reign`. A write
+    /// becomes pending before it is readable, so one that is not pending was acknowledged.
     pub fn standing(&self, reign: Epoch, version: Position) -> Standing {
         let state = self.state();
         if state.reign != Some(reign) || state.holed {
@@ -171,7 +171,7 @@ impl Lane {
     }
 }
 
-/// All lanes of a node, made when first needed.
+/// A node's lanes by slot, created on first use.
 #[derive(Default)]
 pub(crate) struct Lanes {
     by_slot: RwLock<HashMap<Slot, Arc<Lane>>>,
@@ -209,7 +209,7 @@ impl Lanes {
             .clone()
     }
 
-    /// By slot, so that the same is done in the same order each time.
+    /// All lanes, sorted by slot so that iteration is deterministic.
     pub fn all(&self) -> Vec<Arc<Lane>> {
         let by_slot = self.by_slot.read().unwrap_or_else(PoisonError::into_inner);
         let mut all: Vec<_> = by_slot.values().cloned().collect();

@@ -1,34 +1,37 @@
-//! The reference data plane: a small replicated durable store.
+//! The reference data plane: a small, replicated, durable key-value store.
 //!
-//! It exists to prove that what `annulus-client` and `annulus-agent` offer is enough to build a
-//! store on, and to be copied from. It uses their public API and nothing else of this project. It
-//! must never decide by itself who owns what, serve what the agent's guard did not admit, answer a
-//! write that is not synced, or delete a copy that the agent did not name.
+//! It shows how to build a store on the public APIs of `annulus-client` and `annulus-agent`, and is meant
+//! to be copied. It never decides ownership itself, serves a request that the agent's guard did not
+//! admit, acknowledges a write before it is synced, or deletes a replica that the agent did not name.
 //!
-//! Three nodes, a range with the list [a, b, c], w = 2, and one put:
+//! One put to a slot with replicas a, b and c, and a write quorum of 2:
 //!
 //! ```text
 //!   client         a (owner)                        b                  c
-//!     |--- put ----->| admit: epoch, sets, reign    |                  |
-//!     |              | position (reign 7, seq 42)   |                  |
+//!     |--- put ----->| check epoch and ownership    |                  |
+//!     |              | position (term 7, seq 42)    |                  |
 //!     |              | commit, synced               |                  |
-//!     |              |--- replicate --------------->| judge, commit    |
-//!     |              |--- replicate ----------------|----------------->| judge, commit
+//!     |              |--- replicate --------------->| check, commit    |
+//!     |              |--- replicate ----------------|----------------->| check, commit
 //!     |              |<-- stored -------------------|                  |
 //!     |<-- (7, 42) --| two of [a, b, c] hold it     |                  |
 //!     |              |<-- stored ----------------------------------------|
 //! ```
 //!
-//! Reading order: `write` (the owner's path) with `lane` (the order of one slot) and `recover`
-//! (what a restarted owner must make safe first); `peers` and `replica` (the other members);
-//! `read`; `service` (the gRPC side, forwarding); [`store`] (copies of slots in one redb file);
-//! [`client`]; [`load`] (a load that knows what it must find).
+//! Suggested reading order:
+//!
+//! 1. `write` (the owner's write path), `lane` (the order of a slot's writes) and `recover`
+//!    (unacknowledged writes after a restart).
+//! 2. `peers` and `replica` (sending and receiving replicated writes).
+//! 3. `read` and `service` (the gRPC API and forwarding).
+//! 4. [`store`] (all replicas in one redb file).
+//! 5. [`client`] and [`load`] (a load generator that checks consistency).
 //!
 //! # Limits
 //!
-//! Keys have 1 to 1,024 bytes, values up to 1 MiB, batches up to 1,000 writes and 4 MiB
-//! ([`limits`]). A node keeps up to 16,384 writes that are not acknowledged yet, then refuses more.
-//! Left out, each for its own issue: scans, conditional writes, expiry, collection of tombstones.
+//! Keys have 1 to 1,024 bytes, values up to 1 MiB, and batches up to 1,000 writes and 4 MiB ([`limits`]).
+//! A node rejects new writes while 16,384 are unacknowledged. The store has no scans, conditional writes
+//! or expiry.
 
 pub mod client;
 pub mod config;

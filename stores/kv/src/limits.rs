@@ -1,54 +1,54 @@
-//! What a request may carry. Checked by the client before it sends and by the node before it does
-//! anything.
+//! Size limits of requests. The client checks them before it sends a request, and the node before it
+//! executes one.
 
 use bytes::Bytes;
 
-/// Longest key, in bytes; the shortest has 1.
+/// The maximum key length in bytes. The minimum is 1.
 pub const MAX_KEY_BYTES: usize = 1_024;
-/// Longest value, in bytes; it may be empty.
+/// The maximum value length in bytes. A value may be empty.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
-/// Most writes in one batch.
+/// The maximum number of writes in one batch.
 pub const MAX_BATCH_ITEMS: usize = 1_000;
-/// Most bytes of keys and values in one batch.
+/// The maximum total size of the keys and values in one batch, in bytes.
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
-/// Largest message on this protocol, in bytes; both ends set it. A full batch with what surrounds
-/// its keys and values fits.
+/// The maximum gRPC message size in bytes, on clients and nodes. It fits a full batch with its encoding
+/// overhead.
 pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
-/// A request that breaks a limit.
+/// A request exceeds a size limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LimitError {
-    /// The empty byte string is no key.
+    /// The key is empty.
     #[error("the key is empty; 1 to {MAX_KEY_BYTES} bytes are allowed")]
     KeyEmpty,
-    /// More than [`MAX_KEY_BYTES`].
+    /// The key is longer than [`MAX_KEY_BYTES`].
     #[error("the key has {found} bytes, at most {MAX_KEY_BYTES} are allowed")]
     KeyTooLong {
-        /// Bytes given.
+        /// The key's length in bytes.
         found: usize,
     },
-    /// More than [`MAX_VALUE_BYTES`].
+    /// The value is longer than [`MAX_VALUE_BYTES`].
     #[error("the value has {found} bytes, at most {MAX_VALUE_BYTES} are allowed")]
     ValueTooLong {
-        /// Bytes given.
+        /// The value's length in bytes.
         found: usize,
     },
-    /// More than [`MAX_BATCH_ITEMS`].
+    /// The batch has more than [`MAX_BATCH_ITEMS`] writes.
     #[error("the batch has {found} writes, at most {MAX_BATCH_ITEMS} are allowed; split it")]
     BatchTooLong {
-        /// Writes given.
+        /// The number of writes in the batch.
         found: usize,
     },
-    /// More than [`MAX_BATCH_BYTES`].
+    /// The batch is larger than [`MAX_BATCH_BYTES`].
     #[error("the batch has {found} bytes, at most {MAX_BATCH_BYTES} are allowed; split it")]
     BatchTooLarge {
-        /// Bytes of keys and values given.
+        /// The total size of the batch's keys and values, in bytes.
         found: usize,
     },
 }
 
 impl LimitError {
-    /// The name on the wire.
+    /// The error's name in a response.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl LimitError {
     }
 }
 
-/// Checks a key.
+/// Checks a key's length.
 ///
 /// # Errors
 /// [`LimitError::KeyEmpty`], [`LimitError::KeyTooLong`].
@@ -73,7 +73,7 @@ pub fn check_key(key: &[u8]) -> Result<(), LimitError> {
     }
 }
 
-/// Checks a write: its key, and its value where it has one.
+/// Checks the lengths of a write's key and value.
 ///
 /// # Errors
 /// As [`check_key`], and [`LimitError::ValueTooLong`].

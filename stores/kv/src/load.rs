@@ -1,15 +1,15 @@
-//! A load that knows what it must find: writers, readers and a judge.
+//! A load generator that checks every read for lost writes.
 //!
-//! Every key belongs to one writer, so each key's history is a simple sequence. What a key may hold
-//! is a list: the last acknowledged write, then writes whose outcome is unknown, in the order in
-//! which they were made. A read must find one of them. What it finds strikes what came before it;
-//! an acknowledged write strikes everything.
+//! Each key belongs to one writer, so its history is sequential. The checker keeps a list of the key's
+//! possible values: the last acknowledged write, then any later writes with an unknown outcome. A read
+//! must return one of them, and rules out the earlier ones. An acknowledged write replaces the whole
+//! list.
 //!
 //! ```text
 //!   put 7 acknowledged      may hold  7
 //!   put 8 unknown           may hold  7 8
-//!   read finds 8            may hold    8        (7 from now on is a lost write)
-//!   delete acknowledged     may hold  nothing    (8 from now on is a deleted key come back)
+//!   read finds 8            may hold    8        (reading 7 is now a violation)
+//!   delete acknowledged     may hold  nothing    (reading 8 is now a resurrected key)
 //! ```
 
 mod counters;
@@ -42,34 +42,34 @@ use self::{
 };
 use crate::client::{BatchItem, Error, KvClient, Progress, WriteOptions};
 
-/// Violations kept in words; all are counted.
+/// How many violations are described in the report. All of them are counted.
 const VIOLATIONS_KEPT: usize = 20;
-/// Fewest bytes of a value: it names the run, the key and the write.
+/// The minimum value size in bytes. Each value identifies its run, key and write.
 pub const MIN_VALUE_BYTES: usize = 48;
-/// Most keys of one load.
+/// The maximum number of keys in one load.
 pub const MAX_KEYS: usize = 10_000_000;
 
-/// What a load does.
+/// The workload's settings.
 #[derive(Clone, Debug)]
 pub struct LoadConfig {
-    /// The keys; each once.
+    /// The keys to read and write, without duplicates.
     pub keys: Vec<Bytes>,
-    /// Writers at once; each has its own keys. Default 64.
+    /// The number of concurrent writers, each with its own keys. Default 64.
     pub writers: usize,
-    /// Of all operations, how many per cent are exact reads. Default 50.
+    /// The percentage of operations that are linearizable reads. Default 50.
     pub read_percent: u8,
-    /// Of all writes, how many per cent are deletes. Default 10.
+    /// The percentage of writes that are deletes. Default 10.
     pub delete_percent: u8,
-    /// Bytes of a value, at least [`MIN_VALUE_BYTES`]. Default 100.
+    /// The value size in bytes, at least [`MIN_VALUE_BYTES`]. Default 100.
     pub value_bytes: usize,
-    /// Operations a second of all writers together; none = as fast as it goes.
+    /// The total rate limit of all writers. `None` means unlimited.
     pub ops_per_second: Option<NonZeroU32>,
-    /// Which operations on which keys: the same seed chooses alike. Default 1.
+    /// The seed for the random choice of operations and keys. Default 1.
     pub seed: u64,
 }
 
 impl LoadConfig {
-    /// The defaults over these keys.
+    /// The default workload over these keys.
     #[must_use]
     pub fn new(keys: Vec<Bytes>) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl LoadConfig {
         }
     }
 
-    /// `count` synthetic keys, `key-0000000` and on.
+    /// Generates `count` keys, starting with `key-0000000`.
     #[must_use]
     pub fn synthetic_keys(count: usize) -> Vec<Bytes> {
         (0..count)
@@ -92,68 +92,68 @@ impl LoadConfig {
     }
 }
 
-/// Why a load cannot be.
+/// Why a [`LoadConfig`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
-    /// Nothing to work on.
+    /// The list of keys is empty.
     #[error("no keys were given")]
     NoKeys,
-    /// More than [`MAX_KEYS`].
+    /// There are more than [`MAX_KEYS`] keys.
     #[error("{found} keys, at most {MAX_KEYS} are allowed")]
     TooManyKeys {
-        /// Keys given.
+        /// The number of keys given.
         found: usize,
     },
-    /// A key twice: two writers would judge it.
+    /// A key is listed twice, so two writers could share it and break the consistency check.
     #[error("key {key:?} is listed twice")]
     Twice {
-        /// The key, with what is not printable escaped.
+        /// The key, with unprintable bytes escaped.
         key: String,
     },
-    /// A key or the value's size breaks a limit of the store.
+    /// A key or the value size exceeds a limit of the store.
     #[error("key {key:?}: {error}")]
     Limit {
-        /// The key, with what is not printable escaped.
+        /// The key, with unprintable bytes escaped.
         key: String,
-        /// Which limit.
+        /// The limit that was exceeded.
         error: crate::limits::LimitError,
     },
-    /// No writer.
+    /// The number of writers is 0.
     #[error("writers is 0, expected at least 1")]
     NoWriters,
-    /// More than 100 per cent.
+    /// A percentage is above 100.
     #[error("{setting} is {found}, at most 100 is allowed")]
     Percent {
-        /// Which setting.
+        /// The setting's name.
         setting: &'static str,
-        /// As given.
+        /// The percentage given.
         found: u8,
     },
-    /// Too short to say which write it is of.
+    /// The value size is below [`MIN_VALUE_BYTES`], too small to identify a write.
     #[error(
         "the value size is {found} bytes, at least {MIN_VALUE_BYTES} are needed to distinguish writes"
     )]
     ShortValue {
-        /// As given.
+        /// The size given, in bytes.
         found: usize,
     },
 }
 
-/// An acknowledged write, as it is told to whoever asked.
+/// An acknowledged write, as passed to the [`Load::on_acknowledged`] callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Acknowledged {
     /// The key's slot.
     pub slot: Slot,
-    /// Its place in the slot's order.
+    /// The write's position in the slot's order.
     pub version: Position,
-    /// The epoch by which the node acknowledged it.
+    /// The epoch of the node that acknowledged the write.
     pub epoch: Epoch,
 }
 
 type OnAcknowledged = Arc<dyn Fn(Acknowledged) + Send + Sync>;
 
-/// A load that is not running: before, or after.
+/// A load generator that has not started yet, or has stopped.
 pub struct Load {
     client: KvClient,
     config: LoadConfig,
@@ -171,28 +171,28 @@ impl std::fmt::Debug for Load {
     }
 }
 
-/// How filling went.
+/// The result of a successful [`Load::fill`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filled {
     /// Keys written and acknowledged.
     pub keys: usize,
-    /// How long it took.
+    /// How long the fill took.
     pub elapsed: Duration,
 }
 
-/// Filling that left keys unwritten, or of unknown outcome.
+/// A fill left some keys unwritten, or with an unknown outcome.
 #[derive(Debug, thiserror::Error)]
 #[error("{written} of {keys} keys written{}; {first}", unknown_part(*.unknown))]
 pub struct FillError {
-    /// How many keys there are.
+    /// The total number of keys.
     pub keys: usize,
-    /// Written and acknowledged.
+    /// The number of acknowledged writes.
     pub written: usize,
-    /// These may have been written.
+    /// The number of writes with an unknown outcome.
     pub unknown: usize,
-    /// What the first of the others met.
+    /// The error of the first write that failed.
     pub first: Error,
-    /// How long it took.
+    /// How long the fill took.
     pub elapsed: Duration,
 }
 
@@ -203,12 +203,12 @@ fn unknown_part(unknown: usize) -> String {
     }
 }
 
-/// How long filling or reading may go on.
+/// Time limits of a fill or a final check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// In all.
+    /// The limit on the total time.
     pub deadline: Duration,
-    /// Without any key done.
+    /// The idle timeout: how long to continue while no key succeeds.
     pub patience: Duration,
 }
 
@@ -221,19 +221,19 @@ impl From<Duration> for Limits {
     }
 }
 
-/// What a load came to.
+/// The results of a load and its final check.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The counts.
+    /// Counts of operations and violations.
     pub counts: Snapshot,
     /// Keys that could not be read in the final check.
     pub unread: u64,
-    /// The first violations, in words.
+    /// Descriptions of the first violations.
     pub violations: Vec<String>,
 }
 
 impl Report {
-    /// No acknowledged write lost, no wrong read, every key read.
+    /// Whether every key was read, no acknowledged write was lost and no read was wrong.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.counts.lost == 0 && self.counts.wrong_reads == 0 && self.unread == 0
@@ -241,7 +241,8 @@ impl Report {
 }
 
 impl Load {
-    /// Checks the settings. Until they are filled or read, keys may hold anything.
+    /// Validates the settings and creates a load. Any value is accepted for a key until it is first
+    /// written or read.
     ///
     /// # Errors
     /// [`LoadError`].
@@ -262,7 +263,7 @@ impl Load {
         })
     }
 
-    /// Calls `tell` at every acknowledged write of the running load, on the writer's task.
+    /// Calls `callback` on the writer's task for each write acknowledged while the load runs.
     #[must_use]
     pub fn on_acknowledged(mut self, tell: impl Fn(Acknowledged) + Send + Sync + 'static) -> Self {
         self.on_acknowledged = Some(Arc::new(tell));
@@ -272,12 +273,12 @@ impl Load {
     /// Writes every key once, in large batches.
     ///
     /// # Errors
-    /// [`FillError`]: keys were left at the deadline.
+    /// [`FillError`] if some keys were not written within the limits.
     pub async fn fill(&mut self, limits: impl Into<Limits>) -> Result<Filled, FillError> {
         self.fill_counting(limits, &AtomicUsize::new(0)).await
     }
 
-    /// [`Self::fill`], counting in `written` as it goes.
+    /// As [`Self::fill`], and adds its progress to `written`.
     ///
     /// # Errors
     /// As [`Self::fill`].
@@ -286,12 +287,13 @@ impl Load {
         limits: impl Into<Limits>,
         written: &AtomicUsize,
     ) -> Result<Filled, FillError> {
-        // Several owners' messages are under way at once within one call, and several calls keep
-        // every owner busy while others answer.
+        // Each call writes to several owners at once. Concurrent calls keep the fast owners busy while a
+        // slow one responds.
         const CHUNK: usize = 12_000;
         const CHUNK_BYTES: usize = 16 << 20;
         const AT_ONCE: usize = 3;
-        // Once patience was spent on an owner, the rest is not held up by it as long again.
+        // After one chunk has failed, the others wait only this long, so that a dead owner does not cost
+        // the full idle timeout for each.
         const SPENT: Duration = Duration::from_secs(1);
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
@@ -315,7 +317,7 @@ impl Load {
                     value,
                 });
             }
-            // Nobody else writes these keys now, so writing the same value twice is harmless.
+            // The fill is the only writer of these keys, so a repeated write is harmless.
             let options = WriteOptions {
                 deadline: Some(deadline.saturating_sub(begun.elapsed())),
                 idempotent: true,
@@ -369,7 +371,7 @@ impl Load {
         self.counters.snapshot()
     }
 
-    /// Starts the writers on the present runtime.
+    /// Starts the writers on the current tokio runtime.
     #[must_use]
     pub fn start(mut self) -> Running {
         let stop = CancellationToken::new();
@@ -402,22 +404,22 @@ impl Load {
         }
     }
 
-    /// Reads every key and judges what is found. Tries again what is refused, until the deadline.
+    /// Reads every key and checks its value. Retries failed reads within `limits`.
     pub async fn check(&mut self, limits: impl Into<Limits>) -> Report {
         self.check_counting(limits, &AtomicUsize::new(0)).await
     }
 
-    /// [`Self::check`], counting in `read` as it goes.
+    /// As [`Self::check`], and adds its progress to `read`.
     pub async fn check_counting(
         &mut self,
         limits: impl Into<Limits>,
         read: &AtomicUsize,
     ) -> Report {
-        // Many at once: members confirm reigns in batches, so that a read costs less among others.
+        // Replicas confirm ownership in batches, so concurrent linearizable reads are cheaper.
         const AT_ONCE: usize = 512;
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
-        // In ms from the beginning: when a key was read last.
+        // When the last read succeeded, in milliseconds since `begun`.
         let progress = AtomicU64::new(0);
         let progress = &progress;
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -426,7 +428,7 @@ impl Load {
             let idle = ms(now).saturating_sub(progress.load(Relaxed));
             now >= deadline || idle >= ms(patience)
         };
-        // The final reading is no part of what the load did in its time.
+        // Take the counts first: the final check must not affect the load's throughput and latency.
         let counts = self.counters.snapshot();
         let (client, values, counters) = (&self.client, &self.values, &self.counters);
         let all = self.histories.iter_mut().flatten();
@@ -471,7 +473,7 @@ impl Load {
     }
 }
 
-/// A running load. Dropped, its writers end in the middle of what they do.
+/// A running load. Dropping it aborts the writers in the middle of their operations.
 #[derive(Debug)]
 pub struct Running {
     load: Load,
@@ -486,7 +488,7 @@ impl Running {
         self.load.counters.snapshot()
     }
 
-    /// Lets the writers finish what they do; the load can be checked, or started again.
+    /// Stops the writers after their current operations. The load can then be checked or restarted.
     pub async fn stop(mut self) -> Load {
         self.stop.cancel();
         self.load.histories = (0..self.load.config.writers).map(|_| Vec::new()).collect();

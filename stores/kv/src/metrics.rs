@@ -1,4 +1,4 @@
-//! What a data node counts, in a registry that the process owns.
+//! Prometheus metrics of a data node.
 
 use prometheus_client::{
     encoding::EncodeLabelSet,
@@ -8,12 +8,12 @@ use prometheus_client::{
 
 use crate::store::Store;
 
-/// Which request, and what came of it.
+/// The labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Request {
-    /// get, put, delete, batch.
+    /// The operation: `get`, `put`, `delete` or `batch`.
     pub op: &'static str,
-    /// ok, or [`crate::refused::Cause::kind`].
+    /// The result: `ok`, `forwarded` or a [`crate::refused::Cause::kind`].
     pub result: &'static str,
 }
 
@@ -24,13 +24,13 @@ pub struct Metrics {
     pub requests: Family<Request, Counter>,
     /// Writes that wait for their acknowledgement.
     pub pending: Gauge,
-    /// Writes that wait in queues to other members.
+    /// Writes queued for replication to other nodes.
     pub backlog: Gauge,
-    /// Writes sent to other members, repetitions included.
+    /// Writes sent to other replicas, including retries.
     pub replicated: Counter,
-    /// Of these, refused by the member.
+    /// Replicated writes that the receiver rejected.
     pub replicate_refused: Counter,
-    /// Messages that asked a member about reigns.
+    /// Requests sent to confirm ownership for linearizable reads.
     pub confirm_rounds: Counter,
 }
 

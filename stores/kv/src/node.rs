@@ -1,4 +1,4 @@
-//! One data node: what its services and tasks share.
+//! The state shared by a data node's services and background tasks.
 
 use std::{
     collections::HashMap,
@@ -28,32 +28,32 @@ use crate::{backpressure, lane::Lanes, metrics::Metrics, peers::Link, store::Sto
 pub(crate) struct Settings {
     /// How connections to other nodes are made.
     pub dial: Dial,
-    /// Where this node listens, as it told the control plane.
+    /// The address that this node advertised to the control plane.
     pub endpoint: Option<Endpoint>,
-    /// For tests: how much later this node answers that it stored replicated writes.
+    /// For tests: a delay before this node handles replicated writes.
     pub replicate_delay: Duration,
-    /// For tests: how long requests wait for the end of a hand-over, where that is not the usual time.
+    /// For tests: overrides how long a request waits for a handover to finish.
     pub seal_patience: Option<Duration>,
-    /// Told what exact reads were answered with, while their range moves.
+    /// Receives the results of linearizable reads, to compare with incoming replicas during a move.
     pub shadow: Option<Shadow>,
-    /// Told of live copies with a hole.
+    /// Called when a live replica has a gap in its writes.
     pub repair: Option<Repair>,
-    /// Told that this node's directory is older than what it acknowledged.
+    /// Called when this node's data directory turns out to have lost writes.
     pub step_back: Option<StepBack>,
-    /// Told whether a replication call reached a peer.
+    /// Called after each replication call, with whether it reached the peer.
     pub replicated: Option<Replicated>,
 }
 
-/// Asks for the repair of a slot's live copy.
+/// Requests a repair of a slot's live replica.
 pub(crate) type Repair = Box<dyn Fn(Slot) + Send + Sync>;
 
 /// Reports the outcome of a replication call.
 pub(crate) type Replicated = Box<dyn Fn(&NodeId, bool) + Send + Sync>;
 
-/// Has other members own what this node owns.
+/// Asks the agent to give up ownership of this node's slots.
 pub(crate) type StepBack = Box<dyn Fn() + Send + Sync>;
 
-/// Why something was not waited for any longer.
+/// Why a wait ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Late {
     #[error("before the deadline")]
@@ -70,7 +70,7 @@ pub(crate) struct Node {
     pub channels: Channels,
     pub lanes: Lanes,
     pub metrics: Metrics,
-    /// Writes not acknowledged yet.
+    /// The number of unacknowledged writes.
     pub pending: AtomicUsize,
     /// Room for batched writes; see [`backpressure`].
     pub batch_window: Semaphore,
@@ -82,7 +82,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts the node's tasks on the present runtime.
+    /// Starts the node's tasks on the current tokio runtime.
     pub fn start(guard: EpochGuard, store: Store, settings: Settings) -> Arc<Self> {
         let stop = CancellationToken::new();
         let node = Arc::new(Self {
@@ -104,12 +104,12 @@ impl Node {
         node
     }
 
-    /// The epoch that requests are judged by now.
+    /// The epoch of the node's current view.
     pub fn epoch(&self) -> Epoch {
         self.guard.view().epoch()
     }
 
-    /// Runs a task until the node is stopped. Also from threads of no runtime.
+    /// Runs a task until the node stops. Can be called from threads outside the runtime.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (stop, health) = (self.stop.clone(), self.health.clone());
         let task = async move {
@@ -124,7 +124,7 @@ impl Node {
         self.tasks.spawn_on(task, &self.runtime);
     }
 
-    /// The queue and questions of a peer; its tasks start with the first use.
+    /// The outgoing queues for a peer. The first call starts the tasks that send them.
     pub fn link(self: &Arc<Self>, peer: &NodeId) -> Arc<Link> {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(peer) {
@@ -142,7 +142,7 @@ impl Node {
         link
     }
 
-    /// Waits for `work`, but not beyond the deadline nor the node's end.
+    /// Waits for `work` until the deadline, or until the node stops.
     pub async fn wait<T>(
         &self,
         deadline: Instant,
@@ -175,12 +175,12 @@ impl Node {
         self.stop.cancel();
     }
 
-    /// Ends the tasks and forgets pending writes, whose outcomes stay unknown.
+    /// Stops the tasks and drops pending writes, whose outcomes stay unknown.
     pub async fn stop(&self) {
         self.begin_stop();
         self.tasks.close();
         self.tasks.wait().await;
-        // Lanes and writes point at each other, and writes at the store.
+        // Break the reference cycles between lanes and writes, which would keep the store open.
         for lane in self.lanes.all() {
             lane.close();
         }

@@ -1,14 +1,14 @@
-//! To the other members: what each still has to get, and the questions it is asked, in batches.
+//! Sends replicated writes and ownership confirmation requests to other nodes, in batches.
 //!
 //! ```text
-//!   writes ------> queue of n2 --\   one task a peer: takes all that waits, stamps it by the
-//!            \---> queue of n3    >  present view, sends it, notes who holds what, sends the
-//!   exact reads -> asks of n2  --/   rest again
+//!   writes ------> queue for n2 ----------\   one task per queue takes the waiting items,
+//!            \---> queue for n3            >  stamps them with the current epoch, sends them
+//!   reads -------> confirmations for n2 --/   and records the results; rejected writes are retried
 //! ```
 //!
-//! A write stays in a peer's queue until the peer holds it or leaves the write set, also after it
-//! was acknowledged. A peer that is away for long loses writes from its queue that others have
-//! acknowledged, except the last of each slot: by that one it notices the hole, and repairs it.
+//! A write stays queued until the peer has stored it or leaves the write set, even after it was
+//! acknowledged. If a peer is down for long, acknowledged writes are dropped from its queue, except the
+//! last one of each slot. That write shows the peer its gap, which it then repairs.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -37,19 +37,19 @@ use crate::{
 /// replication keeps up with the owner.
 const MESSAGE_ITEMS: usize = 4_096;
 const MESSAGE_BYTES: usize = 2 << 20;
-/// Writes and payload bytes that wait for one peer before acknowledged ones are left to repair.
+/// Limits of one peer's queue. Beyond them, acknowledged writes are dropped and left to repair.
 const QUEUE_ITEMS: usize = 32_768;
 const QUEUE_BYTES: usize = 64 << 20;
-/// Questions about reigns in one message.
+/// The limit on ownership confirmations in one message.
 const MESSAGE_ASKS: usize = 4_096;
-/// How long one message may take.
+/// The timeout of one call to a peer.
 const CALL: Duration = Duration::from_secs(5);
-/// Pause before a write that was refused is sent again, stamped anew.
+/// The delay before a rejected write is sent again with the current epoch.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
-/// Pauses after a call that broke: first and largest.
+/// The initial and maximum backoff after a failed call.
 const BROKEN_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-/// One other member.
+/// The writes and ownership confirmations that are queued for one peer.
 pub(crate) struct Link {
     node: NodeId,
     queue: Mutex<Queue>,
@@ -58,7 +58,7 @@ pub(crate) struct Link {
     asked: Notify,
 }
 
-/// "Do you still obey this reign?", and where to say so.
+/// A request that a peer confirm this node's ownership term, and the channel for its response.
 struct Ask {
     slot: Slot,
     reign: Epoch,
@@ -69,9 +69,9 @@ struct Ask {
 #[derive(Default)]
 struct Queue {
     ready: VecDeque<Arc<Write>>,
-    /// Refused, to be sent again at that time; in order of time.
+    /// Rejected writes and their retry times, earliest first.
     later: VecDeque<(Instant, Arc<Write>)>,
-    /// Payload bytes of both.
+    /// The payload bytes in `ready` and `later`.
     bytes: usize,
     /// Pushes before the queue may be shortened again. Shortening can leave it over its limits, and
     /// repeating that at every push would take quadratic time.
@@ -90,8 +90,8 @@ impl Queue {
         }
     }
 
-    /// Leaves acknowledged writes to repair, but for the last of each slot. Those that are not
-    /// acknowledged stay: they are bounded where they are admitted.
+    /// Drops acknowledged writes, except the last of each slot; repair will fetch them. Unacknowledged
+    /// writes stay, because `MAX_PENDING` already limits them.
     fn shorten(&mut self) {
         let later = std::mem::take(&mut self.later)
             .into_iter()
@@ -110,7 +110,7 @@ impl Queue {
             .sum();
     }
 
-    /// What is due, for one message.
+    /// Removes the writes for one message, starting with the retries that are due.
     fn take(&mut self) -> Vec<Arc<Write>> {
         let now = Instant::now();
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -131,7 +131,7 @@ impl Queue {
         batch
     }
 
-    /// Puts a batch back, before what came after it.
+    /// Returns a batch to the front of the queue.
     fn put_back(&mut self, batch: Vec<Arc<Write>>) {
         for write in batch.into_iter().rev() {
             self.bytes += write.record.payload_bytes();
@@ -165,23 +165,22 @@ impl Link {
         self.asks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes that wait here.
+    /// The number of queued writes.
     pub fn backlog(&self) -> usize {
         let queue = self.queue();
         queue.ready.len() + queue.later.len()
     }
 }
 
-/// How a queued write goes to one peer now.
+/// What to do with a write that is queued for a peer.
 enum Way {
     Send(pb::ReplicateItem),
-    /// The peer has it, or is not to have it (any more).
+    /// Skip the write: the peer already has it, or should no longer get it.
     Done,
 }
 
 impl Node {
-    /// Puts committed writes in the queue of every other member of their write sets that does not
-    /// hold them yet.
+    /// Queues locally committed writes for each other replica in the write set that lacks them.
     pub(crate) fn send(self: &Arc<Self>, writes: &[Arc<Write>]) {
         let view = self.guard.view();
         let mut set: Option<(Slot, Vec<Peer>)> = None;
@@ -206,7 +205,7 @@ impl Node {
         woken.iter().for_each(|link| link.queued.notify_one());
     }
 
-    /// Asks a member whether it still obeys the reign; the question joins the next message.
+    /// Asks a peer to confirm this node's ownership term. The request goes out with the next batch.
     pub(crate) fn ask(
         self: &Arc<Self>,
         peer: &NodeId,
@@ -226,7 +225,7 @@ impl Node {
         answered
     }
 
-    /// One peer's replicator: ends with the node.
+    /// Sends one peer's queued writes until the node stops.
     pub(crate) async fn replicate(self: Arc<Self>, link: Arc<Link>) {
         let mut broken = false;
         let mut backoff = Backoff::new(BROKEN_PAUSES.0, BROKEN_PAUSES.1);
@@ -236,7 +235,7 @@ impl Node {
                 let due = link.queue().later.front().map(|(due, _)| *due);
                 match due {
                     Some(due) => {
-                        // Either is a reason to look again.
+                        // Wake when a retry is due or a new write is queued.
                         let _ = tokio::time::timeout_at(due, link.queued.notified()).await;
                     }
                     None => link.queued.notified().await,
@@ -262,14 +261,14 @@ impl Node {
                     }
                     broken = true;
                     let ceiling = backoff.next_ceiling();
-                    // Full jitter, so that owners do not come back to a member all at once.
+                    // Full jitter, so that the owners do not all retry a recovering peer at once.
                     tokio::time::sleep(ceiling.mul_f64(fastrand::f64())).await;
                 }
             }
         }
     }
 
-    /// Sends one batch. An error gives back what may not have arrived.
+    /// Sends one batch. On failure, returns the writes that may not have arrived.
     async fn send_batch(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -277,7 +276,7 @@ impl Node {
     ) -> Result<(), (Vec<Arc<Write>>, String)> {
         let view = self.guard.view();
         let Some(endpoint) = view.endpoint(&link.node).cloned() else {
-            // No member any more: whatever it should have got, its sets went without it.
+            // The peer is no longer a member, so no write set includes it.
             return Ok(());
         };
         let mut sent = Vec::with_capacity(batch.len());
@@ -365,7 +364,8 @@ impl Node {
         Ok(())
     }
 
-    /// Reconnects and fails if the wrong node responded. It refuses every item of a message alike.
+    /// Reconnects and fails if the wrong node responded. Such a node rejects every item, so checking the
+    /// first is enough.
     fn check_responder(
         &self,
         endpoint: &Endpoint,
@@ -385,13 +385,13 @@ impl Node {
         endpoint.map_or_else(String::new, ToString::to_string)
     }
 
-    /// One peer's questioner: ends with the node. One message is under way at a time, so all reads
-    /// that come in meanwhile share the next one, which leaves after each of them came in.
+    /// Sends one peer's ownership confirmations until the node stops. One message is in flight at a time.
+    /// Reads that arrive meanwhile share the next one, so each is confirmed after it arrived.
     pub(crate) async fn question(self: Arc<Self>, link: Arc<Link>) {
         loop {
             let asks = {
                 let mut asks = link.asks();
-                // Whoever asked may have what he needs from another member, or have given up.
+                // Skip reads that have timed out, or already have a quorum from other replicas.
                 asks.retain(|ask| !ask.answer.is_closed());
                 let count = asks.len().min(MESSAGE_ASKS);
                 asks.drain(..count).collect::<Vec<_>>()
@@ -400,7 +400,7 @@ impl Node {
                 link.asked.notified().await;
                 continue;
             }
-            // Dropping the questions is an answer too: "not confirmed".
+            // On failure the response channels are dropped, which the reads treat as not confirmed.
             if let Err(why) = self.ask_batch(&link, asks).await {
                 tracing::debug!(epoch = %self.epoch(), peer = %link.node, %why,
                     "ownership confirmation request failed");
@@ -414,7 +414,7 @@ impl Node {
             .endpoint(&link.node)
             .cloned()
             .ok_or("the peer is no longer a member")?;
-        // Many reads of one slot are one question.
+        // Reads of the same slot share one confirmation.
         let mut items: Vec<(Slot, Epoch, Epoch)> = asks
             .iter()
             .map(|ask| (ask.slot, ask.reign, ask.epoch))
@@ -466,18 +466,18 @@ impl Node {
                 .refused
                 .clone()
                 .map_or(Ok(()), |refused| Err(refused.into()));
-            // The asker may be gone.
+            // The read may no longer be waiting.
             drop(ask.answer.send(answer));
         }
         Ok(())
     }
 }
 
-/// How a write goes to a peer by this view.
+/// Decides, under `view`, whether to send a write to a peer, and builds the item if so.
 fn way(view: &NodeView, write: &Arc<Write>, peer: Option<&Peer>) -> Way {
     let slot = write.lane.slot;
     let Some(peer) = peer else { return Way::Done };
-    // In another reign the base carries it: stamped anew under that reign it was failed here.
+    // Skip a write from an earlier ownership term. It was failed, and peers sync with the new owner.
     if write.is_held_by(peer.handle) || view.reign(slot) != write.reign || !view.owns(slot) {
         return Way::Done;
     }

@@ -1,4 +1,4 @@
-//! Reads: exact by the owner, or any by whoever holds a copy.
+//! Linearizable reads on the owner, and stale reads on any replica.
 
 use std::sync::Arc;
 
@@ -16,25 +16,25 @@ use crate::{
     refused::{Cause, Refused},
 };
 
-/// Pause before members are asked again that did not confirm.
+/// The delay before a read retries a failed ownership confirmation.
 const ASK_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
 
-/// What a read found.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     /// The newest record of the key; tombstones included.
     pub record: Option<Record>,
-    /// How far the answering copy has got.
+    /// The position up to which this replica has every write.
     pub watermark: Option<Position>,
 }
 
 impl Node {
-    /// A read that sees every write acknowledged before it came in, and none that is not
-    /// acknowledged when it is answered.
+    /// A linearizable read: it sees every write acknowledged before it arrived, and never returns an
+    /// unacknowledged one.
     ///
-    /// The owner's copy has every acknowledged write of its reign, as it commits its own first,
-    /// and the base of the reign. What it must ask is whether it is still the owner: w members of
-    /// the read set that obey no newer reign leave too few for another owner to acknowledge by.
+    /// The owner's replica has every acknowledged write, because the owner starts its term with all
+    /// earlier ones and commits new ones locally first. It only has to check that it is still the owner.
+    /// If w replicas know no newer term, too few are left for another owner's write quorum.
     pub(crate) async fn read_exact(
         self: &Arc<Self>,
         place: Place,
@@ -64,7 +64,7 @@ impl Node {
                 .wait(deadline, write.outcome())
                 .await
                 .map_err(|late| unavailable(format!("{found} was not acknowledged {late}")))?
-                // Whether it counts is for the next reign to say.
+                // The write failed, so the next ownership term decides whether it survives.
                 .map_err(|refused| stale(refused.epoch))?,
         }
         admission.may_answer()?;
@@ -74,7 +74,7 @@ impl Node {
         Ok(answer)
     }
 
-    /// A read of this node's copy, whatever it has.
+    /// A stale read from this node's replica.
     pub(crate) async fn read_any(
         self: &Arc<Self>,
         place: Place,
@@ -88,7 +88,7 @@ impl Node {
     fn look_up(&self, slot: Slot, key: &[u8], admission: &Admission) -> Result<Answer, Refused> {
         let refuse = |cause: Cause| cause.at(admission.epoch);
         let live = annulus_agent::store::Copy::Live;
-        // First the watermark: the record may be newer than it says, never older.
+        // Read the watermark first, so that the record is at least as new as the watermark claims.
         let watermark = self
             .store
             .watermark(slot, live)
@@ -101,8 +101,8 @@ impl Node {
         Ok(Answer { record, watermark })
     }
 
-    /// Waits until w members of the read set, this one included, confirmed the reign: w of the list
-    /// that is read. Returns the admission under the epoch by which they did.
+    /// Waits until w replicas of the read set, including this node, have confirmed the ownership term.
+    /// Returns the admission for the epoch under which they did.
     async fn confirm(
         self: &Arc<Self>,
         mut admission: Arc<Admission>,
@@ -115,7 +115,8 @@ impl Node {
             let Admission {
                 slot, reign, epoch, ..
             } = *admission;
-            // This member's own word costs nothing, and it must not be the one that errs.
+            // Check locally first. It is cheap, and this node's own confirmation counts toward the
+            // quorum.
             if let Err(refusal) = self.guard.confirm_reign(slot, reign, epoch).await {
                 if admission.outdated() {
                     continue;
@@ -136,12 +137,12 @@ impl Node {
                     biased;
                     answer = answers.next() => match answer {
                         Some(Ok(Ok(()))) => confirmed += 1,
-                        // Refused, or not reached.
+                        // The peer rejected the request or was unreachable.
                         Some(Ok(Err(_)) | Err(_)) => {}
                         None => break,
                     },
-                    // Who knows the new epoch confirms no older one. To wait for a member that hangs would
-                    // keep this node from acking the epoch.
+                    // Peers with the new epoch reject the old one, so start over. Waiting for a hung peer
+                    // would also keep this node from acknowledging the epoch.
                     Ok(()) = views.changed() => if admission.outdated() { break },
                 }
             }

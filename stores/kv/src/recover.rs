@@ -1,9 +1,9 @@
-//! Opening a slot as its owner: after a start, and at the beginning of a reign.
+//! Prepares an owned slot for serving, after a restart or at the start of an ownership term.
 //!
-//! The last records of a copy may be held by this node alone: it was killed between its own commit
-//! and the acknowledgement. An exact read must not show such a record before w members hold it, or
-//! a later read elsewhere could miss it. So whatever lies above the last position that is known to
-//! be acknowledged is pending again, and is sent again, before the slot is served.
+//! If the node crashed between its local commit and the acknowledgement, it may be the only holder of its
+//! last records. A linearizable read must not return such a record until w replicas hold it, or a later
+//! read from another owner could miss it. So before the slot is served, all records above the last
+//! acknowledged position become pending again and are resent.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 impl Node {
-    /// The slot's lane, open for the admission's reign.
+    /// Returns the slot's lane, after opening it for the admission's ownership term if necessary.
     pub(crate) async fn open_lane(
         self: &Arc<Self>,
         admission: &Arc<Admission>,
@@ -51,13 +51,14 @@ impl Node {
             return Err(refuse(Cause::Stale { nodes: Vec::new() }));
         }
         if held.reign < reign {
-            // The agent begins reigns; the guard admitted us as owner, so this one has begun.
+            // The guard admitted this node as the owner, so the agent has begun this term.
             self.store
                 .ensure_reign(slot, reign)
                 .await
                 .map_err(|error| refuse(error.into()))?;
         }
-        // A copy that was never told came whole from its owner, acknowledged.
+        // A replica without an acknowledged position was copied from its owner, and counts as
+        // acknowledged.
         let from = acknowledged.unwrap_or(held);
         let records = if self
             .store
@@ -87,8 +88,7 @@ impl Node {
             self.hold(write, admission.own);
         }
         self.send(&open_ends);
-        // As with new writes: the swap's own round of stamping may have passed before they were
-        // pending.
+        // If the view changed before these writes were pending, `follow` missed them, so restamp here.
         if admission.outdated() {
             open_ends.iter().for_each(|write| self.restamp(write));
         }
@@ -99,7 +99,7 @@ impl Node {
         Ok(lane)
     }
 
-    /// Follows the view: pending writes of changed slots are stamped anew, owned slots opened.
+    /// On each new view, restamps the pending writes of changed slots and opens the owned slots.
     pub(crate) async fn follow(self: Arc<Self>) {
         let mut changes = self.guard.changes();
         let mut previous: Option<Arc<NodeView>> = None;
@@ -117,7 +117,7 @@ impl Node {
                 lane.pending().iter().for_each(|write| self.restamp(write));
             }
             if view.own.is_none() {
-                // Another process has this node's place, and may write.
+                // Another process has replaced this node, and may write to its slots.
                 for lane in self.lanes.all() {
                     lane.close();
                 }
@@ -135,8 +135,8 @@ impl Node {
         }
     }
 
-    /// Opens every slot that this node owns, so that a restarted owner does not wait for the first
-    /// request to make its last records safe.
+    /// Opens the owned slots, so that a restarted owner resends its unacknowledged records without
+    /// waiting for a request.
     async fn open_owned(self: &Arc<Self>, view: &NodeView, owned: Vec<Slot>) {
         let stamp = Stamp {
             generation: view.generation(),
@@ -146,7 +146,7 @@ impl Node {
             if !self.guard.is_trusted(slot) {
                 continue;
             }
-            // A newer view takes over from here; it is in the channel already.
+            // Stop if there is a newer view; `follow` handles it next.
             if self.guard.view().seq != view.seq {
                 return;
             }
@@ -161,7 +161,7 @@ impl Node {
                             "cannot open an owned slot");
                     }
                 }
-                // Sealed, or changed meanwhile: it is opened by the request that is admitted.
+                // The slot is sealed or has changed. The next admitted request opens it.
                 Err(refusal) => {
                     tracing::debug!(epoch = %view.epoch(), %slot, %refusal, "deferred opening a slot");
                 }

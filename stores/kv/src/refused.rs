@@ -1,4 +1,4 @@
-//! Why a node did not serve a request, as a value and as a message.
+//! The reasons for which a node rejects a request, and their protobuf conversions.
 
 use annulus_agent::{grpc::MISDIRECTED, guard::Refusal, store::StoreError};
 use annulus_client::{Channels, explain};
@@ -8,12 +8,12 @@ use tonic::{Code, Status};
 
 use crate::{limits::LimitError, pb};
 
-/// The names under which a node refuses a request that is for another party.
+/// Error names for a request that was meant for another cluster, ring or node.
 pub(crate) const WRONG_CLUSTER: &str = "WrongCluster";
 pub(crate) const WRONG_RING: &str = "WrongRing";
 pub(crate) const WRONG_NODE: &str = "WrongNode";
 
-/// Why a request was not served. Everything but [`Cause::Unknown`] means that nothing was done.
+/// Why a request was not served. Every cause but [`Cause::Unknown`] means that it had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("at epoch {epoch}: {cause}")]
 pub struct Refused {
@@ -26,39 +26,39 @@ pub struct Refused {
 /// The reason for a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
-    /// The range changed after the sender's epoch.
+    /// The slot changed after the sender's epoch.
     #[error(
         "the slot changed after the sender's epoch and is now on {nodes:?}; refresh the ring and retry"
     )]
     Stale {
-        /// The range's list now, owner first; may be empty.
+        /// The slot's current replicas, owner first. May be empty.
         nodes: Vec<NodeId>,
     },
-    /// The node has not heard of the sender's epoch yet.
+    /// The node has not received the sender's epoch yet.
     #[error("the sender's epoch is newer than this node's; retry shortly")]
     Behind,
-    /// The range is being handed over.
+    /// The slot is being handed over to a new owner.
     #[error("the slot is sealed for a handover; retry shortly")]
     Sealed,
-    /// Somebody else owns the range.
+    /// Another node owns the slot.
     #[error("this node is not the owner; send the request to {}", owner.as_ref().map_or("the slot's current owner", NodeId::as_str))]
     NotOwner {
-        /// Who does, where the node knows.
+        /// The slot's owner, if the node knows it.
         owner: Option<NodeId>,
     },
-    /// The node is in none of the range's sets, or not in this session.
+    /// The node is not a replica of the slot, or the request's transition has ended.
     #[error("this node is not a replica of the slot; refresh the ring and retry")]
     NotMember,
-    /// Nothing is wrong with the request.
+    /// The request is valid, but the node cannot serve it now.
     #[error("{0}")]
     Unavailable(String),
-    /// The write was given a position and not acknowledged in time: it may or may not be seen.
+    /// The write started but was not acknowledged in time. It may or may not take effect.
     #[error("outcome unknown: {0}")]
     Unknown(String),
     /// The request breaks a limit or an access rule.
     #[error("{name}: {message}")]
     Invalid {
-        /// [`LimitError::name`], or another name.
+        /// The error's name, such as a [`LimitError::name`].
         name: String,
         /// What was found and what is allowed.
         message: String,
@@ -66,7 +66,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// A short word for counters.
+    /// The cause's metric label.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -81,7 +81,7 @@ impl Cause {
         }
     }
 
-    /// Whom the node names as the range's owner.
+    /// The slot's owner, if the rejection names one.
     #[must_use]
     pub fn owner(&self) -> Option<&NodeId> {
         match self {
@@ -96,7 +96,7 @@ impl Cause {
         }
     }
 
-    /// Whether the node said that the request names another cluster, ring or node.
+    /// Whether the request was meant for another cluster, ring or node than the one that rejected it.
     pub(crate) fn is_misdirected(&self) -> bool {
         matches!(self, Self::Invalid { name, .. }
             if [WRONG_CLUSTER, WRONG_RING, WRONG_NODE].contains(&name.as_str()))
@@ -107,8 +107,8 @@ impl Cause {
     }
 }
 
-/// Reconnects if the refusal of a client's request suggests that `asked` did not send it. Nodes of
-/// earlier releases do not report that in a header.
+/// Reconnects if a rejection suggests that a node other than `asked` responded. Nodes of earlier releases
+/// do not report that in a header.
 pub(crate) fn reconnect_if_misdirected(
     channels: &Channels,
     asked: &NodeId,
@@ -168,7 +168,7 @@ impl From<Refusal> for Refused {
             Refusal::NotMember { epoch, .. } | Refusal::SessionClosed { epoch, .. } => {
                 Cause::NotMember.at(epoch)
             }
-            // The sender's reign is over, or its slots are: it learns by which epoch when it refreshes.
+            // The sender's ownership term has ended or the slots were renumbered, so it must refresh.
             Refusal::Deposed { epoch, .. } | Refusal::Converted { epoch, .. } => {
                 Cause::Stale { nodes: Vec::new() }.at(epoch)
             }
@@ -177,7 +177,7 @@ impl From<Refusal> for Refused {
             | Refusal::Isolated { epoch, .. }
             | Refusal::WindowOver { epoch, .. } => Cause::Unavailable(text).at(epoch),
             Refusal::Removed { .. } => Cause::NotMember.at(Epoch(0)),
-            // The enum may grow: what this version does not know is safe to try again.
+            // `Refusal` is non-exhaustive. The guard rejects before any work, so a retry is safe.
             _ => Cause::Unavailable(text).at(Epoch(0)),
         }
     }
@@ -214,7 +214,7 @@ impl From<pb::Refused> for Refused {
         use pb::refused::Cause as Wire;
         let cause = match message.cause {
             Some(Wire::Stale(stale)) => {
-                // A name that makes no sense is left out: the list is a hint, the ring decides.
+                // Skip malformed node IDs. The list is only a routing hint.
                 Cause::Stale {
                     nodes: stale
                         .nodes
@@ -235,7 +235,7 @@ impl From<pb::Refused> for Refused {
                 name: invalid.name,
                 message: invalid.message,
             },
-            // A reason from the future may be one where something was done.
+            // A cause added by a newer version might mean that the write was applied.
             None => Cause::Unknown(
                 "rejected for a reason unknown to this version; upgrade the client".to_owned(),
             ),

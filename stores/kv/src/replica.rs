@@ -1,4 +1,4 @@
-//! The receiving side of an owner's writes and questions.
+//! The `Replica` service, which receives an owner's replicated writes and ownership confirmations.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,10 +18,10 @@ use crate::{
     refused::{Cause, Refused, WRONG_CLUSTER, WRONG_NODE, WRONG_RING},
 };
 
-/// The name of the refusal of a record whose position another one has.
+/// The error name for a record whose position is already taken by a different record.
 pub(crate) const POSITION_TAKEN: &str = "PositionTaken";
 
-/// Everything by which writes of one message are judged together.
+/// Writes in a message that share these fields are admitted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Lot {
     slot: Slot,
@@ -30,7 +30,7 @@ struct Lot {
     session: Option<SessionId>,
 }
 
-/// Writes of one lot, by their places in the message.
+/// The records of one group, with their indexes in the message.
 #[derive(Default)]
 struct Lots {
     places: Vec<usize>,
@@ -39,7 +39,7 @@ struct Lots {
 }
 
 impl Node {
-    /// Judges and stores one lot; an `Ok` is durable.
+    /// Admits and stores one group of writes. They are durable when this returns `Ok`.
     async fn take_lot(
         &self,
         generation: Generation,
@@ -61,7 +61,7 @@ impl Node {
             session,
         };
         let admission: ReplicaAdmission = self.guard.admit_replica(slot, stamp).await?;
-        // After the guard waited for the sender's epoch, which may have changed who is who.
+        // Check this after admission, which may wait for a newer epoch with another owner.
         self.check_sender(sender, slot)?;
         let refuse = |cause: Cause| cause.at(admission.epoch);
         if self
@@ -83,16 +83,17 @@ impl Node {
         {
             repair(slot);
         }
-        // Only now: an epoch is acked when nothing admitted under an older one is in flight.
+        // Held until now, so that the node does not acknowledge a newer epoch while this write is in
+        // flight.
         drop(admission);
         Ok(())
     }
 
-    /// Whether the live copy holds all of this durably, as what a new owner sends again: the first
-    /// write of its reign waits behind it, and should not wait for a sync of nothing.
+    /// Whether the live replica already holds all of `records`. A new owner resends its last records, and
+    /// skipping the sync for them speeds up its first write.
     ///
-    /// The position alone does not tell: an owner on an older directory gives positions away that
-    /// are taken. Such a record is refused, or it would count as held by a member that lacks it.
+    /// Positions alone are not enough, because an owner restored from an old directory reuses them. Such
+    /// a record is rejected, or this replica would count toward a quorum without holding it.
     fn has_all(&self, slot: Slot, copy: Copy, records: &[Record]) -> Result<bool, Cause> {
         let Some((Some(held), _)) = self.store.standing(slot).filter(|_| copy == Copy::Live) else {
             return Ok(false);
@@ -105,8 +106,8 @@ impl Node {
                 continue;
             }
             if version.reign != held.reign {
-                // Of an older reign it may hold what a deposed owner left behind, in this one's place or
-                // over it: the record itself alone tells.
+                // For an older term, this replica may hold a divergent record of a former owner instead,
+                // so compare the whole record.
                 all &= self.store.get(slot, &record.key)?.as_ref() == Some(record);
                 continue;
             }
@@ -122,8 +123,8 @@ impl Node {
         Ok(all)
     }
 
-    /// That a message is for this node of this ring. An answer given in the place of another
-    /// member behind the same address would count one copy twice.
+    /// Checks that a message is for this cluster, ring and node. If this node answered for another one at
+    /// the same address, one replica would count twice toward a quorum.
     fn check_addressee(
         &self,
         cluster: Option<&bytes::Bytes>,
@@ -163,15 +164,15 @@ impl Node {
     }
 }
 
-/// Who sends writes or asks about a reign.
+/// The node ID and advertised address of the node that sent a request.
 struct Sender<'a> {
     name: &'a str,
     endpoint: &'a str,
 }
 
 impl Node {
-    /// That the sender is the slot's owner, and the process that the snapshot means: one that was
-    /// replaced by another of the same name does not know that it no longer is.
+    /// Checks that the sender is the slot's owner, at the address in the snapshot. A process that another
+    /// one with the same node ID has replaced may not know that yet.
     fn check_sender(&self, sender: &Sender<'_>, slot: Slot) -> Result<(), Refused> {
         let view = self.guard.view();
         let owner = view
@@ -190,7 +191,7 @@ impl Node {
                  the same node ID",
                 owner.node_id, owner.endpoint, sender.endpoint
             ),
-            // Judged by the guard, which knows the better word.
+            // The sender matches, or the slot has no owner, which the guard reports with a better error.
             None | Some(_) => return Ok(()),
         };
         let name = "WrongSender".to_owned();
@@ -198,7 +199,7 @@ impl Node {
     }
 }
 
-/// The service, over a node.
+/// The `Replica` gRPC service of a node.
 #[derive(Clone)]
 pub(crate) struct ReplicaService(pub Arc<Node>);
 
@@ -215,7 +216,7 @@ impl Replica for ReplicaService {
         let node = &self.0;
         let count = request.items.len();
         if !node.settings.replicate_delay.is_zero() {
-            // Before anything is judged or stored, as a slow network would.
+            // Delay before admission, as a slow network would.
             tokio::time::sleep(node.settings.replicate_delay).await;
         }
         let mut results = vec![pb::ReplicateResult { refused: None }; count];
@@ -320,7 +321,7 @@ impl Replica for ReplicaService {
     }
 }
 
-/// Checks one write of a message.
+/// Validates and decodes one replicated write.
 fn read(item: pb::ReplicateItem) -> Result<(Lot, Record, Option<Position>), Cause> {
     limits::check_write(&item.key, item.value.as_deref())?;
     let version = item.version.ok_or_else(|| Cause::Invalid {

@@ -1,4 +1,4 @@
-//! The Kv service: decode, judge, carry out or forward, answer.
+//! The `Kv` gRPC service. It validates each request, and executes it or forwards it to the owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,20 +19,20 @@ use crate::{
     write::Item,
 };
 
-/// How long a request may take that names no limit, and that names a longer one.
+/// The timeout of a request that sets none, and the upper limit for one that does.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a request waits here for the end of a hand-over: this node hears of it before most clients, and passes
-/// the request on to the new owner while its client would still wait for the epoch.
+/// How long a request waits for a handover to finish. This node learns the new owner before most clients
+/// do, so forwarding the request is faster than a client's retry.
 const SEAL_PATIENCE: Duration = Duration::from_millis(50);
-/// Hops of a request that must not be passed on: once from the client, once from a node.
+/// A request with this hop count is not forwarded: it went from a client to a node, and on to this one.
 const MAX_HOPS: u32 = 2;
 
-/// The service, over a node.
+/// The `Kv` gRPC service of a node.
 #[derive(Clone)]
 pub(crate) struct KvService(pub Arc<Node>);
 
-/// A request's stamp and time, checked.
+/// A request's validated stamp and its deadline.
 struct Head {
     stamp: pb::Stamp,
     deadline: Instant,
@@ -78,7 +78,7 @@ impl Head {
         })
     }
 
-    /// The same request as this node passes it on: stamped by this node's view.
+    /// The stamp and remaining timeout for forwarding the request, with this node's epoch.
     fn forwarded(&self, view: &NodeView) -> (pb::Stamp, u32) {
         let stamp = pb::Stamp {
             ring: self.stamp.ring.clone(),
@@ -94,7 +94,7 @@ impl Head {
     }
 }
 
-/// Whom to pass a refused request on to: the owner that the refusal names, once.
+/// The owner to forward a rejected request to. A request is forwarded at most once.
 fn next_hop(refused: &Refused, hops: u32, view: &NodeView) -> Option<NodeId> {
     let owner = match &refused.cause {
         Cause::NotOwner { owner } => owner.clone()?,
@@ -110,7 +110,7 @@ fn next_hop(refused: &Refused, hops: u32, view: &NodeView) -> Option<NodeId> {
 }
 
 impl KvService {
-    /// Where a checked key is; every node of a ring cuts the circle alike.
+    /// Finds the slot of a validated key. All nodes of a ring hash keys alike.
     fn place(&self, key: &[u8]) -> Result<Place, Refused> {
         let view = self.0.guard.view();
         view.locate(key).ok_or_else(|| {
@@ -154,7 +154,7 @@ impl KvService {
         results.pop().expect("one result for one write")
     }
 
-    /// Asks once more if the first answer was a seal's, and the hand-over ends while this waits.
+    /// Runs `attempt`, and retries it once if the slot was sealed and a new epoch arrives shortly.
     async fn patiently<T, F: Future<Output = Result<T, Refused>>>(
         &self,
         head: &Head,
@@ -167,7 +167,8 @@ impl KvService {
         answer
     }
 
-    /// Waits a moment for a newer epoch if this was refused under a seal. Whether one came.
+    /// If `answer` says that the slot is sealed, waits briefly for a newer epoch. Returns whether one
+    /// came.
     async fn goes_on<T>(&self, head: &Head, answer: &Result<T, Refused>) -> bool {
         let epoch = match answer {
             Err(refused) if refused.cause == Cause::Sealed => refused.epoch,
@@ -180,7 +181,7 @@ impl KvService {
         self.0.wait(until, newer).await.unwrap_or(false)
     }
 
-    /// Writes here, or passes the write on to the owner; answers whose epoch judged it as well.
+    /// Executes a write locally or forwards it to the owner. The response has the handling node's epoch.
     async fn write_or_forward(
         &self,
         op: &'static str,
@@ -212,7 +213,7 @@ impl KvService {
         write_response(self.0.epoch().0, written)
     }
 
-    /// `None`: the request certainly did not reach the owner.
+    /// Forwards a write. Returns `None` if the owner certainly did not execute it.
     async fn forward_write(
         &self,
         head: &Head,
@@ -246,7 +247,7 @@ impl KvService {
                 }
             }
         };
-        // The owner answers by itself at the deadline; a little later nothing is to be expected.
+        // The owner responds by the deadline even if the write times out, so wait only a little longer.
         let patience = head.deadline + Duration::from_secs(1);
         let unknown = |text: String| {
             let refused = Cause::Unknown(format!("forwarded to {owner}: {text}")).at(view.epoch());
@@ -297,7 +298,7 @@ impl KvService {
         request.stamp = Some(stamp);
         request.timeout_ms = timeout_ms;
         let mut client = self.client(view, owner).ok()?;
-        // A read that broke on the way is answered with the refusal: asking again is harmless.
+        // If forwarding fails, the client gets the original rejection. A read is safe to retry.
         let answer = tokio::time::timeout_at(head.deadline, client.get(request)).await;
         let response = answer.ok()?.ok()?.into_inner();
         if let Some(pb::get_response::Result::Refused(refused)) = &response.result {
@@ -306,7 +307,7 @@ impl KvService {
         Some(response)
     }
 
-    /// The writes of a batch that belong to one slot.
+    /// Executes the writes of a batch that belong to one slot.
     async fn write_slot(
         &self,
         head: &Head,

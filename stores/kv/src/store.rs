@@ -1,13 +1,13 @@
-//! The durable store of one node: copies of slots in one redb file.
+//! A node's durable store, which keeps all of its slot replicas in one redb file.
 //!
 //! ```text
 //!   write path, replica, agent --jobs--> one writer thread --one synced commit--> redb
 //!   reads, cuts, tails, digests ---------read transactions-----------------------^
 //! ```
 //!
-//! A copy is an *area*, a number that prefixes its rows. What an area is (live, staging, retained)
-//! is one row, so promoting and retaining move no record, and nothing that reads the live copy can
-//! stumble over a staging one.
+//! Each replica is an *area*: a number that prefixes the keys of its rows. One catalog row holds the
+//! area's role (live, staging or retained). Promoting or retaining a replica therefore moves no records,
+//! and a read of the live replica never sees staging data.
 
 mod catalog;
 mod changes;
@@ -59,66 +59,66 @@ use self::{
 
 /// The database's file in the node's directory.
 const FILE: &str = "kv.redb";
-/// redb's page cache.
+/// The size of redb's page cache.
 const CACHE_BYTES: usize = 256 << 20;
-/// What a simulated disk is called, which has no file.
+/// The path shown in errors for a simulated disk.
 const SIMULATED: &str = "simulated";
 
 /// Why a store did not open.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The directory or the writer's thread.
+    /// The directory could not be created or synced, or a thread could not be started.
     #[error("data directory {path}: {source}")]
     Io {
-        /// Which directory.
+        /// The data directory.
         path: String,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The file is another process's, or cannot be read.
+    /// The file is locked by another process, or cannot be read.
     #[error("store {path}: {source}; is another process using the directory?")]
     Engine {
-        /// Which file.
+        /// The database file.
         path: String,
-        /// What the engine said.
+        /// The storage engine's error.
         source: Box<redb::Error>,
     },
-    /// Something in the file is not as it was written.
+    /// The file failed the integrity check.
     #[error(
         "store {path} is damaged and cannot be served: {reason}. Remove this node with `annulus \
          node remove RING NODE --dead`, then join it again with an empty directory"
     )]
     Corrupt {
-        /// Which file.
+        /// The database file.
         path: String,
-        /// What the engine said.
+        /// The storage engine's description of the damage.
         reason: String,
     },
-    /// Written by another version.
+    /// The file has a format that this version does not support.
     #[error(
         "store {path} was written by a newer version of Annulus (it has format {found}, this version reads {FORMAT}); keep the directory and start that version or a later one"
     )]
     Format {
-        /// Which file.
+        /// The database file.
         path: String,
-        /// As found.
+        /// The file's format version.
         found: u64,
     },
-    /// A copy's row makes no sense.
+    /// A replica's catalog row cannot be decoded.
     #[error(
         "store {path}: the catalog row of area {area} is damaged; rebuild this node from an empty \
          directory"
     )]
     Damaged {
-        /// Which file.
+        /// The database file.
         path: String,
-        /// Which area.
+        /// The replica's number in the file.
         area: u64,
     },
 }
 
-/// Why a store takes nothing more: the engine's first error.
+/// The storage engine's first error, after which the store rejects all operations.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{doing}: {cause}")]
 pub struct StoreFault {
@@ -172,10 +172,10 @@ impl OpenFile {
     }
 }
 
-/// What readers and the writer share.
+/// The state shared by readers and the writer.
 struct Shared {
     file: RwLock<Arc<OpenFile>>,
-    /// Held during each write transaction. Set while a compaction runs.
+    /// Locked during each write transaction. While a compaction runs, it collects the changed keys.
     changes: Mutex<Option<Changes>>,
     /// The newest tombstone that each area held when it was scanned.
     scanned_tombstones: Mutex<HashMap<AreaId, Option<Position>>>,
@@ -183,23 +183,23 @@ struct Shared {
     compactions: Counter,
     /// When the running commit of client writes began.
     committing_since: Mutex<Option<tokio::time::Instant>>,
-    /// As committed, never ahead of the disk.
+    /// The committed state of the catalog. It is never ahead of the disk.
     catalog: RwLock<Catalog>,
     undo: Undo,
     broken: OnceLock<StoreFault>,
     fault: watch::Sender<Option<StoreFault>>,
     stats: StoreStats,
     commit_seconds: Histogram,
-    /// For tests: how much later repairs are taken in.
+    /// For tests: a delay before repaired records are stored.
     repairs_late: OnceLock<Duration>,
 }
 
 /// Counters of the store; cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct StoreStats {
-    /// Synced commits.
+    /// The number of commits.
     pub commits: prometheus_client::metrics::counter::Counter,
-    /// Jobs in them: jobs / commits is how many writes shared a sync.
+    /// The number of jobs committed. `jobs / commits` is the average size of a group commit.
     pub jobs: prometheus_client::metrics::counter::Counter,
 }
 
@@ -215,7 +215,7 @@ impl Shared {
             .clone()
     }
 
-    /// Call under [`Self::lock_writes`].
+    /// Swaps in a compacted database and returns the old one. Call under [`Self::lock_writes`].
     fn replace_file(&self, database: Database) -> Arc<OpenFile> {
         let mut file = self.file.write().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut file, OpenFile::new(database))
@@ -257,7 +257,7 @@ impl Shared {
     }
 
     fn break_with(&self, fault: StoreFault) {
-        // Refused before it is told: who has heard of the fault must not read from the store.
+        // Reject operations before announcing the fault, so that a task that sees it can no longer read.
         drop(self.broken.set(fault.clone()));
         self.fault.send_replace(Some(fault));
     }
@@ -270,15 +270,15 @@ pub struct Store {
 }
 
 struct Inner {
-    // Dropped first: they end the threads, which keep the database open.
+    // These two are dropped first, to end the threads that keep the database open.
     _compactor: Option<Compactor>,
     writer: Writer,
     shared: Arc<Shared>,
-    /// None: simulated.
+    /// The data directory, or `None` on a simulated disk.
     dir: Option<PathBuf>,
 }
 
-/// What writer and readers begin with.
+/// The writer's copy of the catalog, and the state that it shares with readers.
 type Opened = (Catalog, Arc<Shared>);
 
 impl std::fmt::Debug for Store {
@@ -288,12 +288,11 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens or creates the store in `dir`. Every page is checked first, which takes about a second a
+    /// Opens or creates the store in `dir`. It verifies every page first, which takes about a second per
     /// gigabyte.
     ///
-    /// One kind of damage is not told apart: after a crash, a newest commit that does not verify is taken
-    /// for one that the crash tore, and is given up. Commits in two phases would know, for a second
-    /// sync each (5 ms became 10 ms a write).
+    /// After a crash, a corrupt newest commit looks like a torn write and is rolled back. Two-phase
+    /// commits could tell the two apart, but need a second sync (10 ms per write instead of 5 ms).
     ///
     /// # Errors
     /// [`OpenError`].
@@ -306,8 +305,8 @@ impl Store {
         Self::on(dir, open_whole(&path)?)
     }
 
-    /// Opens or creates the store on a disk that a simulation made; `pace` says how long each sync
-    /// of the data path takes. There is no thread: the present runtime does the writing.
+    /// Opens or creates the store on a simulated disk. `pace` returns the duration of each sync. Writes
+    /// run on the current tokio runtime instead of a thread.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -334,14 +333,14 @@ impl Store {
         })
     }
 
-    /// The store on an opened database, whose file is in `dir`.
+    /// Builds the store on an open database whose file is in `dir`.
     fn on(dir: &Path, database: Database) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io {
             path: dir.display().to_string(),
             source,
         };
         let (catalog, shared) = Self::read(dir.join(FILE).display().to_string(), database)?;
-        // Only now that the file is locked: another process may be compacting it.
+        // Delete a leftover compaction file only under the lock, or another process might be writing it.
         drop(std::fs::remove_file(dir.join(compact::PARTIAL_FILE)));
         // The new file's name must survive a power cut as well as its pages.
         annulus_util::sync_directory(dir).map_err(io)?;
@@ -356,7 +355,7 @@ impl Store {
         })
     }
 
-    /// What is on an opened database, made where there is nothing; `shown` names it.
+    /// Loads the catalog, and creates the tables if the database is new. `shown` is its path in errors.
     fn read(shown: String, database: Database) -> Result<Opened, OpenError> {
         let engine = |source: redb::Error| OpenError::Engine {
             path: shown.clone(),
@@ -401,7 +400,7 @@ impl Store {
         &self.inner.shared
     }
 
-    /// Refuses everything once the engine failed.
+    /// Returns an error if the storage engine has failed.
     fn check(&self) -> Result<(), StoreError> {
         self.inner
             .shared
@@ -415,14 +414,14 @@ impl Store {
         Reading::open(&self.inner.shared, slot, copy)
     }
 
-    /// For tests: from now on, what a repair brings to a complete copy is taken in that much later.
+    /// For tests: delays every later repair of a complete replica by `by`.
     #[doc(hidden)]
     pub fn take_repairs_late(&self, by: Duration) {
-        // Said once, at the start.
+        // Only the first call, at startup, has an effect.
         let _ = self.inner.shared.repairs_late.set(by);
     }
 
-    /// Counters for a registry.
+    /// The store's counters, for a metrics registry.
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         self.inner.shared.stats.clone()
@@ -440,7 +439,7 @@ impl Store {
         self.inner.shared.compactions.clone()
     }
 
-    /// Done when the engine failed: the process should end, and recover when started again.
+    /// Completes when the storage engine fails. The process should then exit, and recover on restart.
     pub async fn failed(&self) -> StoreFault {
         let mut fault = self.inner.shared.fault.subscribe();
         match fault
@@ -449,16 +448,16 @@ impl Store {
             .map(|fault| fault.clone())
         {
             Ok(Some(fault)) => fault,
-            // The sender lives in `self`, and the predicate asked for some.
+            // Unreachable: `self` owns the sender, and the predicate waits for `Some`.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
 
-    /// The newest record of a key in the live copy, tombstones included. Reads the page cache or
-    /// the disk; a few microseconds when warm.
+    /// The newest record of a key in the live replica, which may be a tombstone. Takes a few microseconds
+    /// if the page is cached.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] if the slot has no live replica here.
     pub fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StoreError> {
         self.get_of(slot, Copy::Live, key)
     }
@@ -468,10 +467,10 @@ impl Store {
         scan::get(&self.inner.shared, slot, copy, key)
     }
 
-    /// How many keys with a value the live copy of a slot has. Reads all of them.
+    /// Counts the keys that have a value in a slot's live replica. Scans the whole replica.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] if the slot has no live replica here.
     pub fn count(&self, slot: Slot) -> Result<u64, StoreError> {
         let mut count = 0;
         for record in self.reading(slot, Copy::Live)?.records()? {
@@ -480,7 +479,7 @@ impl Store {
         Ok(count)
     }
 
-    /// Rows of records and versions, of whatever area.
+    /// The total number of rows in the record and version tables.
     #[cfg(test)]
     fn rows(&self) -> u64 {
         use redb::ReadableTableMetadata;
@@ -489,26 +488,26 @@ impl Store {
         records + txn.open_table(VERSIONS).unwrap().len().unwrap()
     }
 
-    /// How far the live copy has got: (watermark, acknowledged). `None`: no live copy.
+    /// The live replica's watermark and acknowledged position. `None` if there is no live replica.
     pub(crate) fn standing(&self, slot: Slot) -> Option<(Option<Position>, Option<Position>)> {
         let catalog = self.inner.shared.catalog();
         let area = catalog.area(catalog.find(slot, Copy::Live)?)?;
         Some((area.held, area.acknowledged))
     }
 
-    /// The highest position that the live copy holds, also above a hole. `None`: no live copy.
+    /// The live replica's highest position, even after a gap. `None` if there is no live replica.
     pub(crate) fn highest(&self, slot: Slot) -> Option<Position> {
         let catalog = self.inner.shared.catalog();
         Some(catalog.area(catalog.find(slot, Copy::Live)?)?.highest())
     }
 
-    /// Whether the live copy holds this very record, or a newer one of its key; none where its
-    /// position is another record's.
+    /// Whether the live replica holds this record or a newer one of its key. `None` if a different record
+    /// has the same position.
     pub(crate) fn holds(&self, slot: Slot, record: &Record) -> Result<Option<bool>, StoreError> {
         self.reading(slot, Copy::Live)?.holds(record)
     }
 
-    /// Records of the live copy above `from`, in the order of their versions.
+    /// The live replica's records above `from`, in version order.
     pub(crate) fn above(
         &self,
         slot: Slot,
@@ -517,9 +516,8 @@ impl Store {
         self.reading(slot, Copy::Live)?.above(from)?.collect()
     }
 
-    /// Submits records for one copy without waiting. On `Ok` `done` is called on the writer's
-    /// thread once they are durable (or failed); on `Err` nothing was done. `acknowledged` is noted
-    /// with them.
+    /// Queues records for one replica, along with the slot's `acknowledged` position. On `Ok`, the writer
+    /// thread calls `done` once they are durable or have failed. On `Err`, nothing was queued.
     pub(crate) fn submit(
         &self,
         slot: Slot,
@@ -540,7 +538,7 @@ impl Store {
         self.inner.writer.submit(Work::Merge(merge), done)
     }
 
-    /// As [`Store::submit`], awaited.
+    /// As [`Store::submit`], but waits until the records are durable.
     pub(crate) async fn take_in(
         &self,
         slot: Slot,
@@ -549,7 +547,7 @@ impl Store {
         acknowledged: Option<Position>,
     ) -> Result<(), StoreError> {
         let (done, answer) = tokio::sync::oneshot::channel();
-        // The receiver may be gone when the caller gave up; the records are stored all the same.
+        // The caller may have given up and dropped the receiver. The records are stored anyway.
         let done: Done = Box::new(move |result| drop(done.send(result)));
         self.submit(slot, copy, records, acknowledged, done)?;
         answer
@@ -557,7 +555,7 @@ impl Store {
             .unwrap_or_else(|_| Err(StoreFault::closed().into()))
     }
 
-    /// The owner's copy holds the base of this reign.
+    /// Starts an ownership term in the owner's live replica, unless it has started already.
     pub(crate) async fn ensure_reign(&self, slot: Slot, reign: Epoch) -> Result<(), StoreError> {
         let (done, answer) = tokio::sync::oneshot::channel();
         self.inner.writer.submit(
@@ -581,15 +579,15 @@ fn builder() -> redb::Builder {
     builder
 }
 
-/// Opens or creates the file, and checks every page of it: a disk may forget bits while nobody looks,
-/// and what it forgot must not be read as if it had been written.
+/// Opens or creates the file and verifies every page, so that silent disk corruption is never served as
+/// data.
 fn open_whole(path: &Path) -> Result<Database, OpenError> {
     let shown = path.display().to_string();
     let open = || -> Result<Database, redb::Error> {
         let checked = Arc::new(AtomicBool::new(false));
         let mut builder = builder();
         let repairs = Arc::clone(&checked);
-        // After a kill the engine does it by itself.
+        // After a crash, redb verifies the file itself and calls this, so no second check is needed.
         builder.set_repair_callback(move |_| repairs.store(true, Ordering::Relaxed));
         let mut database = builder.create(path)?;
         if !checked.load(Ordering::Relaxed) && !database.check_integrity()? {
@@ -612,7 +610,7 @@ fn open_whole(path: &Path) -> Result<Database, OpenError> {
             });
         }
         Ok(Err(redb::Error::Corrupted(reason))) => reason,
-        // The engine's own word, not the system's: the file does not begin like one of its files.
+        // An I/O error without an OS code comes from redb: the file lacks a valid header.
         Ok(Err(redb::Error::Io(error))) if error.raw_os_error().is_none() => error.to_string(),
         Ok(Err(error)) => {
             return Err(OpenError::Engine {
@@ -620,7 +618,7 @@ fn open_whole(path: &Path) -> Result<Database, OpenError> {
                 source: Box::new(error),
             });
         }
-        // It has not foreseen all damage.
+        // redb panics on some kinds of corruption.
         Err(_) => "the storage engine cannot read it".to_owned(),
     };
     Err(OpenError::Corrupt {
@@ -629,7 +627,7 @@ fn open_whole(path: &Path) -> Result<Database, OpenError> {
     })
 }
 
-/// Makes the tables of a new file; answers the format if it is another one.
+/// Creates the tables of a new file. Returns the file's format version if it is unsupported.
 fn prepare(database: &Database) -> Result<Option<u64>, redb::Error> {
     let txn = database.begin_write()?;
     {
@@ -650,7 +648,7 @@ fn prepare(database: &Database) -> Result<Option<u64>, redb::Error> {
     Ok(None)
 }
 
-/// The catalog as on disk; positions above a watermark are found in the version index.
+/// Reads the catalog, and recovers the positions above each watermark from the version index.
 fn load(database: &Database) -> Result<Result<Catalog, AreaId>, redb::Error> {
     let txn = database.begin_read()?;
     let versions = txn.open_table(VERSIONS)?;

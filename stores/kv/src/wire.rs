@@ -1,4 +1,4 @@
-//! Small conversions between messages and values.
+//! Conversions between protobuf messages and domain types.
 
 use annulus_agent::guard::Stamp;
 use annulus_ring::{Epoch, Generation, Position, admission::NodeView};
@@ -7,7 +7,7 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::pb;
 
-/// A header, because a new field would change the public structs in [`pb`].
+/// Carries the sender's cluster ID. A new message field would change the public structs in [`pb`].
 pub(crate) const CLUSTER_HEADER: &str = "annulus-cluster-bin";
 
 impl From<Position> for pb::Version {
@@ -25,7 +25,7 @@ impl From<pb::Version> for Position {
     }
 }
 
-/// What a guard judges of a request's stamp.
+/// The parts of a request's stamp that the guard checks.
 pub(crate) fn stamp(stamp: &pb::Stamp) -> Stamp {
     Stamp {
         generation: Generation(stamp.generation),
@@ -41,7 +41,7 @@ pub(crate) fn refusal(result: &pb::WriteResult) -> Option<&pb::Refused> {
     }
 }
 
-/// The cluster of `view`, as sent to other nodes.
+/// The cluster ID in `view`, encoded for [`CLUSTER_HEADER`].
 pub(crate) fn cluster_id(view: &NodeView) -> Option<Bytes> {
     let id = view.lookup.as_ref()?.snapshot().cluster_id;
     Some(Bytes::copy_from_slice(&id.0.to_be_bytes()))

@@ -1,15 +1,14 @@
-//! The owner's way of a write, from admission to acknowledgement.
+//! The owner's write path, from admission to acknowledgement.
 //!
 //! ```text
-//!   admit -> position, under the slot's lock -> local commit, synced
-//!         -> every other member of the write set -> w of every group hold it -> acknowledged
+//!   admit -> assign a position under the slot's lock -> commit and sync locally
+//!         -> send to the other replicas -> every write quorum holds it -> acknowledge
 //! ```
 //!
-//! The local commit comes first, so a position that anybody has seen is on this disk, and none is
-//! given twice in a reign. From then on the write is *pending* until it is acknowledged, whether
-//! its caller still waits or not: its outcome is unknown to him, and it is sent again until it is
-//! known here. It keeps its admission, and so holds up every epoch that changes its slot until it
-//! was stamped anew under that epoch, or failed.
+//! The local commit comes first, so every position that another node has seen is on this disk, and none
+//! is reused in an ownership term. The write is then *pending*: it is resent until it is acknowledged,
+//! even if its caller has timed out. It keeps its admission, so the node acknowledges an epoch that
+//! changes the slot only after the write was restamped with that epoch, or failed.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering};
 
@@ -27,15 +26,14 @@ use crate::{
     refused::{Cause, Refused},
 };
 
-/// Writes that may wait for their acknowledgement at one node; more are refused. Bounds what a
-/// node without its quorum collects.
+/// The limit on unacknowledged writes per node. It bounds the memory of a node that has lost its quorum.
 const MAX_PENDING: usize = 16_384;
 
-/// One write at its owner.
+/// The owner's state for one write.
 pub(crate) struct Write {
     pub lane: Arc<Lane>,
     pub record: Record,
-    /// The reign in which it is sent.
+    /// The ownership term in which the write is replicated.
     pub reign: Epoch,
     state: Mutex<State>,
     settled: Notify,
@@ -43,9 +41,9 @@ pub(crate) struct Write {
 
 struct State {
     phase: Phase,
-    /// Until the write is over.
+    /// Held until the write is acknowledged or fails.
     admission: Option<Arc<Admission>>,
-    /// Who holds it durably.
+    /// The replicas that have stored the write durably.
     holders: Vec<Handle>,
 }
 
@@ -77,17 +75,17 @@ impl Write {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this member holds it durably.
+    /// Whether this replica has stored the write durably.
     pub fn is_held_by(&self, handle: Handle) -> bool {
         self.state().holders.contains(&handle)
     }
 
-    /// Whether it is over.
+    /// Whether the write was acknowledged or has failed.
     pub fn is_settled(&self) -> bool {
         !matches!(self.state().phase, Phase::Pending)
     }
 
-    /// Done when the write is over: acknowledged, or failed with its outcome unknown.
+    /// Waits until the write is acknowledged, or fails with an unknown outcome.
     pub async fn outcome(&self) -> Result<(), Refused> {
         loop {
             let settled = self.settled.notified();
@@ -100,13 +98,13 @@ impl Write {
         }
     }
 
-    /// What it is in flight by, where the slot has changed since.
+    /// The write's admission, if the slot has changed since it was granted.
     pub(crate) fn outdated(&self) -> Option<Arc<Admission>> {
         let admission = self.state().admission.clone();
         admission.filter(|admission| admission.outdated())
     }
 
-    /// Puts the present view's admission in the place of the old one, if that is outdated.
+    /// Replaces an outdated admission with one for the current view.
     fn restamp(&self) -> Restamped {
         let Some(admission) = self.outdated() else {
             return Restamped::Untouched;
@@ -120,8 +118,8 @@ impl Write {
         }
     }
 
-    /// Two may stamp it at once, who took up two views: the older one must not have the last word, or the
-    /// write would hold up the newer epoch, and nobody look at it again.
+    /// Replaces the admission, but only with a newer one. Two tasks may restamp at once under different
+    /// views. If the older one won, the write would block the newer epoch forever.
     pub(crate) fn renew(&self, renewed: Admission) {
         let mut state = self.state();
         if let Some(present) = &mut state.admission
@@ -142,10 +140,10 @@ enum Restamped {
 pub(crate) type Item = (Bytes, Option<Bytes>);
 
 impl Node {
-    /// Writes records of one slot, in order; one result each.
+    /// Writes records to one slot in order, and returns one result for each.
     ///
-    /// An error of the whole call means that nothing was done. At `deadline` the writes that are
-    /// not over are answered [`Cause::Unknown`].
+    /// If the whole call fails, nothing was written. Writes that are still pending at `deadline` get
+    /// [`Cause::Unknown`].
     pub(crate) async fn write(
         self: &Arc<Self>,
         place: Place,
@@ -163,8 +161,7 @@ impl Node {
         }
         let admission = Arc::new(self.guard.admit(place, stamp, Intent::Write).await?);
         let lane = self.open_lane(&admission).await?;
-        // A caller who has given up may have asked again elsewhere: what has no position yet
-        // must not get one after that.
+        // After the deadline the caller may have sent a newer write, which this one must not overwrite.
         if Instant::now() >= deadline {
             return Err(refuse(Cause::Unavailable(
                 "the deadline passed before the write started".into(),
@@ -176,8 +173,8 @@ impl Node {
                 NotAssigned::OtherReign => Cause::Stale { nodes: Vec::new() }.at(admission.epoch),
                 NotAssigned::Store(error) => refuse(error.into()),
             })?;
-        // The view may have been swapped after admission and before the writes were pending, where
-        // the swap's own round of stamping did not see them.
+        // If the view changed between admission and now, `follow` may have missed these writes, so
+        // restamp them here.
         if admission.outdated() {
             writes.iter().for_each(|write| self.restamp(write));
         }
@@ -221,7 +218,7 @@ impl Node {
             let done = move |result: Result<(), StoreError>| match result {
                 Ok(()) => node.committed(&submitted, own),
                 Err(error) => {
-                    // The commit failed, and the disk may have it or not.
+                    // The commit failed, but may still have reached the disk.
                     let refused = Cause::Unknown(error.to_string()).at(node.epoch());
                     submitted
                         .iter()
@@ -236,7 +233,7 @@ impl Node {
         lane.assign(admission.reign, make, items.len(), submit)
     }
 
-    /// Writes are on this disk: now the others get them. On the writer's thread.
+    /// Replicates writes that were committed locally. Runs on the store's writer thread.
     fn committed(self: &Arc<Self>, writes: &[Arc<Write>], own: Handle) {
         for write in writes {
             self.hold(write, own);
@@ -244,7 +241,7 @@ impl Node {
         self.send(writes);
     }
 
-    /// A member holds the write durably.
+    /// Records that a replica has stored the write durably, and acknowledges it if that makes a quorum.
     pub(crate) fn hold(&self, write: &Arc<Write>, handle: Handle) {
         let mut state = write.state();
         if !state.holders.contains(&handle) {
@@ -253,7 +250,7 @@ impl Node {
         self.acknowledge(write, state);
     }
 
-    /// Acknowledges the write if w of every group hold it, and this node may still say so.
+    /// Acknowledges the write if every write quorum holds it and the guard still allows a response.
     fn acknowledge(&self, write: &Arc<Write>, mut state: MutexGuard<'_, State>) {
         let satisfied = state.admission.as_ref().filter(|admission| {
             state.holders.contains(&admission.own) && admission.satisfied(&state.holders)
@@ -270,12 +267,12 @@ impl Node {
             let admission = state.admission.take();
             drop(state);
             self.settle(write, false);
-            // Last: while it lives, this node is not drained.
+            // Release the admission last, because it keeps the write counted as in flight.
             drop(admission);
         }
     }
 
-    /// Gives the write up: it may or may not be seen.
+    /// Fails a pending write. It may still take effect.
     pub(crate) fn fail(&self, write: &Arc<Write>, refused: Refused) {
         let mut state = write.state();
         if !matches!(state.phase, Phase::Pending) {
@@ -297,7 +294,8 @@ impl Node {
         write.settled.notify_waiters();
     }
 
-    /// Stamps a pending write anew if its slot changed: same position, new sets. Or fails it.
+    /// If the slot changed, restamps a pending write: it keeps its position and goes to the new write
+    /// set. Fails the write if the guard no longer admits it.
     pub(crate) fn restamp(self: &Arc<Self>, write: &Arc<Write>) {
         match write.restamp() {
             Restamped::Untouched => {}
@@ -310,7 +308,7 @@ impl Node {
                 if state.admission.as_ref().is_some_and(is_uncommitted) {
                     return;
                 }
-                // Its holders may satisfy the new groups already.
+                // The replicas that already hold the write may satisfy the new quorums.
                 self.acknowledge(write, state);
                 self.send(std::slice::from_ref(write));
             }

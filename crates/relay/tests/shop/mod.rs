@@ -1,4 +1,4 @@
-//! Whom a relay watches: a publisher of one ring on loopback.
+//! A test upstream for relays: a snapshot publisher on loopback.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, metadata::MetadataMap, transport::server::TcpIncoming};
 
-/// Has what it was offered, and nothing older.
+/// A source that serves only the newest snapshot, and so sends no deltas.
 #[derive(Debug)]
 struct Shelf(Publisher);
 
@@ -44,7 +44,7 @@ impl Source for Shelf {
     }
 }
 
-/// The publisher, and where it listens.
+/// A running publisher and its endpoint.
 pub struct Shop {
     shelf: Arc<Shelf>,
     pub endpoint: String,
@@ -74,7 +74,7 @@ impl Shop {
         &self.shelf.0
     }
 
-    /// Answers with its checksum, which the next one names.
+    /// Publishes a snapshot and returns its checksum, for the next snapshot's `previous_checksum`.
     pub fn offer(&self, snapshot: &Snapshot) -> Checksum {
         let encoded = encode(snapshot);
         let place = (snapshot.generation, snapshot.epoch);

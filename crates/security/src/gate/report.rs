@@ -26,7 +26,7 @@ pub(super) struct Report {
     pub denied_total: Counter,
     denied: ByReason,
     failed_handshakes: ByReason,
-    // Separate, so that unauthenticated traffic cannot hide what known identities do.
+    // Two log budgets, so that unauthenticated traffic cannot crowd out lines about known identities.
     anonymous_lines: TokenBucket,
     identified_lines: TokenBucket,
 }

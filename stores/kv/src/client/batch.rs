@@ -1,4 +1,4 @@
-//! Many writes at once, in one message an owner.
+//! Batched writes, grouped into requests by owner.
 
 use std::{
     collections::BTreeMap,
@@ -22,25 +22,25 @@ use crate::{
     refused::{Cause, Refused, refused_at_gate},
 };
 
-/// Messages under way at once.
+/// The limit on concurrent requests of one batch.
 const AT_ONCE: usize = 12;
-/// Pause before what was refused is sent again: first and largest.
+/// The initial and maximum backoff before rejected writes are retried.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
-/// Writes for one owner, by their places in the caller's list.
+/// The writes for one request to one owner, as indexes into the caller's list.
 struct Lot {
     target: Target,
     places: Vec<usize>,
 }
 
-/// Who owns a write's range by the word of a node, and by which epoch; by the write's place. For whoever
-/// hears of no epoch as new.
+/// Redirects by write index: the epoch of the node that rejected the write, and the owner that it named.
+/// They are used until the client has that epoch itself.
 type Hints = BTreeMap<usize, (Epoch, NodeId)>;
 
-/// What became of one write in one round.
+/// The outcome of one attempt at one write.
 enum Came {
     Written(Written),
-    /// Nothing was done; the reason, for the case that the deadline comes.
+    /// The write had no effect and can be retried. The error is returned if the deadline passes first.
     Again(Error),
     Unknown(String),
     Over(Error),
@@ -63,11 +63,11 @@ impl Progress {
 }
 
 impl KvClient {
-    /// Makes many writes; one result each, in order. Not atomic, and writes of one key are in the
-    /// order of the list only where all go well: do not list a key twice.
+    /// Applies many writes and returns one result for each, in order. The batch is not atomic. Do not
+    /// list a key twice, because retries can reorder its writes.
     ///
-    /// What was refused is sent again until the deadline; what may have been done is not, unless
-    /// the options say that this is harmless.
+    /// Rejected writes are retried until the deadline. Writes with an unknown outcome are retried only if
+    /// [`WriteOptions::idempotent`] is set.
     pub async fn batch(
         &self,
         items: &[BatchItem],
@@ -77,8 +77,8 @@ impl KvClient {
             .await
     }
 
-    /// [`Self::batch`] that also gives up when nothing was acknowledged for `patience`, and calls
-    /// `tell` with how many writes each answer acknowledged.
+    /// As [`Self::batch`], but also gives up when no write was acknowledged for `idle_timeout`. Calls
+    /// `on_written` with the number of writes that each response acknowledged.
     pub(crate) async fn batch_while(
         &self,
         items: &[BatchItem],
@@ -160,15 +160,15 @@ impl KvClient {
                 break;
             }
             if let Some(epoch) = behind {
-                // A node is ahead of us; its epoch is on the way, or asked for here. Half of what is left at
-                // most: the rest is for asking again, where the nodes say.
+                // A node has a newer epoch, so wait for it. Use at most half of the remaining time, to
+                // leave some for following the node's redirect.
                 let now = Instant::now();
                 let until = now + PAUSES.1.min((deadline - now) / 2);
                 drop(self.ring().wait_newer_than(Epoch(epoch.0 - 1), until).await);
             }
             sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
             if Instant::now() >= deadline {
-                // What is sent now has no time for an answer, and would be told as unknown.
+                // A request sent now would time out, and turn a rejection into an unknown outcome.
                 break;
             }
             for (place, result) in results.iter_mut().enumerate() {
@@ -190,7 +190,7 @@ impl KvClient {
             .collect()
     }
 
-    /// Whom a node names that refuses this write, if it is worth asking: another member, once.
+    /// The owner that a rejection names, if it is another member and the write has a redirect left.
     fn hint(&self, asked: &Target, refused: &Refused) -> Option<NodeId> {
         let named = refused.cause.owner()?;
         let ring = self.ring().current();
@@ -206,7 +206,7 @@ impl KvClient {
         self.ring().lookup(key).ok().map(|route| route.slot)
     }
 
-    /// The open writes by owner, in messages within the limits.
+    /// Groups the pending writes by owner, into requests within the batch limits.
     async fn lots(
         &self,
         items: &[BatchItem],
@@ -328,7 +328,7 @@ fn is_open(result: Option<&Result<Written, Error>>) -> bool {
     result.is_none()
 }
 
-/// Whether a write that came to this is sent again.
+/// Whether a write with this result is retried.
 fn goes_on(result: Option<&Result<Written, Error>>, idempotent: bool) -> bool {
     match result {
         Some(Err(error @ (Error::RefusedWrite { .. } | Error::NotReached { .. }))) => {

@@ -1,4 +1,4 @@
-//! What a load counts, readable while it runs.
+//! The load generator's counters, which can be read while it runs.
 
 use std::{
     sync::{
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::{VIOLATIONS_KEPT, history::Verdict};
 
-/// Counts of a load, at one moment.
+/// The values of a load's counters at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Exact reads answered.
+    /// Successful linearizable reads.
     pub reads: u64,
     /// Puts acknowledged.
     pub puts: u64,
@@ -24,20 +24,20 @@ pub struct Snapshot {
     pub deletes: u64,
     /// Writes whose outcome is unknown.
     pub unknown: u64,
-    /// Operations refused until their deadline; nothing was done.
+    /// Operations that were rejected until their deadline, and had no effect.
     pub refused: u64,
-    /// Acknowledged writes that a later exact read missed; deleted keys that came back count.
+    /// Acknowledged writes that a later linearizable read missed, including `resurrected`.
     pub lost: u64,
-    /// Of these, deleted keys that came back.
+    /// Deleted keys that had a value again.
     pub resurrected: u64,
-    /// Reads that found what nobody wrote there, or what an observed write had replaced, and
-    /// writes whose version is not above the one before.
+    /// Reads of a value that was never written or was already seen to be replaced, and writes whose
+    /// version did not increase.
     pub wrong_reads: u64,
     /// How long the load has run.
     pub elapsed: Duration,
-    /// Of answered reads.
+    /// The latency of successful reads.
     pub read_latency: Latency,
-    /// Of acknowledged writes.
+    /// The latency of acknowledged writes.
     pub write_latency: Latency,
 }
 
@@ -48,13 +48,13 @@ impl Snapshot {
         self.puts + self.deletes
     }
 
-    /// Reads and acknowledged writes a second, over the whole run.
+    /// Reads and acknowledged writes per second, over the whole run.
     #[must_use]
     pub fn ops_per_second(&self) -> f64 {
         per_second(self.reads + self.acknowledged(), self.elapsed)
     }
 
-    /// Acknowledged writes a second, over the whole run.
+    /// Acknowledged writes per second, over the whole run.
     #[must_use]
     pub fn writes_per_second(&self) -> f64 {
         per_second(self.acknowledged(), self.elapsed)
@@ -62,7 +62,7 @@ impl Snapshot {
 }
 
 fn per_second(count: u64, elapsed: Duration) -> f64 {
-    // A count of a run fits a float's 53 bits.
+    // The conversion is exact, because a run's counts fit in the 53 bits of an `f64` mantissa.
     if elapsed.is_zero() {
         0.0
     } else {
@@ -73,11 +73,11 @@ fn per_second(count: u64, elapsed: Duration) -> f64 {
 /// How long operations took, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latency {
-    /// Half of them.
+    /// The median.
     pub p50_us: u64,
-    /// 99 of 100.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// All of them.
+    /// The maximum.
     pub max_us: u64,
 }
 
@@ -97,7 +97,7 @@ pub(super) struct Counters {
     pub violations: Mutex<Vec<String>>,
 }
 
-/// The time of former runs, and since when the present one runs.
+/// The total duration of earlier runs, and the start of the current one.
 #[derive(Debug, Default)]
 struct Time {
     before: Duration,
@@ -106,7 +106,8 @@ struct Time {
 
 impl Default for Counters {
     fn default() -> Self {
-        // 1 us to 10 min, two digits: the bounds make sense, so this cannot fail.
+        // Records 1 us to 10 min with two significant digits. These constants are valid, so it cannot
+        // fail.
         let histogram = || {
             let made = Histogram::new_with_bounds(1, 600_000_000, 2).expect("bounds make sense");
             Mutex::new(made)
@@ -144,13 +145,13 @@ impl Counters {
         }
     }
 
-    /// A read was answered.
+    /// Counts a successful read and any violation that it showed.
     pub fn read(&self, verdict: &Verdict) {
         self.reads.fetch_add(1, Relaxed);
         self.judged(verdict);
     }
 
-    /// A judgement, of a read or of a write's version.
+    /// Counts and logs the violation in `verdict`, if there is one.
     pub fn judged(&self, verdict: &Verdict) {
         let text = match verdict {
             Verdict::Right => return,

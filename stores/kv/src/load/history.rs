@@ -1,4 +1,4 @@
-//! What a key may hold, and what is to be thought of what it holds. Pure.
+//! The consistency checker: tracks each key's possible values and checks reads against them. No I/O.
 
 use annulus_ring::Position;
 use bytes::Bytes;
@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use crate::client::Found;
 
-/// Makes values that say which write they are of.
+/// Generates values that identify the write that stored them.
 #[derive(Clone, Debug)]
 pub(super) struct Values {
-    /// Tells this run's values from another's.
+    /// A random ID that distinguishes this run's values from those of other runs.
     run: u64,
     bytes: usize,
 }
@@ -29,38 +29,38 @@ impl Values {
         value.into()
     }
 
-    /// Which write of this run a value is of.
+    /// The number of the write that stored `value`, if this run wrote it to this key.
     fn parse(&self, index: usize, value: &[u8]) -> Option<u64> {
         let text = std::str::from_utf8(value).ok()?;
         let mut parts = text.splitn(4, '-');
         let run = u64::from_str_radix(parts.next()?, 16).ok()?;
         let of: usize = parts.next()?.parse().ok()?;
         let write: u64 = parts.next()?.parse().ok()?;
-        // Every byte must be as written, the padding as well.
+        // Compare every byte, including the padding.
         (run == self.run && of == index && *value == *self.make(index, write)).then_some(write)
     }
 }
 
-/// What a key may hold.
+/// A possible state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// Nothing: never written, or deleted.
+    /// The key was never written, or was deleted.
     Absent,
     /// The n-th write of this run.
     Write(u64),
-    /// A value of another run.
+    /// A value that this run did not write to the key.
     Foreign(Bytes),
 }
 
-/// What a judgement came to.
+/// The result of a consistency check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Right,
-    /// An acknowledged write is not seen.
+    /// A read missed an acknowledged write.
     Lost(String),
-    /// A deleted key is back.
+    /// A deleted key has a value again.
     Resurrected(String),
-    /// Anything else that cannot be.
+    /// Any other consistency violation.
     Wrong(String),
 }
 
@@ -68,18 +68,18 @@ pub(super) enum Verdict {
 #[derive(Debug)]
 pub(super) struct History {
     pub key: Bytes,
-    /// The key's number in the load.
+    /// The key's index in the load's list of keys.
     pub index: usize,
-    /// Empty: anything. Else the last state that is sure to have been, then what may have
-    /// followed, in order.
+    /// The key's last certain state, followed by later writes with an unknown outcome. If empty, any
+    /// state is valid.
     possible: Vec<State>,
     /// Whether the first of `possible` was acknowledged (and not only observed).
     acknowledged: bool,
-    /// Writes begun.
+    /// The number of puts started.
     writes: u64,
-    /// The newest version acknowledged or found.
+    /// The newest version that was acknowledged or read.
     version: Position,
-    /// Not to be touched before: a write whose outcome is unknown may still be under way.
+    /// The key is not used until this time, because a write with an unknown outcome may be in flight.
     pub rests_until: Option<Instant>,
 }
 
@@ -96,13 +96,13 @@ impl History {
         }
     }
 
-    /// The number of the put that begins now.
+    /// Returns the number of the next put.
     pub fn begin_put(&mut self) -> u64 {
         self.writes += 1;
         self.writes
     }
 
-    /// A put (its number) or delete (`None`) was acknowledged.
+    /// Records an acknowledged put, or a delete if `write` is `None`, and checks that the version rose.
     pub fn acknowledged(&mut self, write: Option<u64>, version: Position) -> Verdict {
         self.possible.clear();
         self.possible
@@ -118,18 +118,18 @@ impl History {
         Verdict::Right
     }
 
-    /// The outcome of a put (its number) or delete (`None`) is unknown; no later operation may
-    /// begin before `rests_until`, when it has surely taken its place in the order or never will.
+    /// Records a put, or a delete if `write` is `None`, with an unknown outcome. The key must not be used
+    /// before `rests_until`, by when the write has either got a position or never will.
     pub fn unknown(&mut self, write: Option<u64>, rests_until: Instant) {
         self.rests_until = Some(rests_until);
-        // Where anything was possible, it stays so.
+        // An empty list already allows any state, so it stays empty.
         if !self.possible.is_empty() {
             self.possible
                 .push(write.map_or(State::Absent, State::Write));
         }
     }
 
-    /// What an exact read found.
+    /// Checks the result of a linearizable read, and narrows the key's possible states.
     pub fn judge(&mut self, values: &Values, found: &Found) -> Verdict {
         let state = match &found.value {
             None => State::Absent,
@@ -141,14 +141,14 @@ impl History {
         let verdict = self.verdict(&state, found);
         let at = self.possible.iter().position(|possible| *possible == state);
         match at {
-            // What comes before it has been replaced; what comes after may still follow.
+            // The state that was read rules out earlier ones. Later writes may still take effect.
             Some(0) => {}
             Some(at) => {
                 self.possible.drain(..at);
                 self.acknowledged = false;
             }
             None => {
-                // Counted once: from here on what was found is what is held.
+                // Adopt the unexpected state, so that the violation is counted only once.
                 self.possible = vec![state];
                 self.acknowledged = false;
             }

@@ -1,4 +1,4 @@
-//! One writer: one operation after another on its own keys.
+//! A worker of the load generator, which reads and writes its own keys sequentially.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -16,9 +16,9 @@ use super::{
 };
 use crate::client::{Error, KvClient, WriteOptions};
 
-/// How much longer than its deadline a write whose outcome is unknown may take to reach its owner.
+/// How long after its deadline a write with an unknown outcome may still reach its owner.
 const MARGIN: Duration = Duration::from_secs(1);
-/// Pause when all keys rest.
+/// The pause after a rejection, or when all keys are waiting out writes with an unknown outcome.
 const IDLE: Duration = Duration::from_millis(20);
 
 pub(super) struct Writer {
@@ -29,21 +29,21 @@ pub(super) struct Writer {
     pub on_acknowledged: Option<OnAcknowledged>,
     pub read_percent: u8,
     pub delete_percent: u8,
-    /// Between two operations; none = at once.
+    /// The interval between operations. `None` means no rate limit.
     pub pace: Option<Duration>,
     pub random: fastrand::Rng,
 }
 
 impl Writer {
-    /// Works until stopped; what is under way then is finished.
+    /// Runs operations until `stop`, and finishes the one in progress.
     pub async fn run(mut self, stop: CancellationToken) -> Vec<History> {
-        // Writers that all began at once would begin with a burst of one operation each.
+        // Stagger the writers' first operations, to avoid an initial burst.
         let mut pace = self.pace.map(|pace| {
             let first = pace.mul_f64(self.random.f64());
             interval_at(Instant::now() + first, pace)
         });
         if let Some(pace) = &mut pace {
-            // A writer that was held up goes on at its pace; it does not catch up in a burst.
+            // A delayed writer resumes at its normal rate instead of catching up in a burst.
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         while !stop.is_cancelled() && !self.histories.is_empty() {
@@ -62,7 +62,7 @@ impl Writer {
         self.histories
     }
 
-    /// A key that does not rest, at random; none if a few tries met only resting ones.
+    /// Picks a random key that has no write with an unknown outcome in flight. Gives up after 8 tries.
     fn choose(&mut self) -> Option<usize> {
         let now = Instant::now();
         for _ in 0..8 {
@@ -142,7 +142,7 @@ impl Writer {
         }
     }
 
-    /// Nothing was done. A short pause, so that a ring that refuses everything is not hammered.
+    /// Logs a rejection and pauses, to avoid overloading a ring that rejects everything.
     async fn refused(&self, at: usize, error: &Error) {
         let key = self.histories[at].key.escape_ascii();
         tracing::debug!(%key, %error, "operation was rejected");

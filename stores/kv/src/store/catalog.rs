@@ -1,24 +1,24 @@
-//! The copies of slots in memory: which area is what, and how far it has got. Pure.
+//! The in-memory catalog of replicas (areas), with each one's role and watermark. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use annulus_agent::store::{Copy, Held, Holding, Record, Watermark};
 use annulus_ring::{Position, SessionId, Slot};
 
-/// Number of an area on disk; never reused.
+/// The number that prefixes a replica's rows on disk. It is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct AreaId(pub u64);
 
-/// What an area is. Promoting and retaining change this and nothing else: no record moves.
+/// A replica's role. Promoting or retaining a replica changes only this, and moves no records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Serves; one a slot.
+    /// Serves requests. A slot has at most one live replica on a node.
     Live,
-    /// Filled by a session; one a slot.
+    /// Being filled by a transition or repartition. A slot has at most one staging replica on a node.
     Staging(SessionId),
-    /// Left by a session; any number a slot.
+    /// Kept, but not served, after a move or cutover. A slot may have several retained replicas.
     Retained(SessionId),
-    /// Gone for everybody; its records are deleted in pieces.
+    /// No longer visible. Its records are deleted incrementally.
     Dropped,
 }
 
@@ -33,28 +33,30 @@ impl Role {
     }
 }
 
-/// One copy of one slot.
+/// The metadata of one replica of one slot.
 #[derive(Clone, Debug)]
 pub(super) struct Area {
     pub slot: Slot,
     pub role: Role,
     pub attempt: u32,
     pub complete: bool,
-    /// Everything up to here is held without holes.
+    /// The watermark: the replica holds every write up to this position.
     pub held: Option<Position>,
-    /// The watermark before the present reign began here, as its owner.
+    /// The watermark at the time when this node began its current ownership term.
     pub fork: Option<Position>,
     /// Every write up to here is known to be acknowledged.
     pub acknowledged: Option<Position>,
-    /// What its records hold; none: written before this was counted.
+    /// The bytes and keys in the replica. `None` if an older version, which did not count them, created
+    /// it.
     pub size: Option<Held>,
-    /// The collection floor: tombstones up to here are hidden, and deleted by and by.
+    /// The collection floor: tombstones up to here are hidden, and deleted in the background.
     pub collected: Option<Position>,
     /// Hidden tombstones may still be on disk.
     pub unswept: bool,
     /// The newest tombstone stored since the file was opened.
     pub newest_tombstone: Option<Position>,
-    /// Positions above `held` that were taken in: first of a run -> last seq of it.
+    /// Runs of consecutive positions received above the watermark: first position to last sequence
+    /// number.
     above: BTreeMap<Position, u64>,
 }
 
@@ -77,19 +79,19 @@ impl Area {
         }
     }
 
-    /// Whether records are held above a hole.
+    /// Whether the replica holds records beyond a gap.
     pub fn pending(&self) -> bool {
         !self.above.is_empty()
     }
 
-    /// The highest position that was taken in.
+    /// The highest position received.
     pub fn highest(&self) -> Position {
         let last = self.above.last_key_value();
         let above = last.map(|(first, last)| Position::new(first.reign, *last));
         self.held.max(above).unwrap_or_default()
     }
 
-    /// A record at this position was taken in (stored, or found to be superseded).
+    /// Marks a position as received, whether its record was stored or already superseded.
     pub fn took(&mut self, at: Position) {
         if self.held.is_some_and(|held| at <= held) {
             return;
@@ -106,7 +108,7 @@ impl Area {
         self.absorb();
     }
 
-    /// Everything up to `through` is held now.
+    /// Raises the watermark to at least `through`.
     pub fn took_through(&mut self, through: Position) {
         if self.held.is_none_or(|held| held < through) {
             self.held = Some(through);
@@ -114,7 +116,7 @@ impl Area {
         self.absorb();
     }
 
-    /// Counts a record that was stored.
+    /// Adds a stored record to the replica's size.
     pub fn count(&mut self, key: &[u8], value: Option<&[u8]>) {
         if let Some(size) = &mut self.size {
             size.bytes += payload(key, value);
@@ -122,7 +124,7 @@ impl Area {
         }
     }
 
-    /// Counts a record that was replaced or deleted.
+    /// Subtracts a replaced or deleted record from the replica's size.
     pub fn discount(&mut self, key: &[u8], value: Option<&[u8]>) {
         if let Some(size) = &mut self.size {
             size.bytes = size.bytes.saturating_sub(payload(key, value));
@@ -130,15 +132,15 @@ impl Area {
         }
     }
 
-    /// Every write up to `at` is acknowledged.
+    /// Records that every write up to `at` is acknowledged.
     pub fn acknowledge(&mut self, at: Position) {
         if self.acknowledged.is_none_or(|known| known < at) {
             self.acknowledged = Some(at);
         }
     }
 
-    /// Moves the watermark over runs that follow it without a hole. Positions are counted inside
-    /// one reign only: a run of a newer reign waits until its base is held.
+    /// Advances the watermark over the runs that follow it without a gap. Sequence numbers restart in
+    /// each ownership term, so a run of a newer term waits until the watermark is in that term.
     fn absorb(&mut self) {
         while let Some((&first, &last)) = self.above.first_key_value() {
             let Some(held) = self.held else { return };
@@ -164,13 +166,13 @@ pub(super) fn is_collected(collected: Option<Position>, record: &Record) -> bool
     record.value.is_none() && Some(record.version) <= collected
 }
 
-/// All areas, and which of them a slot's copies are.
+/// All replicas on this node, indexed by slot and role.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
     areas: BTreeMap<AreaId, Area>,
     by_copy: HashMap<(Slot, Copy), AreaId>,
     staging: HashMap<Slot, SessionId>,
-    /// Indexed because every commit looks for one.
+    /// The dropped areas. They have an index because every commit looks for them.
     dropped: BTreeSet<AreaId>,
     /// Areas with hidden tombstones on disk, each with the key at which their sweep continues.
     pub unswept: BTreeMap<AreaId, Vec<u8>>,
@@ -181,7 +183,7 @@ impl Catalog {
         !self.staging.is_empty()
     }
 
-    /// Adds an area, or puts it in the place of its former state.
+    /// Inserts or replaces an area, and updates the indexes.
     pub fn put(&mut self, id: AreaId, area: Area) {
         if area.unswept && area.role != Role::Dropped {
             self.unswept.entry(id).or_default();
@@ -234,7 +236,7 @@ impl Catalog {
         self.by_copy.get(&(slot, copy)).copied()
     }
 
-    /// The slot's staging copy, whichever session it is of.
+    /// The slot's staging replica, regardless of its session.
     pub fn staging(&self, slot: Slot) -> Option<(AreaId, &Area)> {
         let session = *self.staging.get(&slot)?;
         let id = self.find(slot, Copy::Staging(session))?;
@@ -249,13 +251,13 @@ impl Catalog {
         self.areas.get_mut(&id)
     }
 
-    /// All areas as they are, in order.
+    /// Clones of all areas, ordered by ID.
     pub fn areas(&self) -> impl Iterator<Item = (AreaId, Area)> + '_ {
         let areas = self.areas.iter();
         areas.map(|(id, area)| (*id, area.clone()))
     }
 
-    /// Areas of this role and session, in order.
+    /// The areas with this role, including its session, ordered by ID.
     pub fn with_role(&self, role: Role) -> impl Iterator<Item = AreaId> + '_ {
         self.areas
             .iter()
@@ -276,7 +278,7 @@ impl Catalog {
         area.is_some_and(|area| area.complete)
     }
 
-    /// What live copies hold, all together; none while one of them is not counted.
+    /// The total size of the live replicas. `None` if the size of any of them is unknown.
     pub fn held(&self) -> Option<Held> {
         let live = self.areas.values().filter(|area| area.role == Role::Live);
         live.map(|area| area.size)
@@ -289,8 +291,8 @@ impl Catalog {
             })
     }
 
-    /// The payload bytes and the number of all areas. `None` while dropped areas await deletion,
-    /// or if an area is not counted.
+    /// The total payload bytes and the number of areas. `None` while dropped areas await deletion, or if
+    /// an area's size is unknown.
     pub fn footprint(&self) -> Option<(u64, u64)> {
         let bytes = self.areas.values().map(|area| Some(area.size?.bytes));
         let bytes = bytes
@@ -348,7 +350,7 @@ mod tests {
         assert_eq!((area.held, area.pending()), (Some(at(1, 5)), true));
         area.took_through(at(2, 1));
         assert_eq!((area.held, area.pending()), (Some(at(2, 2)), false));
-        // Positions of an older reign say nothing any more.
+        // A position from an older ownership term is ignored.
         area.took(at(1, 6));
         assert_eq!((area.held, area.pending()), (Some(at(2, 2)), false));
     }

@@ -11,7 +11,7 @@ pub(super) type Changes = [Keys; 2];
 
 type Rows<'txn> = Table<'txn, &'static [u8], &'static [u8]>;
 
-/// A table that cannot be written without noting the key.
+/// A table wrapper that records each written key while a compaction runs.
 pub(super) struct Tracked<'txn> {
     table: Rows<'txn>,
     changed: Option<&'txn mut Keys>,

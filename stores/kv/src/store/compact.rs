@@ -36,7 +36,7 @@ mod tests;
 
 pub(super) const PARTIAL_FILE: &str = "kv.redb.compacting";
 
-/// In the order of [`Changes`].
+/// The tables that are copied incrementally, in the same order as in [`Changes`].
 const TABLES: [TableDefinition<&[u8], &[u8]>; 2] = [RECORDS, VERSIONS];
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -44,12 +44,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// A B-tree that is written in random order needs up to twice the space of a packed one.
 const MAX_GROWTH: f64 = 2.5;
 const SLACK_BYTES: u64 = 4 << 20;
-/// What a record takes in a packed file besides its key and value, with its index row.
+/// The bytes that a record and its index row take in a compacted file, beyond the key and value.
 const RECORD_OVERHEAD: u64 = 80;
 const AREA_OVERHEAD: u64 = 110;
-/// Copied in one transaction.
+/// The number of bytes copied per transaction.
 const PIECE_BYTES: usize = 4 << 20;
-/// Writes are stopped once a pass had no more changed rows than this to copy.
+/// Compaction pauses writes for its final step once a pass has copied at most this many changed rows.
 const LAST_CHANGES: usize = 2_000;
 const MAX_PASSES: usize = 50;
 
@@ -95,7 +95,7 @@ pub(super) fn disk_bytes(dir: &Path) -> u64 {
     fs::metadata(dir.join(FILE)).map_or(0, |file| file.blocks() * 512)
 }
 
-/// Returns false if the store closed first.
+/// Sleeps for `time`. Returns false if the store closed first.
 fn sleep(stop: &Receiver<()>, time: Duration) -> bool {
     stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
 }
@@ -103,7 +103,7 @@ fn sleep(stop: &Receiver<()>, time: Duration) -> bool {
 fn run(shared: &Shared, dir: &Path, stop: &Receiver<()>) {
     // How far the last rewrite exceeded the estimate, so that a poor estimate cannot cause a loop.
     let mut correction = 1.0_f64;
-    // Closing a file frees its blocks, which is too slow for the last reader to do.
+    // Old files are closed on this thread, because freeing their blocks would stall the last reader.
     let mut replaced: Vec<Arc<OpenFile>> = Vec::new();
     let (mut pause, mut was_receiving) = (CHECK_EVERY, false);
     while sleep(stop, std::mem::replace(&mut pause, CHECK_EVERY)) {
@@ -129,7 +129,7 @@ fn run(shared: &Shared, dir: &Path, stop: &Receiver<()>) {
             pause = RETRY_AFTER;
             continue;
         }
-        // Resting as long as each piece took leaves half of the disk to requests.
+        // Sleeping as long as each piece took leaves half of the disk's time to requests.
         match compact(shared, dir, &mut |took| sleep(stop, took)) {
             Ok((old, paused)) => {
                 replaced.push(old);
@@ -177,7 +177,7 @@ pub(super) fn compact(
     result
 }
 
-/// The changes so far, and a snapshot that includes them.
+/// Takes the keys changed so far, with a read transaction that includes those changes.
 fn take_changes(shared: &Shared) -> Result<(Changes, ReadTransaction), Error> {
     let changes = shared.lock_writes().replace(Changes::default());
     Ok((
@@ -299,7 +299,7 @@ fn replace(shared: &Shared, dir: &Path, new: Database) -> Result<(Arc<OpenFile>,
     to.commit()?;
     fs::rename(dir.join(PARTIAL_FILE), dir.join(FILE))?;
     let old = shared.replace_file(new);
-    // Both files are complete, but a write to the new one could be lost with the rename.
+    // If the rename is not durable, a crash could lose later writes to the new file, so fail the store.
     if let Err(error) = annulus_util::sync_directory(dir) {
         shared.break_with(StoreFault::engine("replace the data file", &error));
     }

@@ -1,4 +1,4 @@
-//! The store passes the agent's conformance kit, killed after each call and inside each call.
+//! Runs the agent's conformance suite, which crashes the store after and during each call.
 
 use std::{
     fs::File,
@@ -27,7 +27,7 @@ impl Lab for KvLab {
         Ok(Box::new(Store::open(dir)?))
     }
 
-    /// The file as the system had it before the engine closed it.
+    /// Simulates a crash by reopening a copy of the file taken before redb closed it.
     fn crash(&self, store: Box<dyn Subject>, dir: &Path) -> Result<Box<dyn Subject>, OpenError> {
         let (file, image) = (dir.join(FILE), dir.join("image"));
         std::fs::copy(&file, &image)?;
@@ -56,7 +56,7 @@ fn open_failing(dir: &Path, writes: u64) -> Result<Box<dyn Subject>, OpenError> 
     Ok(Box::new(store))
 }
 
-/// A disk that takes so many more writes and then none.
+/// A disk that fails every write after the next `left` ones.
 #[derive(Debug)]
 struct FailingDisk {
     file: FileBackend,
@@ -107,7 +107,7 @@ impl StorageBackend for FailingDisk {
 
 impl Subject for Store {
     fn write(&self, slot: Slot, key: &[u8], value: Option<&[u8]>) -> Result<Position, StoreError> {
-        // As the lane of an owner does: the next position, committed before anything else.
+        // Like an owner, assign the next position and commit it locally.
         let last = self.last_position(slot)?;
         let version = Position::new(last.reign, last.seq + 1);
         let record = Record {
@@ -137,8 +137,8 @@ impl Subject for Store {
     }
 }
 
-/// In memory where the system offers that: a store is opened anew for each write of each call, and
-/// what its syncs are worth is decided by [`FailingDisk`], not by the disk below.
+/// A temporary directory, in memory if possible. The suite reopens the store for every disk write, and
+/// [`FailingDisk`] simulates the failures, so real syncs would only be slow.
 fn scratch() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     let dir = match memory.is_dir() {

@@ -1,5 +1,5 @@
-//! The writer without a thread of its own, for simulations: jobs are carried out as a task of the
-//! runtime, after as long as the simulated disk takes.
+//! The writer for simulations. It runs jobs in a tokio task instead of a thread, after the simulated
+//! disk's delay.
 
 use std::{
     collections::VecDeque,
@@ -28,7 +28,7 @@ pub(super) struct InPlace {
 #[derive(Default)]
 struct State {
     jobs: VecDeque<Job>,
-    /// A task will carry them out.
+    /// Whether a task is already scheduled to run the jobs.
     under_way: bool,
     broken: Option<StoreFault>,
 }
@@ -61,7 +61,7 @@ impl InPlace {
         if std::mem::replace(&mut self.state().under_way, true) {
             return;
         }
-        // Like a killed process, a store that is dropped carries nothing out any more.
+        // A weak reference, so that a dropped store runs no more jobs, like a killed process.
         let (writer, takes) = (Arc::downgrade(self), (self.pace)());
         *self.shared.committing_since() = Some(tokio::time::Instant::now());
         tokio::spawn(async move {
@@ -74,7 +74,7 @@ impl InPlace {
         });
     }
 
-    /// Carries out everything that waits, and then `last`.
+    /// Runs all queued jobs, and then `last`.
     pub fn carry_out(self: &Arc<Self>, last: Option<Job>) {
         let mut desk = self.desk.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();

@@ -1,4 +1,4 @@
-//! One write transaction over many jobs: taking records in by version, and the moves of copies.
+//! The operations of a write transaction: merging records by version, and changing replicas' roles.
 
 use std::collections::BTreeMap;
 
@@ -19,14 +19,14 @@ use super::{
 mod repartition;
 mod tombstones;
 
-/// Records deleted of dropped areas in one transaction.
+/// The number of rows of dropped replicas that one transaction deletes.
 const DROP_PIECE: usize = 512;
 
-/// Why a job came to nothing.
+/// Why a job failed.
 pub(super) enum Fault {
-    /// The job was refused, and left nothing half done; the transaction goes on.
+    /// The job was rejected without a partial effect. The transaction continues.
     Refused(StoreError),
-    /// The engine failed: the whole transaction is lost, and the store with it.
+    /// The storage engine failed, which aborts the transaction and fails the store.
     Engine(redb::Error),
 }
 
@@ -51,33 +51,33 @@ pub(super) struct Batch<'txn> {
 /// What the transaction did to one area.
 #[derive(Default)]
 struct Touched {
-    /// [`Noted::start`] and [`Noted::floor`].
+    /// See [`Noted::start`] and [`Noted::floor`].
     start: Position,
     floor: Position,
     deltas: Vec<(Position, Delta)>,
     removed: bool,
 }
 
-/// What is to be published once the transaction is durable.
+/// The changes to publish to readers once the transaction is durable.
 pub(super) struct Outcome {
-    /// New state of an area; `None`: gone.
+    /// The new state of each changed area, or `None` if it was deleted.
     pub areas: Vec<(AreaId, Option<Area>)>,
-    /// To be noted before it is durable.
+    /// Entries for the digest undo log, which must be added before the commit.
     pub noted: Vec<Noted>,
     /// Tombstones deleted from disk.
     pub swept: u64,
 }
 
-/// Records for one copy, and how far it got with them.
+/// Records to merge into one replica, and the updates to its metadata.
 pub(super) struct Merge {
     pub slot: Slot,
     pub copy: Copy,
     pub records: Vec<Record>,
     pub through: Option<Position>,
-    /// Also sets the complete-copy marker.
+    /// Whether to mark the replica as completely copied.
     pub completes: bool,
     pub acknowledged: Option<Position>,
-    /// The collection floor, raised after the rest.
+    /// A new collection floor, applied after the records and the watermark.
     pub collected: Option<Position>,
 }
 
@@ -100,7 +100,7 @@ impl<'txn> Batch<'txn> {
         })
     }
 
-    /// Writes the rows of touched areas and tells what to publish after the commit.
+    /// Writes the catalog rows of the changed areas, and returns what to publish after the commit.
     pub fn close(mut self) -> Result<Outcome, redb::Error> {
         let mut outcome = Outcome {
             areas: Vec::new(),
@@ -144,7 +144,7 @@ impl<'txn> Batch<'txn> {
             .ok_or(Fault::Refused(StoreError::Missing { slot, copy }))
     }
 
-    /// The area, to be written back when the batch is closed.
+    /// Returns an area for modification, and marks its catalog row to be written by [`Self::close`].
     fn touch(&mut self, id: AreaId) -> &mut Area {
         let area = self
             .catalog
@@ -157,7 +157,7 @@ impl<'txn> Batch<'txn> {
         area
     }
 
-    /// The watermark jumps: what the copy was at the cuts between cannot be told.
+    /// Raises the watermark to `through`. Digests at earlier cuts can then no longer be computed.
     fn jump(&mut self, id: AreaId, through: Position) {
         let area = self.touch(id);
         if area.held.is_none_or(|held| held < through) {
@@ -173,10 +173,10 @@ impl<'txn> Batch<'txn> {
         self.touched.get_mut(&id).expect("touched above").floor = floor;
     }
 
-    /// Takes records in: the newest version of a key wins, whatever the order of arrival.
+    /// Merges records into a replica. A key's newest version wins, regardless of the order of arrival.
     pub fn merge(&mut self, mut merge: Merge) -> Result<(), Fault> {
         let id = self.find(merge.slot, merge.copy)?;
-        // The area holds all of these, unless a tombstone replaced them and was collected.
+        // Ignore records up to the collection floor, which could resurrect a key whose tombstone is gone.
         let collected = self.touch(id).collected;
         merge
             .records
@@ -195,7 +195,7 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// As [`Self::merge`], also below the collection floor.
+    /// As [`Self::merge`], but also stores records below the collection floor.
     pub fn restore(&mut self, slot: Slot, copy: Copy, records: &[Record]) -> Result<(), Fault> {
         self.take_in(self.find(slot, copy)?, records)
     }
@@ -213,8 +213,8 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// Stores and indexes one record unless a newer one is there. With `live`, returns what that
-    /// did to the digest.
+    /// Stores and indexes a record, unless the key has a newer one. If `live`, returns the change to the
+    /// replica's digest.
     fn store(&mut self, id: AreaId, record: &Record, live: bool) -> Result<Delta, Fault> {
         let Some(delta) = self.store_row(id, record, live)? else {
             return Ok(Delta::default());
@@ -294,7 +294,7 @@ impl<'txn> Batch<'txn> {
         self.catalog.put(id, area);
     }
 
-    /// Empty live copies of slots that have none.
+    /// Creates an empty live replica for each slot that has none.
     pub fn open_live(&mut self, slots: &[Slot]) -> Result<(), Fault> {
         for slot in slots {
             if self.catalog.find(*slot, Copy::Live).is_none() {
@@ -304,8 +304,8 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// Empty staging copies; what an older session or attempt left is dropped, and a call of an
-    /// older one that comes late does nothing.
+    /// Creates empty staging replicas, and drops those of an older session or attempt. A late call for an
+    /// older session or attempt does nothing.
     pub fn open_staging(
         &mut self,
         session: SessionId,
@@ -339,7 +339,7 @@ impl<'txn> Batch<'txn> {
     }
 
     pub fn begin_reign(&mut self, slots: &[(Slot, Epoch)]) -> Result<(), Fault> {
-        // All or nothing: a missing copy is noticed before the first one is changed.
+        // Check all slots before changing any, so that a missing replica leaves no partial effect.
         for (slot, _) in slots {
             self.find(*slot, Copy::Live)?;
         }
@@ -355,7 +355,7 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// Gives up records of a deposed owner; what its successor holds takes their place.
+    /// Deletes a former owner's divergent records, and stores the new owner's versions in their place.
     pub fn give_up(&mut self, slot: Slot, copy: Copy, strays: &[Stray]) -> Result<(), Fault> {
         let id = self.find(slot, copy)?;
         for stray in strays {
@@ -377,8 +377,8 @@ impl<'txn> Batch<'txn> {
             }
         }
         for slot in slots {
-            // A slot with a live copy was promoted before; it never has both in a legal history,
-            // as a gainer is not in the old list.
+            // A slot with a live replica was already promoted. An incoming replica is not in the old
+            // replica set, so it never has both live and staging data.
             if self.catalog.find(*slot, Copy::Live).is_none()
                 && let Some(id) = self.catalog.find(*slot, staging)
             {
@@ -419,8 +419,8 @@ impl<'txn> Batch<'txn> {
         }
     }
 
-    /// Every copy that is not staged becomes one of each half of its slot. Nothing of it is noted for
-    /// earlier cuts: they are of another slot.
+    /// Doubles the number of slots: splits each live or retained replica into two, and drops staging
+    /// replicas. Digests at earlier cuts become unavailable, because they cover the whole old slot.
     pub fn split(&mut self, bits: u8, slot_of: &dyn Fn(&[u8]) -> Slot) -> Result<(), Fault> {
         let known = self.meta.get(SLOT_BITS_KEY)?.map(|known| known.value());
         if known == Some(bits.into()) {
@@ -429,7 +429,7 @@ impl<'txn> Batch<'txn> {
         self.meta.insert(SLOT_BITS_KEY, u64::from(bits))?;
         let areas: Vec<(AreaId, Area)> = self.catalog.areas().collect();
         for (id, area) in areas {
-            // First of all: a child may have the number of a slot that is split after it.
+            // Drop the old area first, so that the catalog frees its slot number for a half.
             self.become_role(id, Role::Dropped);
             if matches!(area.role, Role::Staging(_) | Role::Dropped) {
                 continue;
@@ -444,7 +444,7 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// An empty copy of half a slot, as far as the whole one had got.
+    /// Creates an empty replica for one half of a split slot, with the parent's role and watermark.
     fn half(&mut self, whole: &Area, slot: Slot) -> Result<AreaId, Fault> {
         let id = self.create(slot, whole.role, whole.attempt)?;
         let mut area = whole.clone();
@@ -453,7 +453,7 @@ impl<'txn> Batch<'txn> {
         Ok(id)
     }
 
-    /// Copies each record of an area to the one that `to` says.
+    /// Copies each record of the area `from` to the area that `to` returns for its key.
     fn deal_out(
         &mut self,
         from: AreaId,
@@ -472,7 +472,7 @@ impl<'txn> Batch<'txn> {
             let Some((last, _)) = piece.last() else {
                 return Ok(());
             };
-            // The least key after it.
+            // Continue at the smallest key after the last one.
             next.clone_from(last);
             next.push(0);
             for (key, row) in &piece {
@@ -485,7 +485,7 @@ impl<'txn> Batch<'txn> {
         }
     }
 
-    /// Deletes a piece of what was dropped or collected; false when nothing is left to delete.
+    /// Deletes some rows of dropped replicas and collected tombstones. Returns false if none were left.
     pub fn sweep(&mut self) -> Result<bool, Fault> {
         let tombstones = self.sweep_tombstones()?;
         let areas: Vec<AreaId> = self.catalog.dropped().take(DROP_PIECE).collect();
@@ -521,7 +521,7 @@ impl<'txn> Batch<'txn> {
     }
 }
 
-/// The error for a record whose row makes no sense.
+/// The error for a record that cannot be decoded.
 pub(super) fn damaged(slot: Slot, key: &[u8]) -> StoreError {
     StoreError::Damaged {
         slot,

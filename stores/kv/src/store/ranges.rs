@@ -1,4 +1,4 @@
-//! The store as the agent drives it.
+//! The store's implementation of the agent's [`RangeStore`] trait.
 
 use annulus_agent::store::{
     Copy, Cut, DigestAt, Finish, Finished, Held, Holding, RangeStore, Record, Records, SlotOf,
@@ -118,7 +118,7 @@ impl RangeStore for Store {
         self.writer().wait(Work::Reigns(slots.to_vec()))
     }
 
-    /// One transaction, in which every record is written anew: room for all of them twice.
+    /// Rewrites every record in one transaction, so it needs disk space for a second copy of the data.
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {
         self.carry_out(move |batch| batch.split(bits, &*slot_of))
     }
@@ -193,7 +193,7 @@ impl RangeStore for Store {
     }
 
     fn free_bytes(&self) -> u64 {
-        // What cannot be read is unknown, and 0 says so.
+        // The agent treats 0 as unknown.
         self.dir().and_then(super::free_bytes).unwrap_or(0)
     }
 
@@ -220,7 +220,7 @@ impl RangeStore for Store {
         true
     }
 
-    /// Reads the whole replica when it is first asked after a start.
+    /// The first call for a replica after a restart scans all of its records.
     fn newest_tombstone(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
         let (shared, copy) = (self.shared(), Copy::Live);
         let found = {
@@ -265,8 +265,8 @@ impl RangeStore for Store {
     }
 
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {
-        // Every position is committed here before anything else is done with it, so the watermark
-        // of an owner's copy is the highest that anybody has seen.
+        // The owner commits each write locally before it replicates it, so its watermark is the highest
+        // position that any node has seen.
         Ok(RangeStore::watermark(self, slot, Copy::Live)?
             .held
             .unwrap_or_default())

@@ -1,5 +1,5 @@
-//! Reading: one key, a whole copy at a cut, a tail, a digest. Each in one read transaction, which
-//! later writes do not touch.
+//! Reads of single keys, whole replicas, tails and digests. Each uses one read transaction, which
+//! isolates it from later writes.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use super::{
 
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
-/// One copy as it was at one moment.
+/// A consistent, point-in-time view of one replica.
 pub(super) struct Reading {
     pub id: AreaId,
-    /// As on disk at that moment: the watermark goes with the records.
+    /// The replica's metadata from the same transaction, so that the watermark matches the records.
     pub area: Area,
     records: Rows,
     versions: Rows,
@@ -58,7 +58,7 @@ impl Reading {
         })
     }
 
-    /// Also returns a collected tombstone that is still on disk.
+    /// Looks up a key. Unlike other reads, it also returns a collected tombstone that is still on disk.
     fn get(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
         let row_key = tables::record_key(self.id, key);
         let row = self.records.get(row_key.as_slice()).map_err(fault)?;
@@ -143,7 +143,7 @@ impl Reading {
         }))
     }
 
-    /// Keys and versions above `from`.
+    /// The keys and versions of the records above `from`.
     pub fn versions(self, from: Option<Position>) -> Result<Versions, StoreError> {
         let records = self.cut(from)?.records;
         Ok(Box::new(
@@ -151,7 +151,7 @@ impl Reading {
         ))
     }
 
-    /// The first row of the version index above `from`.
+    /// The key at which to start scanning the version index for positions above `from`.
     fn first_above(&self, from: Option<Position>) -> Vec<u8> {
         match from {
             Some(from) => {
@@ -161,7 +161,7 @@ impl Reading {
         }
     }
 
-    /// The copy at a cut.
+    /// The replica's watermark and its records above `from`, or all of them if `from` is `None`.
     pub fn cut(self, from: Option<Position>) -> Result<Cut, StoreError> {
         let position = self.area.held.unwrap_or_default();
         let records: Box<dyn Iterator<Item = _> + Send> = match from {
@@ -188,8 +188,8 @@ impl Reading {
                 held,
             });
         };
-        // A record above the watermark would be in the sum, and cannot be told apart from one that
-        // replaced a record below it.
+        // A record above the watermark may have replaced one below it, so the digest at the watermark
+        // cannot be computed.
         if self.positions_above(held)?.next().transpose()?.is_some() {
             return Err(StoreError::Pending { slot, held });
         }
@@ -215,7 +215,7 @@ impl Reading {
     }
 }
 
-/// The newest record of a key in a copy: the hot path, with one table and one lookup.
+/// The newest record of a key in a replica. This is the hot path, so it does a single table lookup.
 pub(super) fn get(
     shared: &Shared,
     slot: Slot,
@@ -231,8 +231,7 @@ pub(super) fn get(
     let row_key = tables::record_key(id, key);
     let open =
         || -> Result<Rows, redb::Error> { Ok(file.database.begin_read()?.open_table(RECORDS)?) };
-    // The row is a view of a page, which only the table keeps from being written over: it must
-    // outlive the row.
+    // The table must outlive the row, which borrows a page that redb may otherwise reuse.
     let records = open().map_err(|error| StoreFault::engine("read", &error))?;
     let row = records.get(row_key.as_slice()).map_err(fault)?;
     row.map(|row| tables::parse_record(&row_key, row.value()).ok_or_else(|| damaged(slot, key)))

@@ -1,9 +1,9 @@
-//! What lies on disk: four redb tables and the bytes of their rows.
+//! The on-disk format: four redb tables and the encoding of their rows.
 //!
 //! ```text
-//!   records   (area, key)        -> reign, seq, tombstone?, value
-//!   versions  (area, reign, seq) -> key          for tails; superseded rows are removed
-//!   areas     area               -> slot, role, watermark, marker, acknowledged, collection floor
+//!   records   (area, key)        -> term, seq, tombstone?, value
+//!   versions  (area, term, seq)  -> key          for tails; superseded rows are removed
+//!   areas     area               -> slot, role, watermark, complete, acknowledged, collection floor
 //!   meta      name               -> number
 //! ```
 //!
@@ -19,39 +19,39 @@ use redb::TableDefinition;
 
 use super::catalog::{Area, AreaId, Role};
 
-/// Newest version of each key of each area.
+/// The newest record of each key in each replica.
 pub(super) const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
-/// By position: what a tail is read from.
+/// An index from position to key, used to read a replica's tail.
 pub(super) const VERSIONS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("versions");
-/// Every copy of every slot.
+/// The catalog: one row of metadata per replica.
 pub(super) const AREAS: TableDefinition<u64, &[u8]> = TableDefinition::new("areas");
-/// Format and the next area's number.
+/// The format version, the next area ID and the number of slot bits.
 pub(super) const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
 
-/// The layout of this file; raised when a row's bytes change their meaning.
+/// The file's format version. Increase it when the meaning of a row's bytes changes.
 pub(super) const FORMAT: u64 = 1;
 pub(super) const FORMAT_KEY: &str = "format";
 pub(super) const NEXT_AREA_KEY: &str = "next_area";
-/// 2^this slots, as of the last split; absent = never split.
+/// The key for log2 of the slot count after the last split. Absent if the slots were never split.
 pub(super) const SLOT_BITS_KEY: &str = "slot_bits";
 
 const PUT: u8 = 0;
 const TOMBSTONE: u8 = 1;
-/// An area's row of before there were forks.
+/// The length of a catalog row written before the `fork` field was added.
 const FORKLESS_ROW_BYTES: usize = 52;
-/// An area's row whose size is not counted.
+/// The length of a catalog row without the replica's size.
 const UNCOUNTED_ROW_BYTES: usize = 69;
-/// An area's row without a collection floor.
+/// The length of a catalog row without a collection floor.
 const UNCOLLECTED_ROW_BYTES: usize = 85;
-/// The size of an area that is not counted, in a row that has a collection floor.
+/// The placeholder for an unknown size in a catalog row that has a collection floor.
 const UNCOUNTED: Held = Held {
     bytes: u64::MAX,
     keys: u64::MAX,
 };
-/// reign, seq, kind.
+/// A record row's header: ownership term (8 bytes), sequence number (8) and tombstone flag (1).
 const ROW_HEADER_BYTES: usize = 17;
 
-/// Key of a record's row.
+/// Encodes a key of the record table.
 pub(super) fn record_key(area: AreaId, key: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(8 + key.len());
     row.extend_from_slice(&area.0.to_be_bytes());
@@ -59,7 +59,7 @@ pub(super) fn record_key(area: AreaId, key: &[u8]) -> Vec<u8> {
     row
 }
 
-/// Key of a position's row.
+/// Encodes a key of the version index.
 pub(super) fn version_key(area: AreaId, at: Position) -> [u8; 24] {
     let mut row = [0; 24];
     row[..8].copy_from_slice(&area.0.to_be_bytes());
@@ -68,12 +68,12 @@ pub(super) fn version_key(area: AreaId, at: Position) -> [u8; 24] {
     row
 }
 
-/// First key of an area, and the first after it.
+/// The half-open range of row keys that belong to an area.
 pub(super) fn area_bounds(area: AreaId) -> ([u8; 8], [u8; 8]) {
     (area.0.to_be_bytes(), (area.0 + 1).to_be_bytes())
 }
 
-/// A record's row.
+/// Encodes a record's version and value.
 pub(super) fn record_row(record: &Record) -> Vec<u8> {
     let value = record.value.as_deref().unwrap_or_default();
     let mut row = Vec::with_capacity(ROW_HEADER_BYTES + value.len());
@@ -88,7 +88,7 @@ pub(super) fn record_row(record: &Record) -> Vec<u8> {
     row
 }
 
-/// A row's version and value; nothing if the bytes make no sense.
+/// Decodes a record row into its version and value. `None` if it is malformed.
 pub(super) fn parse_row(row: &[u8]) -> Option<(Position, Option<&[u8]>)> {
     let (header, value) = row.split_at_checked(ROW_HEADER_BYTES)?;
     let version = Position::new(Epoch(be64(header, 0)?), be64(header, 8)?);
@@ -99,7 +99,7 @@ pub(super) fn parse_row(row: &[u8]) -> Option<(Position, Option<&[u8]>)> {
     }
 }
 
-/// The record of a row; nothing if the bytes make no sense.
+/// Decodes a record from its row key and row. `None` if either is malformed.
 pub(super) fn parse_record(row_key: &[u8], row: &[u8]) -> Option<Record> {
     let (version, value) = parse_row(row)?;
     Some(Record {
@@ -109,7 +109,7 @@ pub(super) fn parse_record(row_key: &[u8], row: &[u8]) -> Option<Record> {
     })
 }
 
-/// The position in a row of `versions`.
+/// Decodes the position in a key of the version index.
 pub(super) fn parse_version_key(row_key: &[u8]) -> Option<Position> {
     Some(Position::new(Epoch(be64(row_key, 8)?), be64(row_key, 16)?))
 }
@@ -135,9 +135,9 @@ fn parse_position(row: &[u8], at: usize) -> Option<Option<Position>> {
     }
 }
 
-/// An area's row: slot 4, role 1, session 8, attempt 4, complete 1, watermark 17, acknowledged 17,
-/// fork 17, and, where it is counted, bytes 8 and keys 8. After a collection, which needs feature
-/// level 2, also the floor 17 and unswept 1.
+/// Encodes a catalog row. The fields and their lengths in bytes are: slot 4, role 1, session 8, attempt
+/// 4, complete 1, watermark 17, acknowledged 17 and fork 17. If the size is known, bytes 8 and keys 8
+/// follow. After a tombstone collection, which needs feature level 2, so do floor 17 and unswept 1.
 pub(super) fn area_row(area: &Area) -> Vec<u8> {
     let (role, session) = match area.role {
         Role::Live => (0, 0),
@@ -165,7 +165,7 @@ pub(super) fn area_row(area: &Area) -> Vec<u8> {
     row
 }
 
-/// An area from its row, without what is only in memory; nothing if the bytes make no sense.
+/// Decodes a catalog row, leaving the in-memory fields empty. `None` if it is malformed.
 pub(super) fn parse_area(row: &[u8]) -> Option<Area> {
     let be32 = |at: usize| Some(u32::from_be_bytes(row.get(at..at + 4)?.try_into().ok()?));
     let session = SessionId(be64(row, 5)?);

@@ -40,7 +40,7 @@ fn open() -> (tempfile::TempDir, Store) {
     (dir, store)
 }
 
-/// A store whose slot is live and in reign 1.
+/// A store with a live replica of `SLOT` in ownership term 1.
 fn live() -> (tempfile::TempDir, Store) {
     let (dir, store) = open();
     store.open_live(&[SLOT]).unwrap();
@@ -75,7 +75,7 @@ fn newest_version_wins_whatever_the_order_of_arrival() {
         store.merge(SLOT, Copy::Live, vec![record], None).unwrap();
     }
     assert_eq!(value(&store, "k"), Some(Some(Bytes::from("new"))));
-    // A newer reign beats a higher seq.
+    // A newer ownership term beats a higher sequence number.
     store
         .merge(SLOT, Copy::Live, vec![put("k", at(2, 1), "reign 2")], None)
         .unwrap();
@@ -98,7 +98,7 @@ fn what_live_copies_hold_is_counted_and_survives_a_restart() {
         (put("k", at(1, 1), "value"), (6, 1)),
         (put("jj", at(1, 2), "v"), (9, 2)),
         (put("k", at(1, 3), "v"), (5, 2)),
-        // What came late changes nothing; a tombstone counts with its key.
+        // An outdated write changes nothing. A tombstone counts only its key's bytes.
         (put("k", at(1, 1), "value"), (5, 2)),
         (tombstone("jj", at(1, 4)), (4, 1)),
     ] {
@@ -298,7 +298,7 @@ fn dropped_copies_leave_nothing_behind() {
         .collect();
     store.merge(SLOT, STAGING, records, None).unwrap();
     store.drop_staging(SESSION).unwrap();
-    // Closing waits for nothing: what is not deleted yet goes on at the next start.
+    // Closing does not wait for the deletion, which resumes after the restart.
     drop(store);
     let store = Store::open(dir.path()).unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
@@ -370,7 +370,7 @@ fn watermark_reports_a_hole_until_it_is_repaired() {
         pending: false,
     };
     assert_eq!(store.watermark(SLOT, Copy::Live).unwrap(), whole);
-    // The first write of a reign waits until the base of that reign is held.
+    // The watermark covers a new term's first write only once the replica has begun that term.
     store
         .merge(SLOT, Copy::Live, vec![put("d", at(5, 1), "4")], None)
         .unwrap();
@@ -409,7 +409,7 @@ fn digest_at_an_earlier_cut_equals_a_naive_recomputation() {
     }
     let ahead = store.digest(SLOT, Copy::Live, Some(at(1, 301)));
     assert!(matches!(ahead, Err(StoreError::NotThere { .. })));
-    // A new reign's base is one cut; what lies below it cannot be told any more.
+    // Starting an ownership term makes the digests at earlier cuts unavailable.
     store.begin_reign(&[(SLOT, Epoch(2))]).unwrap();
     let base = store.digest(SLOT, Copy::Live, Some(at(2, 0))).unwrap();
     assert_eq!(&base.digest, expected.last().unwrap());
@@ -448,7 +448,7 @@ fn everything_acknowledged_is_there_after_a_kill() {
         store.merge(SLOT, Copy::Live, vec![record], None).unwrap();
     }
     let holdings = store.holdings().unwrap();
-    // What a killed process leaves: the file as the system has it, never closed by the engine.
+    // Simulate a kill by copying the file while redb still has it open.
     let image = tempfile::tempdir().unwrap();
     std::fs::copy(dir.path().join(super::FILE), image.path().join(super::FILE)).unwrap();
     let reopened = Store::open(image.path()).unwrap();
@@ -466,7 +466,7 @@ fn everything_acknowledged_is_there_after_a_kill() {
     );
 }
 
-/// A disk that forgets bits while nobody looks: what was damaged is never read as if it were right.
+/// After random bit flips, the store either refuses to open or returns the correct data.
 #[test]
 fn a_damaged_file_is_refused_however_its_store_was_closed() {
     let values: Vec<String> = (0..400).map(|number| format!("{number:0>200}")).collect();
@@ -604,7 +604,7 @@ fn jobs_that_wait_share_a_sync() {
     );
 }
 
-/// redb's row guards do not keep their page from being written over; its own assertions notice.
+/// A redb row guard does not keep its page from being reused. redb's assertions catch that mistake.
 #[test]
 fn reads_beside_writes_never_meet_a_page_that_is_used_again() {
     let (_dir, store) = live();
@@ -657,7 +657,7 @@ async fn a_writer_that_panics_breaks_the_store_and_says_so() {
     ));
 }
 
-/// Story F10: what a deposed owner left is replaced by what its successor holds, in one step.
+/// A former owner's divergent records are atomically replaced by the new owner's versions.
 #[test]
 fn strays_are_given_up_for_what_the_owner_holds_and_nothing_newer_is() {
     let (dir, store) = live();
@@ -669,7 +669,7 @@ fn strays_are_given_up_for_what_the_owner_holds_and_nothing_newer_is() {
         .unwrap();
     store.begin_reign(&[(SLOT, Epoch(3))]).unwrap();
     assert_eq!(store.fork(SLOT).unwrap(), Some(at(1, 1)));
-    // Written anew in the new reign before the stray was given up.
+    // This key is overwritten in the new term before its divergent record is discarded.
     let newer = put("raced", at(3, 1), "3");
     store
         .merge(SLOT, Copy::Live, vec![newer.clone()], None)

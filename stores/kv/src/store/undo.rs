@@ -1,5 +1,5 @@
-//! What the latest writes of a live copy did to its digest, so that the digest at an earlier cut
-//! can be told: the present one, with the later writes undone.
+//! An undo log of how recent writes changed each live replica's digest. The digest at an earlier cut is
+//! the current one with the later writes undone.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -13,32 +13,32 @@ use tokio::time::Instant;
 
 use super::catalog::AreaId;
 
-/// Most writes kept of one area: at 2,000 writes a second on one slot a second.
+/// The limit on logged writes per replica: one second's worth at 2,000 writes per second.
 const PER_AREA: usize = 2_048;
-/// Most writes kept of all areas; beyond that everything is forgotten, and whoever asks is told so
-/// and asks again. 30 MB.
+/// The limit on logged writes across all replicas, about 30 MB. Beyond it the log is cleared, so requests
+/// for earlier cuts fail and are retried.
 const IN_ALL: usize = 262_144;
-/// Writes older than this are forgotten: a gainer asks within a round trip of its own scan.
+/// Older entries are dropped. An incoming replica asks for a digest soon after computing its own.
 const KEPT: Duration = Duration::from_secs(30);
 
-/// What one write did to the digest: the record that it put in, the one that it took out. Neither,
-/// if a newer one was there.
+/// The record hashes that one write added to and removed from the digest. Both are `None` if the key
+/// already had a newer record.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Delta {
     pub added: Option<RecordHash>,
     pub removed: Option<RecordHash>,
 }
 
-/// One write.
+/// One entry of the undo log.
 struct Change {
     at: Position,
     delta: Delta,
     written: Instant,
 }
 
-/// The kept writes of one area, by position.
+/// The undo log of one replica, ordered by position.
 struct Ring {
-    /// Every write above this is in `changes`.
+    /// Every write above this position is in `changes`.
     since: Position,
     changes: VecDeque<Change>,
 }
@@ -54,7 +54,7 @@ impl Ring {
             if at <= self.since {
                 continue;
             }
-            // Mostly a push at the end: an owner's positions rise.
+            // This usually appends, because writes mostly arrive in position order.
             let place = self.changes.partition_point(|change| change.at < at);
             self.changes.insert(place, Change { at, delta, written });
         }
@@ -67,19 +67,19 @@ impl Ring {
     }
 }
 
-/// What one transaction did to one live area.
+/// The undo entries of one transaction for one live replica.
 pub(super) struct Noted {
     pub area: AreaId,
-    /// Its watermark before: a ring that is new knows nothing below it.
+    /// The watermark before the transaction. A newly created log starts at this position.
     pub start: Position,
-    /// What the copy was below this cannot be told: it came in without its order (a repair, the
-    /// base of a reign). Zero where the watermark moved write by write.
+    /// The oldest cut whose digest can still be computed, after a repair or a new ownership term made the
+    /// watermark jump. Zero if the watermark advanced write by write.
     pub floor: Position,
-    /// What each write changed, in the order in which they were taken in.
+    /// Each write's change to the digest, in order of arrival.
     pub deltas: Vec<(Position, Delta)>,
 }
 
-/// The kept writes of all live areas.
+/// The undo logs of all live replicas.
 #[derive(Default)]
 pub(super) struct Undo {
     rings: Mutex<Rings>,
@@ -88,7 +88,7 @@ pub(super) struct Undo {
 #[derive(Default)]
 struct Rings {
     by_area: HashMap<AreaId, Ring>,
-    /// Writes in all of them.
+    /// The total number of entries in all logs.
     count: usize,
 }
 
@@ -97,9 +97,8 @@ impl Undo {
         self.rings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the writes of one area. Called before the
-    /// commit, so that whoever sees a write in the tables finds it here too; whoever does not see
-    /// it yet is below it and passes over it.
+    /// Logs a transaction's writes to one replica. Call it before the commit, so that a reader that sees
+    /// a write also finds its entry. Other readers skip the entry, which is above their watermark.
     pub fn note(&self, noted: Noted) {
         let mut rings = self.rings();
         if rings.count > IN_ALL {
@@ -116,10 +115,11 @@ impl Undo {
         *count += ring.changes.len();
     }
 
-    /// Takes what was written above `cut` and not above `held` out of the digest at `held`.
+    /// Turns `sum` from the digest at `held` into the digest at `cut`, by undoing the writes between
+    /// them.
     ///
     /// # Errors
-    /// The oldest cut that can be told, if `cut` is older; `sum` is as it was.
+    /// The oldest available cut, if `cut` is older. `sum` is then unchanged.
     pub fn take_out(
         &self,
         area: AreaId,
@@ -147,7 +147,7 @@ impl Undo {
         Ok(())
     }
 
-    /// Forgets an area that is no longer live.
+    /// Drops the log of a replica that is no longer live.
     pub fn forget(&self, area: AreaId) {
         let mut rings = self.rings();
         let kept = rings

@@ -1,12 +1,11 @@
-//! The one thread that writes: it takes every job that waits, makes one transaction of them,
-//! syncs it once, and only then answers all of them (group commit).
+//! The writer thread, which does group commit: it runs all queued jobs in one transaction, syncs once,
+//! and then reports their results.
 //!
-//! The more jobs wait, the more share one sync, so the disk's latency bounds the delay of a
-//! write but not their number. Jobs of one slot are carried out in the order in which they were
-//! submitted.
+//! Disk latency therefore limits the latency of a write, but not the throughput. The jobs of one slot run
+//! in the order of submission.
 //!
-//! Reigns are begun without a sync, before the rest: their ranges take no writes meanwhile. The next
-//! sync, which any write of the reign waits for, brings them along.
+//! Jobs that start ownership terms are committed first and without a sync, because their slots accept no
+//! writes meanwhile. The next sync makes them durable, and every write in the new term waits for that.
 
 use std::{
     collections::HashSet,
@@ -29,9 +28,9 @@ use super::{
     merge::{Batch, Fault, Merge, Outcome},
 };
 
-/// Jobs that may wait. An owner's writes are bounded before they come here.
+/// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
 const QUEUE: usize = 32_768;
-/// Jobs and payload bytes of one transaction.
+/// Limits on the jobs and payload bytes of one transaction.
 const MAX_JOBS: usize = 4_096;
 const MAX_BYTES: usize = 16 << 20;
 
@@ -40,15 +39,15 @@ pub(crate) type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// What a job does to the transaction.
 pub(super) enum Work {
-    /// Takes records in.
+    /// Merges records into a replica.
     Merge(Merge),
-    /// Begins reigns.
+    /// Starts a new ownership term in each of these slots.
     Reigns(Vec<(Slot, Epoch)>),
-    /// Anything else.
+    /// Any other operation, as a closure.
     Other(Other),
 }
 
-/// Work on the transaction.
+/// An operation to run inside the write transaction.
 pub(super) type Other = Box<dyn FnOnce(&mut Batch<'_>) -> Result<(), Fault> + Send>;
 
 impl Work {
@@ -75,14 +74,14 @@ impl Job {
     }
 }
 
-/// The submitting end. The thread ends, and the database closes, when this is dropped.
+/// The handle for submitting jobs. Dropping it ends the thread and closes the database.
 pub(super) enum Writer {
-    /// Jobs go to a thread of their own.
+    /// Jobs run on a dedicated thread.
     Thread {
         jobs: Option<SyncSender<Job>>,
         thread: Option<JoinHandle<()>>,
     },
-    /// They are carried out by the runtime that a simulation drives.
+    /// Jobs run on a simulation's tokio runtime.
     InPlace(Arc<InPlace>),
 }
 
@@ -98,8 +97,8 @@ impl Writer {
         })
     }
 
-    /// Submits without waiting. On `Ok` `done` is called, on the writer's thread; on `Err` it never
-    /// is, and nothing was done.
+    /// Submits a job without waiting. On `Ok`, the writer thread calls `done` later. On `Err`, the job
+    /// was not queued and `done` is never called.
     pub fn submit(&self, work: Work, done: Done) -> Result<(), StoreError> {
         let job = Job { work, done };
         match self {
@@ -131,7 +130,7 @@ impl Writer {
     /// Submits and blocks until the job is durable.
     pub fn wait(&self, work: Work) -> Result<(), StoreError> {
         let (answer, answered) = std::sync::mpsc::sync_channel(1);
-        // The receiver lives until the answer came, so sending cannot fail.
+        // The receiver waits for the result, so sending cannot fail.
         let done: Done = Box::new(move |result| drop(answer.send(result)));
         let job = Job { work, done };
         match self {
@@ -159,7 +158,8 @@ impl Drop for Writer {
             return;
         };
         *jobs = None;
-        // The last handle of the store may be dropped by a job's answer, on the writer itself.
+        // A job's callback may drop the store's last handle on the writer thread, which cannot join
+        // itself.
         if let Some(thread) = thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
@@ -176,8 +176,7 @@ fn full() -> StoreError {
     }
 }
 
-/// Tells everybody that the store is broken when the writer's thread panics: the engine asserts
-/// what it relies on.
+/// Marks the store as failed if the writer thread panics, for example on an assertion in redb.
 struct LastWords<'a>(&'a Shared);
 
 impl Drop for LastWords<'_> {
@@ -213,7 +212,8 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        // Other work, such as a split, takes long on a healthy disk too.
+        // Only merges count toward stall detection. Other work, such as a split, is slow on a healthy
+        // disk.
         let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
         let done = desk.carry_out(jobs);
@@ -227,11 +227,11 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
     }
 }
 
-/// What writing needs; one writer has it.
+/// The writer's state, which runs and commits groups of jobs.
 pub(super) struct Desk {
     catalog: Catalog,
     pub shared: Arc<Shared>,
-    /// There may be more to delete.
+    /// Whether rows of dropped replicas or collected tombstones may remain to be deleted.
     pub sweeping: bool,
 }
 
@@ -244,10 +244,10 @@ impl Desk {
         }
     }
 
-    /// One group of jobs: all are answered when this returns.
+    /// Commits a group of jobs, and calls their callbacks before it returns.
     ///
     /// # Errors
-    /// The fault that broke the store.
+    /// The error that made the store fail.
     pub fn carry_out(&mut self, mut jobs: Vec<Job>) -> Result<(), StoreFault> {
         let reigns = take_reigns(&mut jobs);
         for (jobs, synced) in [(reigns, false), (jobs, true)] {
@@ -265,8 +265,8 @@ impl Desk {
                     }
                 }
                 Err((fault, unanswered)) => {
-                    // Nothing after a failed sync can be trusted, so nothing more is tried: every
-                    // job from here on is refused until the process is started again.
+                    // The file's state is unknown after a failed sync, so reject every job until the
+                    // process restarts.
                     tracing::error!(error = %fault, "storage failed, rejecting all further writes");
                     self.shared.break_with(fault.clone());
                     for done in unanswered {
@@ -280,7 +280,7 @@ impl Desk {
     }
 }
 
-/// Takes out those that begin reigns of slots which no job before them has to do with.
+/// Removes and returns the jobs that start ownership terms, unless an earlier job may touch their slots.
 fn take_reigns(jobs: &mut Vec<Job>) -> Vec<Job> {
     let mut before: HashSet<Slot> = HashSet::new();
     let mut overtakes = true;
@@ -294,7 +294,7 @@ fn take_reigns(jobs: &mut Vec<Job>) -> Vec<Job> {
             before.extend(reigns.iter().map(|(slot, _)| *slot));
             free
         }
-        // Whatever it does, what comes after it stays after it.
+        // This job could touch any slot, so no later job may overtake it.
         Work::Other(_) => {
             overtakes = false;
             false
@@ -305,7 +305,7 @@ fn take_reigns(jobs: &mut Vec<Job>) -> Vec<Job> {
 
 type Answers = Vec<(Done, Result<(), StoreError>)>;
 
-/// One transaction: all jobs, and with a sync a piece of what is to be deleted.
+/// Runs the jobs in one transaction. A synced one also deletes some dropped or collected rows.
 fn commit(
     catalog: &mut Catalog,
     shared: &Shared,

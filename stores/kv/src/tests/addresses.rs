@@ -1,4 +1,4 @@
-//! Names that resolve to the wrong node for a while.
+//! Clients and nodes recover when DNS temporarily resolves a name to the wrong node.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use tonic::transport::Endpoint;
 use super::cluster::{Cluster, until};
 use crate::{KvClient, KvClientConfig, node::Settings};
 
-/// Stale records, and the addresses that were dialed.
+/// A fake resolver with stale DNS records, which logs the addresses that were dialed.
 #[derive(Clone, Default)]
 struct Dns {
     stale: Arc<Mutex<BTreeMap<String, String>>>,

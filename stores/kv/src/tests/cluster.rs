@@ -1,4 +1,5 @@
-//! The harness: nodes without agents, a ring without a control plane.
+//! The test cluster. Its nodes have no agents, and the test publishes snapshots instead of a control
+//! plane.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -26,7 +27,7 @@ use crate::{
 
 const SLOT_BITS: u8 = 4;
 
-/// One node.
+/// A running node of the test cluster.
 pub(super) struct TestNode {
     pub node: Arc<Node>,
     pub guard: EpochGuard,
@@ -36,7 +37,8 @@ pub(super) struct TestNode {
     serving: JoinHandle<()>,
 }
 
-/// A ring, its nodes (by handle; `None` while one is down) and who watches it.
+/// A ring, its nodes and a watch server for clients. `nodes` is indexed by handle, with `None` for a node
+/// that is down.
 pub(super) struct Cluster {
     pub snapshot: Snapshot,
     reigns: Vec<Epoch>,
@@ -49,7 +51,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// `members` of `count` nodes founded with rf 3, w 2, each slot on three of them.
+    /// Starts `count` nodes with rf 3 and w 2. The slots are spread over the first `members` nodes.
     pub async fn start(count: u16, members: u16) -> Self {
         Self::start_with(count, members, |_| Settings::default()).await
     }
@@ -167,7 +169,7 @@ impl Cluster {
         }
     }
 
-    /// The present snapshot, to watchers and to every node.
+    /// Publishes the current snapshot to clients and to every node.
     pub fn publish(&self) {
         self.publish_to_clients();
         for handle in 0..self.nodes.len() {
@@ -181,12 +183,12 @@ impl Cluster {
             .send_replace(Some((self.snapshot.epoch, message)));
     }
 
-    /// One node adopts the present snapshot.
+    /// Makes one node adopt the current snapshot.
     pub fn adopt(&self, handle: usize) {
         self.adopt_with(handle, BTreeMap::new());
     }
 
-    /// The same, and refuses the slot's present reign.
+    /// As [`Self::adopt`], and seals the slot's current ownership term on that node.
     pub fn adopt_refusing(&self, handle: usize, slot: Slot) {
         self.adopt_with(handle, BTreeMap::from([(slot, self.reigns[slot.index()])]));
     }
@@ -208,7 +210,7 @@ impl Cluster {
         });
     }
 
-    /// The next epoch; `slots` are changed by it, and begin a new reign if `reign`.
+    /// Advances the epoch and marks `slots` as changed. If `reign`, they start a new ownership term.
     pub fn next_epoch(&mut self, slots: &[Slot], reign: bool) {
         self.snapshot.previous_checksum = snapshot::encode(&self.snapshot).checksum;
         self.snapshot.epoch = self.snapshot.epoch.next();
@@ -220,14 +222,15 @@ impl Cluster {
         }
     }
 
-    /// Gives the slot another order and begins a reign; the caller says who adopts it.
+    /// Reorders a slot's replicas in a new ownership term. The caller chooses which nodes adopt the
+    /// epoch.
     pub fn hand_over(&mut self, slot: Slot, list: &[u16]) {
         self.next_epoch(&[slot], true);
         let list: Vec<_> = list.iter().copied().map(Handle).collect();
         self.snapshot.layout.slots.set(slot, &list);
     }
 
-    /// A transition of one slot at a step, or none.
+    /// Advances the epoch with a transition of one slot at `step`. `None` clears the transition.
     pub fn transit(&mut self, slot: Slot, to: &[u16], step: Option<Step>) {
         let changed = step.is_none_or(Step::changes_sets);
         self.next_epoch(
@@ -253,7 +256,7 @@ impl Cluster {
         self.nodes[handle].as_ref().unwrap()
     }
 
-    /// Ends a node as a kill would, but for what its store had not answered yet.
+    /// Stops a node as a crash would, except that its store finishes the queued jobs.
     pub async fn kill(&mut self, handle: usize) {
         let node = self.nodes[handle].take().unwrap();
         node.node.begin_stop();
@@ -266,7 +269,7 @@ impl Cluster {
             endpoint,
             ..
         } = node;
-        // Handlers that were cut off may hold the node a moment longer, and so the file.
+        // Cancelled handlers may keep the node, and thus its file, open a moment longer.
         let weak = Arc::downgrade(&node);
         drop(node);
         until("the killed node lets go of its store", || {
@@ -307,7 +310,7 @@ impl Cluster {
         )
     }
 
-    /// Where n0 listens.
+    /// The address of n0.
     pub fn owner_endpoint(&self) -> String {
         let owner = self.snapshot.member_by_handle(Handle(0));
         owner.unwrap().endpoint.to_string()
@@ -318,7 +321,7 @@ impl Cluster {
         Slot::of(layout.hash.hash(layout.seed, key), layout.slots.bits())
     }
 
-    /// A key whose slot has this list.
+    /// The `number`-th test key whose slot has the replica set `list`.
     pub fn key_of(&self, list: &[u16], number: usize) -> Vec<u8> {
         let list: Vec<_> = list.iter().copied().map(Handle).collect();
         (0..)
@@ -328,7 +331,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Whether this node's live copy has a value for the key.
+    /// Whether the node's live replica has this value for the key.
     pub fn has(&self, handle: usize, key: &[u8], value: &[u8]) -> bool {
         let record = self.node(handle).node.store.get(self.slot(key), key);
         record
@@ -350,7 +353,7 @@ pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     assert!(waited.await.is_ok(), "waited in vain: {what}");
 }
 
-/// A server of snapshots and nothing else.
+/// A minimal watch server that sends only full snapshots.
 struct Watched(watch::Receiver<Option<(Epoch, v1::SnapshotBytes)>>);
 
 #[tonic::async_trait]

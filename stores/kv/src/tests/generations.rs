@@ -1,4 +1,4 @@
-//! Requests that cross a generation or a cluster.
+//! Requests whose sender and receiver are in different generations or clusters.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{KvClient, pb::replica_server::Replica, replica::ReplicaService};
 
-/// What a recovery publishes: the same owners and terms under higher numbers.
+/// Simulates a recovery: the same owners and terms, with a higher generation and epoch.
 fn recover(cluster: &mut Cluster) {
     cluster.snapshot.generation = Generation(cluster.snapshot.generation.0 + (1 << 40));
     cluster.snapshot.epoch = Epoch(cluster.snapshot.epoch.0 + 1_000);

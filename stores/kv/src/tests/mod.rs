@@ -1,4 +1,4 @@
-//! Three nodes and more in one process, under views that the test gives them.
+//! Tests with several nodes in one process, whose views the test controls.
 
 mod addresses;
 pub(crate) mod cluster;

@@ -1,4 +1,4 @@
-//! A replica's defense against an owner that assigns a position twice.
+//! A replica rejects writes from an owner that reuses a position after a restore from an old directory.
 
 use bytes::Bytes;
 use tonic::Request;
@@ -6,7 +6,7 @@ use tonic::Request;
 use super::{cluster::Cluster, paths::replicated};
 use crate::{pb::replica_server::Replica, replica::ReplicaService};
 
-/// The replica that holds a write may have been away while a restored owner asked its peers.
+/// Replicas must check this themselves, because they may have been down when the owner restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_does_not_vouch_for_a_record_whose_position_another_one_has() {
     let cluster = Cluster::start(3, 3).await;

@@ -1,4 +1,4 @@
-//! The ways of writes and reads, with every member up and with some down.
+//! The read and write paths, with all replicas up and with some down.
 
 use std::{
     sync::Arc,
@@ -43,7 +43,7 @@ async fn what_is_put_is_read_until_it_is_deleted() {
     let third = client.delete(b"k").await.unwrap();
     let found = client.get(b"k").await.unwrap();
     assert_eq!((found.value, found.version), (None, Some(third.version)));
-    // Every member has it in the end, the one that was not waited for as well.
+    // Every replica eventually has the delete, including the one outside the quorum.
     let slot = cluster.slot(b"k");
     until("all members hold the tombstone", || {
         (0..3).all(|handle| {
@@ -99,7 +99,7 @@ async fn bad_input_gets_a_named_error_and_changes_nothing() {
         long,
         Err(Error::Limit(LimitError::ValueTooLong { .. }))
     ));
-    // Past the client's own checks.
+    // Use a raw gRPC stub to bypass the client's own validation.
     let endpoint = &cluster.snapshot.members[0].endpoint;
     let mut stub = Stub::connect(format!("http://{endpoint}")).await.unwrap();
     let stamp = |ring: &str, hops| {
@@ -181,14 +181,14 @@ async fn without_a_quorum_nothing_is_acknowledged_and_the_outcome_is_unknown() {
     cluster.kill(2).await;
     let unknown = hasty.put(&key, "new").await.unwrap_err();
     assert!(unknown.is_unknown(), "{unknown}");
-    // The owner alone can neither confirm its reign nor show what is not acknowledged.
+    // Without a quorum, the owner can neither confirm its ownership nor return an unacknowledged write.
     let refused = hasty.get(&key).await.unwrap_err();
     assert!(!refused.is_unknown(), "{refused}");
     assert_eq!(
         hasty.get_any(&key).await.unwrap().value,
         Some(Bytes::from("new"))
     );
-    // One member back is a quorum: the write is acknowledged after all, and then seen by all.
+    // One returning replica restores the quorum, so the pending write is acknowledged and readable.
     cluster.restart(1).await;
     cluster.adopt(1);
     assert_eq!(
@@ -214,18 +214,18 @@ async fn a_restarted_owner_shows_no_record_that_it_alone_holds() {
     cluster.restart(1).await;
     cluster.adopt(0);
     cluster.adopt(1);
-    // The first read after the start sees it only once another member has it.
+    // The first read after the restart returns the write only once another replica has it.
     assert_eq!(
         patient.get(&key).await.unwrap().value,
         Some(Bytes::from("new"))
     );
     assert!(cluster.has(1, &key, b"new"), "shown before it was safe");
-    // Positions go on where they ended: none is given twice in a reign.
+    // Positions continue after the restart, so none is reused within an ownership term.
     let written = patient.put(&key, "next").await.unwrap();
     assert_eq!(written.version, Position::new(Epoch(1), 3));
 }
 
-/// The old owner hears of the new one before its clients do.
+/// The old owner learns of the new owner before its clients do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
     let mut cluster = Cluster::start_with(3, 3, |_| Settings {
@@ -241,14 +241,14 @@ async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
         let (client, key) = (client.clone(), key.clone());
         async move { client.put(&key, "v").await }
     });
-    // Long enough for a client that was refused to try again.
+    // Long enough for a rejected client to retry.
     let early = tokio::time::timeout(Duration::from_millis(100), &mut write).await;
     assert!(early.is_err(), "a sealed range took a write");
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 0..3 {
         cluster.node(node).node.store.begin_reign(&reign).unwrap();
-        // The client hears nothing.
+        // Only the nodes get the new epoch, not the client.
         cluster.adopt(node);
     }
     let written = write.await.unwrap().unwrap();
@@ -256,8 +256,8 @@ async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
     assert_eq!(client.stats().retried, 0);
 }
 
-/// A new owner sends the last records again, as it cannot know who holds them. The first write of its reign waits
-/// behind them, and would wait for a sync of nothing.
+/// A new owner resends its last records, because it cannot know which replicas hold them. A needless sync
+/// for them would delay its first write.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_hold_the_last_write_sync_nothing_at_a_hand_over() {
     let mut cluster = Cluster::start(3, 3).await;
@@ -284,7 +284,7 @@ async fn members_that_hold_the_last_write_sync_nothing_at_a_hand_over() {
     assert_eq!([commits(0), commits(2)], before);
 }
 
-/// A read that an epoch overtook holds up that epoch: it must not wait for who will not answer.
+/// A read admitted under an older epoch blocks the new one, so it must not wait for a hung replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_an_epoch_overtakes_is_asked_about_anew_and_waits_for_no_member_that_hangs() {
     let mut cluster = Cluster::start(3, 3).await;
@@ -294,9 +294,9 @@ async fn a_read_that_an_epoch_overtakes_is_asked_about_anew_and_waits_for_no_mem
     client.put(&key, "v").await.unwrap();
     let hung = cluster.snapshot.members[2].endpoint.to_string();
     cluster.kill(2).await;
-    // Connections come up, and nothing ever answers.
+    // This listener accepts connections but never responds.
     let _hung = std::net::TcpListener::bind(hung).unwrap();
-    // The member that answers obeys the next epoch already, and confirms none before it.
+    // The responsive replica already has the next epoch, and rejects confirmations for the older one.
     cluster.next_epoch(&[slot], false);
     cluster.adopt(1);
     let read = tokio::spawn(async move { client.get(&key).await });
@@ -306,7 +306,7 @@ async fn a_read_that_an_epoch_overtakes_is_asked_about_anew_and_waits_for_no_mem
     assert_eq!(read.await.unwrap().unwrap().value, Some(Bytes::from("v")));
 }
 
-/// Members hear of an epoch before the owner does, and refuse the one before it.
+/// The replicas adopt an epoch before the owner does, and reject the owner's older epoch.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_that_every_member_refuses_for_age_goes_on_under_the_new_epoch() {
     let mut cluster = Cluster::start(3, 3).await;
@@ -378,7 +378,7 @@ async fn a_slow_member_is_not_waited_for() {
     assert!(begun.elapsed() < delay, "{:?}", begun.elapsed());
 }
 
-/// What n0 sends to a member of the key's first write.
+/// The request by which n0 replicates the slot's first write to `receiver`.
 pub(super) fn replicated(cluster: &Cluster, key: &[u8], receiver: &str) -> pb::ReplicateRequest {
     let item = pb::ReplicateItem {
         slot: cluster.slot(key).0,
@@ -399,7 +399,7 @@ pub(super) fn replicated(cluster: &Cluster, key: &[u8], receiver: &str) -> pb::R
     }
 }
 
-/// A new owner sends again what may not be acknowledged, and its first write waits for that.
+/// A new owner resends records that may be unacknowledged, and its first write queues behind them.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_member_has_already_costs_it_no_sync() {
     let cluster = Cluster::start(3, 3).await;
@@ -416,7 +416,7 @@ async fn what_a_member_has_already_costs_it_no_sync() {
     assert_eq!(commits[0], commits[1]);
 }
 
-/// In a newer reign a copy may have given up what a member that never joined it still holds.
+/// A replica in a newer ownership term may lack a record of an older one, and must then store it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_newer_reign_does_not_vouch_for_records_of_an_older_one() {
     let cluster = Cluster::start(3, 3).await;
@@ -430,8 +430,8 @@ async fn a_newer_reign_does_not_vouch_for_records_of_an_older_one() {
     assert!(cluster.has(1, &key, b"v"), "acknowledged, and not held");
 }
 
-/// Two members that give one address: one of them must not answer for the other, or one copy would
-/// count as two.
+/// If two nodes advertise one address, neither may answer for the other, or one replica would count twice
+/// toward a quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_answers_in_the_place_of_another_member() {
     let cluster = Cluster::start(3, 3).await;
@@ -461,7 +461,7 @@ async fn nobody_answers_in_the_place_of_another_member() {
     let astray = service.confirm_reign(Request::new(confirm("n2"))).await;
     assert!(astray.unwrap().into_inner().results[0].refused.is_some());
 
-    // Nor does anybody take writes from who is not the owner, or is another process of its name.
+    // Replicas also reject a sender that is not the owner, or is another process with the owner's ID.
     for (sender, sender_endpoint) in [("n2", owner.as_str()), ("n0", "127.0.0.1:1")] {
         let stray = pb::ReplicateRequest {
             sender: sender.to_owned(),
@@ -499,7 +499,7 @@ async fn a_stale_client_is_served_by_the_owner_and_forwarded_by_others() {
         (0..3).all(|node| cluster.has(node, &key, b"one"))
     })
     .await;
-    // The next epoch changes nothing of this slot's: served where it is.
+    // The next epoch does not change this slot, so the owner still serves the stale client.
     cluster.next_epoch(&[], false);
     (0..3).for_each(|node| cluster.adopt(node));
     let written = stale.put(&key, "two").await.unwrap();
@@ -508,7 +508,7 @@ async fn a_stale_client_is_served_by_the_owner_and_forwarded_by_others() {
         (0..3).all(|node| cluster.has(node, &key, b"two"))
     })
     .await;
-    // The one after hands the slot to n1; watchers are not told. n0 passes the write on.
+    // The following epoch hands the slot to n1. The client does not get it, so n0 forwards the write.
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 0..3 {
@@ -579,7 +579,7 @@ async fn a_client_ahead_of_its_node_is_served_when_the_node_catches_up() {
         let (client, key) = (client.clone(), key.clone());
         async move { client.put(&key, "v").await }
     });
-    // It waits at n0, or comes again: either way it is not lost and not refused.
+    // The write waits on n0 or is retried. Either way it succeeds.
     (0..3).for_each(|node| cluster.adopt(node));
     let written = writing.await.unwrap().unwrap();
     assert_eq!(written.epoch, Epoch(2));
@@ -612,7 +612,7 @@ async fn a_gainer_is_fed_but_not_counted_before_the_joint_step() {
     until("the gainer got the write into staging", staged).await;
     let live = cluster.node(3).node.store.get(slot, &key);
     assert!(live.is_err(), "staging is not live: {live:?}");
-    // With n1 and n2 away the gainer's copy does not make a quorum.
+    // With n1 and n2 down, the incoming replica does not count toward a quorum.
     cluster.kill(1).await;
     cluster.kill(2).await;
     let hasty = cluster.client_with(Duration::from_millis(400)).await;
@@ -636,7 +636,7 @@ async fn a_write_in_flight_is_stamped_anew_and_needs_both_lists() {
     cluster.publish();
     client.put(&key, "first").await.unwrap();
     until("n1 has it", || cluster.has(1, &key, b"first")).await;
-    // No quorum in O: the write hangs.
+    // The old replica set has no quorum, so the write hangs.
     cluster.kill(1).await;
     cluster.kill(2).await;
     let writing = tokio::spawn({
@@ -652,7 +652,8 @@ async fn a_write_in_flight_is_stamped_anew_and_needs_both_lists() {
         cluster.publish();
         cluster.node(0).guard.view().seq
     };
-    // O = {0, 1, 2}, N = {0, 3, 2}: of N two hold it, of O one; not acknowledged.
+    // The old set is {0, 1, 2} and the new one {0, 3, 2}. Only the new set has a quorum, so the write is
+    // not acknowledged.
     let staged = |cluster: &Cluster| {
         let cut = cluster
             .node(3)
@@ -663,7 +664,7 @@ async fn a_write_in_flight_is_stamped_anew_and_needs_both_lists() {
     };
     until("the gainer has it", || staged(&cluster)).await;
     assert!(!writing.is_finished());
-    // The pending write holds no older epoch up: it was stamped anew.
+    // The pending write was restamped, so it does not block the new epoch.
     let drained = cluster.node(0).guard.drained(vec![slot], seq);
     tokio::time::timeout(Duration::from_secs(10), drained)
         .await
@@ -689,7 +690,7 @@ async fn a_deposed_owner_acknowledges_nothing() {
         (0..3).all(|node| cluster.has(node, &key, b"old"))
     })
     .await;
-    // n1 and n2 know the new reign, n0 does not, and the client asks n0.
+    // n1 and n2 know the new ownership term. n0 does not, and the client still sends to n0.
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
     for node in 1..3 {
@@ -701,7 +702,7 @@ async fn a_deposed_owner_acknowledges_nothing() {
     let unknown = client.put(&key, "stray").await.unwrap_err();
     assert!(unknown.is_unknown(), "{unknown}");
     assert!(!cluster.has(1, &key, b"stray") && !cluster.has(2, &key, b"stray"));
-    // Told of it, n0 fails the write, and so drains.
+    // Once n0 learns of the new term, it fails the write and has no requests left in flight.
     let store = &cluster.node(0).node.store;
     store.begin_reign(&reign).unwrap();
     cluster.adopt(0);
@@ -741,7 +742,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
-    // A write that n2 never gets: its owner committed it under another process's life.
+    // Store a write on n0 and n1 only, as if the owner had restarted before sending it to n2.
     let missed = Record {
         key: Bytes::from_static(b"missed"),
         version: Position::new(Epoch(1), 1),
@@ -753,7 +754,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
             .merge(slot, Copy::Live, vec![missed.clone()], None)
             .unwrap();
     }
-    // The owner's lane is open already and would give position 1 again: hand it over and back.
+    // The owner's lane is already open and would reuse position 1, so start a new ownership term.
     let mut cluster = cluster;
     cluster.hand_over(slot, &[0, 1, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
@@ -772,8 +773,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
         .into_iter()
         .find(|holding| holding.slot == slot)
         .unwrap();
-    // The owner sends again what may not be acknowledged, so that the record may have come by now; the base of the
-    // new reign has not.
+    // The owner may have resent the missed record by now, but n2 has not begun the new ownership term.
     let held = holding.watermark.expect("it was founded");
     assert_eq!(held.reign, Epoch(1), "the base is not held");
 }
@@ -781,7 +781,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_with_a_member_that_comes_and_goes_loses_nothing() {
     let mut cluster = Cluster::start(3, 3).await;
-    // Short, for what the absent member owns is refused until it is back.
+    // Use a short deadline, because requests for the stopped node's slots fail until it is back.
     let client = cluster.client_with(Duration::from_millis(300)).await;
     let mut config = LoadConfig::new(LoadConfig::synthetic_keys(500));
     config.writers = 16;

@@ -1,5 +1,4 @@
-//! Stories of the protocol as this data plane lives them (`agent/tests/moving/stories.rs` has the
-//! others, and says what they are).
+//! Fencing of former owners, and writes that are in flight during an epoch change.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use bytes::Bytes;
 
 use super::cluster::{Cluster, until};
 
-/// No window ends an unheard owner's time: that those it needs refuse it does, before another owns.
+/// Without a safety window, the replicas' seals stop an isolated owner before another one takes over.
 #[tokio::test(flavor = "multi_thread")]
 async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     let mut cluster = Cluster::start(3, 3).await;
@@ -17,7 +16,7 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
     client.put(&key, "old").await.unwrap();
-    // The intent: n1 and n2 refuse the reign, n0 hears nothing.
+    // A failover begins: n1 and n2 seal the ownership term, and n0 is unaware of it.
     cluster.next_epoch(&[slot], false);
     for node in 1..3 {
         cluster.adopt_refusing(node, slot);
@@ -26,7 +25,7 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     assert!(unknown.is_unknown(), "{unknown}");
     assert!(cluster.has(0, &key, b"late"), "n0 admitted it");
     assert!(!cluster.has(1, &key, b"late") && !cluster.has(2, &key, b"late"));
-    // Nor is it read as if it counted.
+    // A linearizable read does not return the unacknowledged write either.
     assert!(client.get(&key).await.is_err());
     cluster.hand_over(slot, &[1, 0, 2]);
     let reign = [(slot, cluster.snapshot.epoch)];
@@ -43,8 +42,8 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     assert_eq!(found.value, Some(Bytes::from("old")));
 }
 
-/// Its window is over while the write is on its way to the others: enough of them hold it in the end,
-/// and somebody else may own the range.
+/// The owner's safety window expires while a write is being replicated. The write reaches a quorum, but
+/// another node may own the slot by then.
 #[tokio::test(flavor = "multi_thread")]
 async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
     let mut cluster = Cluster::start(3, 3).await;
@@ -64,7 +63,7 @@ async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
     });
     until("n0 admitted it", || cluster.has(0, &key, b"late")).await;
     owner.confirm_for(Duration::ZERO);
-    // The refusal ends: both others take it.
+    // The seals are lifted, so both replicas store the write.
     cluster.publish();
     until("they hold it", || {
         cluster.has(1, &key, b"late") && cluster.has(2, &key, b"late")
@@ -72,13 +71,13 @@ async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
     .await;
     let unknown = write.await.unwrap().unwrap_err();
     assert!(unknown.is_unknown(), "{unknown}");
-    // Nor does the node answer for it in another way.
+    // The node also rejects further reads and writes.
     let brief = cluster.client_with(Duration::from_millis(500)).await;
     assert!(brief.get(&key).await.is_err() && brief.put(&key, "x").await.is_err());
 }
 
-/// Everybody but the owner knows the joint step and refuses the write for its age: sent as it is
-/// again and again it would hold up the epoch, and the epoch it.
+/// The replicas reach the joint step before the owner, and reject the write's old epoch. Unless the owner
+/// restamps it, the write and the new epoch would wait for each other forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn f14_a_write_refused_for_its_age_blocks_no_barrier() {
     let mut cluster = Cluster::start(4, 3).await;

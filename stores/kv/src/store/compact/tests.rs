@@ -47,7 +47,7 @@ impl Checked {
     }
 
     fn assert_holds(&self, store: &Store) {
-        // A cut reads the records, and a tail reads the index.
+        // Without `from` this scans the record table, and with it the version index, so both are checked.
         for from in [None, Some(Position::new(Epoch(1), 0))] {
             let records = store.tail(SLOT, from).unwrap().records.map(Result::unwrap);
             let found = BTreeMap::from_iter(records.map(|one| (one.key.clone(), one)));

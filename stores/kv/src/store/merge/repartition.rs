@@ -1,4 +1,4 @@
-//! Staging under another hash, and the cutover to it.
+//! Repartitioning: staging records under a new hash, and the cutover to it.
 
 use annulus_agent::store::{Copy, Record};
 use annulus_ring::{Epoch, Position, SessionId, Slot};
@@ -7,7 +7,8 @@ use super::{Batch, Fault};
 use crate::store::catalog::{AreaId, Role};
 
 impl Batch<'_> {
-    /// The records are not indexed by version, because different keys may share one.
+    /// Stores records in staging. They get no version index, because keys from different old slots may
+    /// share a version.
     pub fn stage(&mut self, session: SessionId, records: &[(Slot, Record)]) -> Result<(), Fault> {
         let areas = records
             .iter()
@@ -19,7 +20,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Rewrites one catalog row per replica, and no record.
+    /// Retains the live replicas and promotes the staging ones. Rewrites only their catalog rows.
     pub fn cut_over(&mut self, session: SessionId, term: Epoch) {
         let staged: Vec<AreaId> = self.catalog.with_role(Role::Staging(session)).collect();
         if staged.is_empty() {

@@ -1,4 +1,4 @@
-//! Collecting tombstones: the floor hides them at once, and later transactions delete their rows.
+//! Tombstone collection. Raising the floor hides tombstones at once, and later transactions delete them.
 
 use annulus_agent::store::Copy;
 use annulus_ring::{Position, Slot};
@@ -7,7 +7,7 @@ use redb::ReadableTable;
 use super::{Batch, Fault};
 use crate::store::{catalog::AreaId, tables};
 
-/// The work of one transaction: rows looked at, and bytes read.
+/// Limits on the rows and bytes that one transaction scans for collected tombstones.
 const SWEEP_ROWS: usize = 2_048;
 const SWEEP_BYTES: usize = 4 << 20;
 
@@ -30,7 +30,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Returns whether there was anything to do.
+    /// Deletes some collected tombstones from disk. Returns whether any area still needed a sweep.
     pub(super) fn sweep_tombstones(&mut self) -> Result<bool, Fault> {
         let had_work = !self.catalog.unswept.is_empty();
         let (mut rows, mut bytes) = (0, 0);
@@ -58,7 +58,7 @@ impl Batch<'_> {
             for (key, version) in hidden {
                 self.swept += u64::from(self.delete(id, &key, version)?);
             }
-            // An empty area costs a catalog row.
+            // Count the area's catalog row, so that many empty areas also use up the budget.
             rows += 1;
             self.touch(id).unswept = rest.is_some();
             self.catalog.unswept.extend(rest.map(|rest| (id, rest)));
