@@ -23,21 +23,21 @@ use crate::Source;
 const MAX_BASES: usize = 32;
 
 /// A lazily computed delta. `None` if the full snapshot should be sent instead.
-type Made = Arc<OnceCell<Option<Arc<Frame>>>>;
+type LazyDelta = Arc<OnceCell<Option<Arc<Frame>>>>;
 
 /// The cached deltas to one epoch, dropped with that epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Deltas {
-    by_base: Mutex<BTreeMap<(Epoch, Checksum), Made>>,
+    by_base: Mutex<BTreeMap<(Epoch, Checksum), LazyDelta>>,
 }
 
 impl Deltas {
-    fn known(&self, base: EpochRef) -> Option<Made> {
+    fn known(&self, base: EpochRef) -> Option<LazyDelta> {
         let all = self.by_base.lock().unwrap_or_else(PoisonError::into_inner);
         all.get(&(base.epoch, base.checksum)).map(Arc::clone)
     }
 
-    fn enter(&self, base: EpochRef) -> Option<Made> {
+    fn enter(&self, base: EpochRef) -> Option<LazyDelta> {
         let mut all = self.by_base.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (base.epoch, base.checksum);
         if all.len() >= MAX_BASES && !all.contains_key(&key) {
@@ -61,8 +61,8 @@ impl Published {
             return None;
         }
         let kept = || source.kept(ring, base);
-        let made = match self.deltas.known(base) {
-            Some(made) => made,
+        let computed = match self.deltas.known(base) {
+            Some(computed) => computed,
             // A reader can name any base, so only a stored snapshot may take up a cache entry.
             None => {
                 kept()?;
@@ -70,14 +70,14 @@ impl Published {
             }
         };
         let make = || async {
-            let (leads_to, ring, kept) = (Arc::clone(self), ring.clone(), kept()?);
-            let made = S::blocking(move || leads_to.make(&kept, base.epoch, &ring)).await;
-            made.unwrap_or_else(|error| {
+            let (target, ring, kept) = (Arc::clone(self), ring.clone(), kept()?);
+            let computed = S::blocking(move || target.make(&kept, base.epoch, &ring)).await;
+            computed.unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot compute a delta, sending the full snapshot");
                 None
             })
         };
-        made.get_or_init(make).await.clone()
+        computed.get_or_init(make).await.clone()
     }
 
     /// The delta from `base`, for embedding in another protobuf message. Shares the cached bytes.

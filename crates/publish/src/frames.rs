@@ -14,14 +14,14 @@ use crate::Source;
 /// The gRPC message prefix: a compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
 /// Shorter messages are not compressed, because they already fit in a packet or two.
-const WORTH_PACKING_BYTES: usize = 2_048;
+const MIN_COMPRESSED_BYTES: usize = 2_048;
 
 /// One encoded event with its gRPC prefix. Streams share the bytes instead of copying them.
 #[derive(Debug)]
 pub(crate) struct Frame {
     plain: Bytes,
     /// The gzip-compressed frame, or the plain one if compression saves little.
-    packed: OnceCell<Bytes>,
+    compressed: OnceCell<Bytes>,
 }
 
 impl Frame {
@@ -36,7 +36,7 @@ impl Frame {
         event.encode(&mut plain).expect("the buffer has its length");
         Self {
             plain: plain.freeze(),
-            packed: OnceCell::new(),
+            compressed: OnceCell::new(),
         }
     }
 
@@ -53,35 +53,38 @@ impl Frame {
 
     /// The bytes to send, compressed if the reader accepts gzip. The first caller compresses them on a
     /// blocking thread, and other callers wait for the result.
-    pub(crate) async fn bytes<S: Source>(&self, packs: bool) -> Bytes {
-        if !packs || self.plain.len() < WORTH_PACKING_BYTES {
+    pub(crate) async fn bytes<S: Source>(&self, accepts_gzip: bool) -> Bytes {
+        if !accepts_gzip || self.plain.len() < MIN_COMPRESSED_BYTES {
             return self.plain.clone();
         }
         let make = || async {
             let plain = self.plain.clone();
-            let packed = S::blocking(move || pack(&plain)).await;
-            packed.ok().flatten().unwrap_or_else(|| self.plain.clone())
+            let compressed = S::blocking(move || compress(&plain)).await;
+            compressed
+                .ok()
+                .flatten()
+                .unwrap_or_else(|| self.plain.clone())
         };
-        self.packed.get_or_init(make).await.clone()
+        self.compressed.get_or_init(make).await.clone()
     }
 }
 
-fn put_prefix(buffer: &mut impl bytes::BufMut, packed: bool, len: usize) {
-    buffer.put_u8(packed.into());
+fn put_prefix(buffer: &mut impl bytes::BufMut, compressed: bool, len: usize) {
+    buffer.put_u8(compressed.into());
     buffer.put_u32(u32::try_from(len).expect("a message has at most 64 MiB"));
 }
 
 /// Compresses a frame with gzip. `None` if that saves less than 10%.
-fn pack(plain: &Bytes) -> Option<Bytes> {
+fn compress(plain: &Bytes) -> Option<Bytes> {
     let message = &plain[PREFIX_BYTES..];
-    let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
-    packer.write_all(message).ok()?;
-    let packed = packer.finish().ok()?;
-    if packed.len() > message.len() / 10 * 9 {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(message).ok()?;
+    let compressed = encoder.finish().ok()?;
+    if compressed.len() > message.len() / 10 * 9 {
         return None;
     }
-    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + packed.len());
-    put_prefix(&mut frame, true, packed.len());
-    frame.put_slice(&packed);
+    let mut frame = BytesMut::with_capacity(PREFIX_BYTES + compressed.len());
+    put_prefix(&mut frame, true, compressed.len());
+    frame.put_slice(&compressed);
     Some(frame.freeze())
 }

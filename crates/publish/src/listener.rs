@@ -15,7 +15,7 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for the response to a ping.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kernel closes a connection when sent data stays unacknowledged for this long.
-const UNANSWERED: Duration = Duration::from_secs(10);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The listener's incoming connections, with the socket options for watch streams.
 ///
@@ -24,7 +24,7 @@ const UNANSWERED: Duration = Duration::from_secs(10);
 pub fn incoming(listener: TcpListener) -> io::Result<TcpIncoming> {
     // Accepted connections inherit this option from the listener.
     #[cfg(target_os = "linux")]
-    SockRef::from(&listener).set_tcp_user_timeout(Some(UNANSWERED))?;
+    SockRef::from(&listener).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     Ok(TcpIncoming::from(listener).with_nodelay(Some(true)))
 }
 
@@ -60,13 +60,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_have_the_bound_of_their_listener() {
+    async fn accepted_connections_inherit_the_listeners_tcp_user_timeout() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let address = listener.local_addr().expect("bound");
         let mut incoming = incoming(listener).expect("it is set up");
         let _reader = TcpStream::connect(address).await.expect("it listens");
         let accepted = incoming.next().await.expect("one").expect("accepted");
         let timeout = SockRef::from(&accepted).tcp_user_timeout();
-        assert_eq!(timeout.expect("it is kept"), Some(UNANSWERED));
+        assert_eq!(timeout.expect("it is kept"), Some(TCP_USER_TIMEOUT));
     }
 }

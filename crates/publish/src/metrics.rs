@@ -28,7 +28,7 @@ fn label(ring: &RingName) -> RingLabel {
 
 /// Histogram buckets, in seconds, for the snapshot age that watchers report. The age is a few seconds on
 /// a healthy server, higher behind relays, and unbounded during a partition.
-const NEWS_AGES: [f64; 6] = [5.0, 15.0, 60.0, 300.0, 3_600.0, 86_400.0];
+const SNAPSHOT_AGE_BUCKETS: [f64; 6] = [5.0, 15.0, 60.0, 300.0, 3_600.0, 86_400.0];
 
 type Ages = Family<RingLabel, Histogram, fn() -> Histogram>;
 
@@ -57,7 +57,7 @@ impl Default for Metrics {
             sent_bytes: Family::default(),
             epochs_skipped: Family::default(),
             adopted: Family::default(),
-            news_ages: Family::new_with_constructor(|| Histogram::new(NEWS_AGES)),
+            news_ages: Family::new_with_constructor(|| Histogram::new(SNAPSHOT_AGE_BUCKETS)),
             rings: Mutex::default(),
         }
     }
@@ -190,7 +190,7 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn news_is(&self, ring: &RingName, age: Duration) {
+    pub(crate) fn observe_snapshot_age(&self, ring: &RingName, age: Duration) {
         let _tracked = self.track(ring);
         let ages = self.news_ages.get_or_create(&label(ring));
         ages.observe(age.as_secs_f64());

@@ -27,15 +27,15 @@ pub(crate) type Frames = Pin<Box<dyn Stream<Item = (Bytes, bool)> + Send>>;
 #[derive(Clone)]
 pub(crate) struct SharedBody {
     frames: Arc<Mutex<Option<Frames>>>,
-    packs: bool,
+    compressed: bool,
 }
 
 impl SharedBody {
-    /// `gzip` says whether some of the frames may be compressed.
-    pub(crate) fn new(frames: Frames, packs: bool) -> Self {
+    /// `compressed` says whether some of the frames may be compressed.
+    pub(crate) fn new(frames: Frames, compressed: bool) -> Self {
         Self {
             frames: Arc::new(Mutex::new(Some(frames))),
-            packs,
+            compressed,
         }
     }
 
@@ -46,13 +46,13 @@ impl SharedBody {
 }
 
 /// A response body that sends the frames and then the gRPC trailer with status OK.
-struct Sending {
+struct FrameBody {
     /// `None` after the last frame was sent.
     frames: Option<Frames>,
     trailers: Option<HeaderMap>,
 }
 
-impl http_body::Body for Sending {
+impl http_body::Body for FrameBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -107,21 +107,22 @@ where
         Box::pin(async move {
             let mut response = response.await?;
             let left = response.extensions_mut().remove::<SharedBody>();
-            let Some((frames, packs)) = left.and_then(|left| Some((left.take()?, left.packs)))
+            let Some((frames, compressed)) =
+                left.and_then(|left| Some((left.take()?, left.compressed)))
             else {
                 return Ok(response);
             };
-            if packs {
+            if compressed {
                 let gzip = HeaderValue::from_static("gzip");
                 response.headers_mut().insert("grpc-encoding", gzip);
             }
-            let well = (
+            let ok_status = (
                 http::HeaderName::from_static("grpc-status"),
                 HeaderValue::from_static("0"),
             );
-            let body = Body::new(Sending {
+            let body = Body::new(FrameBody {
                 frames: Some(frames),
-                trailers: Some(HeaderMap::from_iter([well])),
+                trailers: Some(HeaderMap::from_iter([ok_status])),
             });
             Ok(response.map(|_| body))
         })

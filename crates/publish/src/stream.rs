@@ -37,18 +37,18 @@ use crate::{
     hub::Published,
     metrics::OpenStream,
     shared_body::{Frames, SharedBody},
-    watchers::{Fork, Registered, Said},
+    watchers::{Fork, Registered, WatcherReport},
 };
 
 /// The limit on rings per stream.
 const MAX_RINGS: usize = 64;
 /// Reconnect delays are spread over this long per 100 watchers, to avoid a thundering herd.
-const RETURN_PER_HUNDRED: Duration = Duration::from_millis(20);
+const RECONNECT_SPREAD_PER_HUNDRED: Duration = Duration::from_millis(20);
 /// The longest reconnect delay that a watcher is given.
-const LATEST_RETURN: Duration = Duration::from_secs(3);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(3);
 /// How long a `patient` reader, which has no other server to try, may stay on an out-of-date source. Each
 /// gets 50% to 100% of this, so that they do not all leave at once.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALE_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `Watch` gRPC service over a [`Source`].
 #[derive(Debug)]
@@ -68,14 +68,14 @@ impl<S: Source> Watch<S> {
         let refuse = |refusal: Refusal| self.source.refuse(refusal);
         let publisher = self.source.publisher();
         let remote = request.remote_addr();
-        let takes = Takes {
-            gzip: takes_gzip(request.metadata()),
+        let options = ReaderOptions {
+            gzip: accepts_gzip(request.metadata()),
             deltas: !request.get_ref().whole,
             patient: request.get_ref().patient,
             servers: request.get_ref().list_servers,
         };
         let (metadata, _, request) = request.into_parts();
-        let text = text_of(request.watcher).map_err(refuse)?;
+        let text = watcher_name(request.watcher).map_err(refuse)?;
         self.check_cluster(&request.cluster_id).map_err(refuse)?;
         if request.also.len() >= MAX_RINGS {
             let found = request.also.len() + 1;
@@ -98,14 +98,14 @@ impl<S: Source> Watch<S> {
             let have = have.map_err(|error| refuse(error.into()))?;
             let newest = self.subscribe(&ring, &metadata).await?;
             if let Some(have) = have {
-                self.look_for_fork(&ring, &text, remote, have);
+                self.check_fork(&ring, &text, remote, have);
             }
             let entered =
                 publisher
                     .watchers
                     .enter(&publisher.settings, ring.clone(), text.clone(), remote);
             let registered = entered.map_err(|error| refuse(error.into()))?;
-            readers.push(self.reader(ring, have, newest, registered, takes));
+            readers.push(self.reader(ring, have, newest, registered, options));
         }
         let frames: Frames = match readers.pop() {
             Some(only) if readers.is_empty() => Box::pin(only.frames()),
@@ -117,7 +117,7 @@ impl<S: Source> Watch<S> {
                 Box::pin(stream::select_all(all))
             }
         };
-        Ok(SharedBody::new(frames, takes.gzip))
+        Ok(SharedBody::new(frames, options.gzip))
     }
 
     /// Refuses a reader of another cluster, whose epochs would look like forks.
@@ -141,12 +141,12 @@ impl<S: Source> Watch<S> {
         have: Option<EpochRef>,
         newest: Receiver<Arc<Published>>,
         registered: Registered,
-        takes: Takes,
+        options: ReaderOptions,
     ) -> Reader<S> {
         let publisher = self.source.publisher();
         let settings = &publisher.settings;
         let now = Instant::now();
-        let patience = PATIENCE.mul_f64(0.5 + registered.spread() / 2.0);
+        let stale_timeout = STALE_SOURCE_TIMEOUT.mul_f64(0.5 + registered.jitter() / 2.0);
         let late = self.source.behind(&ring) > settings.behind;
         let seen = newest.borrow().place();
         Reader {
@@ -154,16 +154,20 @@ impl<S: Source> Watch<S> {
             base: have,
             seen,
             give_up_ahead: now + settings.ahead,
-            give_up_behind: if takes.patient { now + patience } else { now },
+            give_up_behind: if options.patient {
+                now + stale_timeout
+            } else {
+                now
+            },
             late,
-            told_late: !late,
+            lag_reported: !late,
             // Jitter, so that readers that connected together do not get progress events together.
-            next_progress: now + settings.progress.mul_f64(0.5 + registered.spread() / 2.0),
-            look_again: now,
+            next_progress: now + settings.progress.mul_f64(0.5 + registered.jitter() / 2.0),
+            next_check: now,
             timer: Box::pin(tokio::time::sleep_until(now)),
             stop: Box::pin(publisher.stop.clone().cancelled_owned()),
             newest,
-            takes,
+            options,
             servers_version: 0,
             ended: false,
             registered,
@@ -190,7 +194,7 @@ impl<S: Source> Watch<S> {
 
     /// Checks whether this server stores the reader's epoch with a different checksum. That would violate
     /// the invariant EPOCH-UNIQUE, so it is logged and counted.
-    fn look_for_fork(
+    fn check_fork(
         &self,
         ring: &RingName,
         watcher: &str,
@@ -218,7 +222,7 @@ impl<S: Source> Watch<S> {
     }
 }
 
-fn words(reason: Reason) -> &'static str {
+fn describe(reason: Reason) -> &'static str {
     match reason {
         Reason::Unspecified => "none",
         Reason::Shutdown => "this server is shutting down",
@@ -228,7 +232,7 @@ fn words(reason: Reason) -> &'static str {
     }
 }
 
-fn text_of(watcher: String) -> Result<String, Refusal> {
+fn watcher_name(watcher: String) -> Result<String, Refusal> {
     let field = "watcher";
     if watcher.len() > MAX_WATCHER_BYTES {
         let found = watcher.len();
@@ -244,7 +248,7 @@ fn text_of(watcher: String) -> Result<String, Refusal> {
 
 /// The options that a reader asked for.
 #[derive(Clone, Copy, Debug)]
-struct Takes {
+struct ReaderOptions {
     gzip: bool,
     deltas: bool,
     /// Whether the reader wants to stay even if the source is out of date.
@@ -253,7 +257,7 @@ struct Takes {
 }
 
 /// Whether the reader's gRPC library accepts gzip-compressed messages.
-fn takes_gzip(metadata: &tonic::metadata::MetadataMap) -> bool {
+fn accepts_gzip(metadata: &tonic::metadata::MetadataMap) -> bool {
     let accepted = metadata.get("grpc-accept-encoding");
     let accepted = accepted.and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.split(',').any(|one| one.trim() == "gzip"))
@@ -273,14 +277,14 @@ struct Reader<S> {
     give_up_behind: Instant,
     /// Whether the source was out of date, as last reported to the reader.
     late: bool,
-    told_late: bool,
+    lag_reported: bool,
     next_progress: Instant,
     /// The timer's deadline.
-    look_again: Instant,
+    next_check: Instant,
     /// Reused across events, so that a new epoch does not create a timer for each of 10,000 readers.
     timer: Pin<Box<Sleep>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
-    takes: Takes,
+    options: ReaderOptions,
     /// The version of the last server list sent.
     servers_version: u64,
     ended: bool,
@@ -309,18 +313,18 @@ impl<S: Source> Reader<S> {
             // Invariant WATCH-MONOTONE: send only snapshots strictly newer than the reader's.
             if newest.place() > self.have {
                 // Report staleness first, or the reader would treat the snapshot as current.
-                if !std::mem::replace(&mut self.told_late, true) {
+                if !std::mem::replace(&mut self.lag_reported, true) {
                     return self.progress((Generation(0), Epoch(0)));
                 }
                 return self.send(&newest).await;
             }
             // Check deadlines only when one is due, because every epoch sends all readers through here.
             let now = Instant::now();
-            if now >= self.look_again {
-                if let Some(event) = self.look(now, &newest) {
+            if now >= self.next_check {
+                if let Some(event) = self.check_deadlines(now, &newest) {
                     return event;
                 }
-                self.timer.as_mut().reset(self.look_again);
+                self.timer.as_mut().reset(self.next_check);
             }
             tokio::select! {
                 biased;
@@ -338,11 +342,11 @@ impl<S: Source> Reader<S> {
         let hub = &self.source.publisher().hub;
         let version = hub.servers_version();
         let changed = std::mem::replace(&mut self.servers_version, version) != version;
-        (changed && self.takes.servers).then(|| hub.servers_frame(&self.ring, newest))?
+        (changed && self.options.servers).then(|| hub.servers_frame(&self.ring, newest))?
     }
 
     /// Returns the `Bye` or `Progress` event that is due. If there is none, schedules the next check.
-    fn look(&mut self, now: Instant, newest: &Published) -> Option<Bytes> {
+    fn check_deadlines(&mut self, now: Instant, newest: &Published) -> Option<Bytes> {
         let Settings {
             behind: bound,
             progress,
@@ -362,21 +366,23 @@ impl<S: Source> Reader<S> {
         }
         // Check again at the next progress event, or as soon as the source could be too far behind.
         let reached = now + bound.saturating_sub(behind) + Duration::from_millis(1);
-        self.look_again = self.next_progress.min(reached.max(self.give_up_behind));
+        self.next_check = self.next_progress.min(reached.max(self.give_up_behind));
         if ahead {
-            self.look_again = self.look_again.min(self.give_up_ahead);
+            self.next_check = self.next_check.min(self.give_up_ahead);
         }
         None
     }
 
     async fn send(&mut self, newest: &Arc<Published>) -> Bytes {
         let delta = match self.base {
-            Some(base) if self.takes.deltas => newest.delta(&*self.source, &self.ring, base).await,
+            Some(base) if self.options.deltas => {
+                newest.delta(&*self.source, &self.ring, base).await
+            }
             _ => None,
         };
         let bytes = match &delta {
-            Some(delta) => delta.bytes::<S>(self.takes.gzip).await,
-            None => newest.full(&self.ring).bytes::<S>(self.takes.gzip).await,
+            Some(delta) => delta.bytes::<S>(self.options.gzip).await,
+            None => newest.full(&self.ring).bytes::<S>(self.options.gzip).await,
         };
         self.counts.sent(delta.is_some(), bytes.len());
         // Count the epochs that this reader was too slow for, but not those before its stream began.
@@ -389,7 +395,7 @@ impl<S: Source> Reader<S> {
         if self.late {
             // The reader assumes that this snapshot is stale too, so report the current lag at once.
             self.next_progress = Instant::now();
-            self.look_again = self.next_progress;
+            self.next_check = self.next_progress;
         }
         self.base = newest.reference();
         bytes
@@ -402,16 +408,16 @@ impl<S: Source> Reader<S> {
 
     fn bye(&mut self, reason: Reason) -> Bytes {
         tracing::info!(
-            ring = %self.ring, epoch = %self.have.1, reason = words(reason),
+            ring = %self.ring, epoch = %self.have.1, reason = describe(reason),
             "closing watch stream"
         );
         self.ended = true;
         let watchers = self.source.publisher().watchers.count();
-        let within = (RETURN_PER_HUNDRED * watchers / 100).min(LATEST_RETURN);
-        let retry_after = within.mul_f64(self.registered.spread());
+        let within = (RECONNECT_SPREAD_PER_HUNDRED * watchers / 100).min(MAX_RECONNECT_DELAY);
+        let retry_after = within.mul_f64(self.registered.jitter());
         // Most readers try the first endpoint, so rotate the list to spread them evenly.
         let mut others = self.source.others();
-        let first = self.registered.turn(others.len());
+        let first = self.registered.round_robin(others.len());
         others.rotate_left(first);
         self.own(Event::Bye(v1::Bye {
             reason: reason.into(),
@@ -456,7 +462,7 @@ impl<S: Source> v1::watch_server::Watch for Watch<S> {
         let request = request.into_inner();
         let ring = convert::ring_name("ring", &request.ring);
         let ring = ring.map_err(|error| refuse(error.into()))?;
-        let text = text_of(request.watcher).map_err(refuse)?;
+        let text = watcher_name(request.watcher).map_err(refuse)?;
         let applied = convert::required("applied", request.applied).and_then(EpochRef::try_from);
         let applied = applied.map_err(|error| refuse(error.into()))?;
         let publisher = self.source.publisher();
@@ -467,20 +473,20 @@ impl<S: Source> v1::watch_server::Watch for Watch<S> {
                 .map(|some| (Epoch(some.epoch), some.count))
                 .collect();
             let age = request.age_ms.map(Duration::from_millis);
-            let said = Said {
+            let report = WatcherReport {
                 epoch: applied.epoch,
                 age,
                 readers,
             };
-            let adoption = watchers.applied(&ring, &text, remote, said, newest);
+            let adoption = watchers.applied(&ring, &text, remote, report, newest);
             if let Some(adoption) = adoption {
                 publisher.metrics.adopted(&ring, &adoption);
                 if let Some(age) = age {
-                    publisher.metrics.news_is(&ring, age);
+                    publisher.metrics.observe_snapshot_age(&ring, age);
                 }
             }
         }
-        let fork = self.look_for_fork(&ring, &text, remote, applied);
+        let fork = self.check_fork(&ring, &text, remote, applied);
         Ok(Response::new(v1::ReportAppliedResponse { fork }))
     }
 }

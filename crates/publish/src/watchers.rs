@@ -29,7 +29,7 @@ struct Inner {
     /// Stream IDs by connection. A watcher sends its reports on the same connection as its stream.
     by_connection: BTreeMap<SocketAddr, Vec<u64>>,
     by_address: BTreeMap<IpAddr, u32>,
-    rings: BTreeMap<RingName, Followed>,
+    rings: BTreeMap<RingName, RingWatchers>,
     /// The most recent fork detected in each ring.
     forks: BTreeMap<RingName, Fork>,
 }
@@ -49,7 +49,7 @@ pub struct Fork {
 
 /// A watcher's report of its applied epoch and, for a relay, the epochs of its readers.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct WatcherReport {
     pub epoch: Epoch,
     pub age: Option<Duration>,
     pub readers: Readers,
@@ -57,7 +57,7 @@ pub(crate) struct Said {
 
 /// One ring's watchers.
 #[derive(Debug, Default)]
-struct Followed {
+struct RingWatchers {
     /// Watchers per applied epoch, including those behind relays. Epoch 0 means not yet reported. The
     /// counts are `u64`, so that a sum of reported `u32` values cannot overflow.
     by_epoch: BTreeMap<Epoch, u64>,
@@ -144,13 +144,13 @@ pub(crate) struct Registered {
 
 impl Registered {
     /// A fixed jitter value from 0 to 1. Consecutive streams get evenly spread values.
-    pub(crate) fn spread(&self) -> f64 {
+    pub(crate) fn jitter(&self) -> f64 {
         const GOLDEN: f64 = 0.618_033_988_749_894_9;
         (self.id as f64 * GOLDEN).fract()
     }
 
     /// A round-robin index below `count`. Consecutive streams get consecutive indexes.
-    pub(crate) fn turn(&self, count: usize) -> usize {
+    pub(crate) fn round_robin(&self, count: usize) -> usize {
         self.id as usize % count.max(1)
     }
 }
@@ -186,19 +186,19 @@ impl Inner {
         from: impl IntoIterator<Item = (Epoch, u32)>,
         to: impl IntoIterator<Item = (Epoch, u32)>,
     ) {
-        let followed = self.rings.entry(ring.clone()).or_default();
+        let of_ring = self.rings.entry(ring.clone()).or_default();
         for (epoch, count) in to {
-            *followed.by_epoch.entry(epoch).or_default() += u64::from(count);
+            *of_ring.by_epoch.entry(epoch).or_default() += u64::from(count);
         }
         for (epoch, count) in from {
-            if let Entry::Occupied(mut all) = followed.by_epoch.entry(epoch) {
+            if let Entry::Occupied(mut all) = of_ring.by_epoch.entry(epoch) {
                 *all.get_mut() -= u64::from(count);
                 if *all.get() == 0 {
                     all.remove();
                 }
             }
         }
-        if followed.by_epoch.is_empty() {
+        if of_ring.by_epoch.is_empty() {
             self.rings.remove(ring);
         }
     }
@@ -262,15 +262,15 @@ impl Watchers {
         ring: &RingName,
         text: &str,
         remote: Option<SocketAddr>,
-        said: Said,
+        report: WatcherReport,
         newest: (Epoch, Instant),
     ) -> Option<Adoption> {
         let (last, published) = newest;
-        let Said {
+        let WatcherReport {
             epoch,
             age,
             mut readers,
-        } = said;
+        } = report;
         let epoch = epoch.min(last);
         readers.iter_mut().for_each(|(at, _)| *at = (*at).min(last));
         let mut inner = self.lock();
@@ -292,16 +292,16 @@ impl Watchers {
             let after: Readers = watcher.counts().collect();
             inner.moved(ring, before, after);
         }
-        let followed = inner.rings.get_mut(ring)?;
-        let adoption = &mut followed.adoption;
+        let of_ring = inner.rings.get_mut(ring)?;
+        let adoption = &mut of_ring.adoption;
         if adoption.epoch != last {
             *adoption = Adoption {
                 epoch: last,
                 ..Adoption::default()
             };
         }
-        let adopted = followed.by_epoch.get(&last).copied().unwrap_or_default();
-        let all: u64 = followed.by_epoch.values().sum();
+        let adopted = of_ring.by_epoch.get(&last).copied().unwrap_or_default();
+        let all: u64 = of_ring.by_epoch.values().sum();
         (adoption.adopted, adoption.watchers) = (shown(adopted), shown(all));
         for (share, after) in SHARES.into_iter().zip(&mut adoption.after) {
             if after.is_none() && adopted * 100 >= all * u64::from(share) {
@@ -316,13 +316,13 @@ impl Watchers {
     #[must_use]
     pub fn adoption(&self, ring: &RingName, newest: Epoch) -> Option<Adoption> {
         let inner = self.lock();
-        let followed = inner.rings.get(ring)?;
-        let reported = &followed.adoption;
+        let of_ring = inner.rings.get(ring)?;
+        let reported = &of_ring.adoption;
         let epoch = reported.epoch.max(newest);
         (epoch != Epoch(0)).then(|| Adoption {
             epoch,
-            watchers: shown(followed.by_epoch.values().sum()),
-            adopted: shown(followed.by_epoch.get(&epoch).copied().unwrap_or_default()),
+            watchers: shown(of_ring.by_epoch.values().sum()),
+            adopted: shown(of_ring.by_epoch.get(&epoch).copied().unwrap_or_default()),
             after: reported
                 .after
                 .map(|after| after.filter(|_| reported.epoch == epoch)),
@@ -337,14 +337,14 @@ impl Watchers {
         let mut all: Vec<&Watcher> = of_ring.collect();
         all.sort_by_key(|watcher| (watcher.applied, watcher.since));
         let slowest = all.into_iter().take(count);
-        let told = slowest.map(|watcher| WatcherStatus {
+        let statuses = slowest.map(|watcher| WatcherStatus {
             text: watcher.text.clone(),
             remote: watcher.remote,
             applied: watcher.applied,
             open: watcher.since.elapsed(),
             age: watcher.age,
         });
-        told.collect()
+        statuses.collect()
     }
 
     pub(crate) fn forked(&self, ring: &RingName, fork: Fork) {
@@ -367,8 +367,8 @@ impl Watchers {
     #[must_use]
     pub fn by_epoch(&self, ring: &RingName) -> BTreeMap<Epoch, u32> {
         let inner = self.lock();
-        let followed = inner.rings.get(ring);
-        let counts = followed.into_iter().flat_map(|ring| &ring.by_epoch);
+        let of_ring = inner.rings.get(ring);
+        let counts = of_ring.into_iter().flat_map(|ring| &ring.by_epoch);
         counts
             .map(|(epoch, count)| (*epoch, shown(*count)))
             .collect()
@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn reports_count_for_the_streams_of_their_connection() {
+    async fn watcher_reports_update_only_the_streams_on_the_same_connection() {
         let watchers = Arc::new(Watchers::default());
         let ring: RingName = "r".parse().expect("a name");
         let at = |port| Some(SocketAddr::from(([127, 0, 0, 1], port)));
@@ -418,15 +418,15 @@ mod tests {
         assert_eq!(watchers.adoption(&ring, Epoch(7)), unreported(Epoch(7)));
 
         let newest = (Epoch(7), Instant::now());
-        let said = |epoch, readers| Said {
+        let report = |epoch, readers| WatcherReport {
             epoch: Epoch(epoch),
             age: None,
             readers,
         };
-        let tells = |port, epoch, readers| {
-            watchers.applied(&ring, "w", at(port), said(epoch, readers), newest)
+        let report_from = |port, epoch, readers| {
+            watchers.applied(&ring, "w", at(port), report(epoch, readers), newest)
         };
-        let applied = |port, epoch| tells(port, epoch, Readers::new());
+        let applied = |port, epoch| report_from(port, epoch, Readers::new());
         tokio::time::advance(Duration::from_secs(1)).await;
         let half = applied(1, 7).expect("it is followed");
         let second_one = Some(Duration::from_secs(1));
@@ -446,13 +446,13 @@ mod tests {
         assert_eq!(applied(9, 7), None);
         // The second watcher is a relay, and one of its readers lags.
         let behind = vec![(Epoch(5), 1), (Epoch(9), 30)];
-        let relayed = tells(2, 7, behind).expect("it is followed");
+        let relayed = report_from(2, 7, behind).expect("it is followed");
         assert_eq!((relayed.watchers, relayed.adopted), (33, 32));
         assert_eq!(watchers.by_epoch(&ring)[&Epoch(5)], 1);
         assert_eq!(applied(2, 7).expect("it is followed").watchers, 2);
         // After a backup is restored, the epochs are lower.
         let restored = (Epoch(3), Instant::now());
-        let third_epoch = said(3, Readers::new());
+        let third_epoch = report(3, Readers::new());
         let one = watchers.applied(&ring, "w", at(1), third_epoch, restored);
         assert_eq!(one.expect("it is followed").adopted, 1);
 

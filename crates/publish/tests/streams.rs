@@ -27,12 +27,12 @@ const RING: &str = "r";
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// A source that stores no older snapshots and reports the lag that the test sets.
-struct Stage {
+struct TestSource {
     publisher: Publisher,
     behind_ms: AtomicU64,
 }
 
-impl Source for Stage {
+impl Source for TestSource {
     fn publisher(&self) -> &Publisher {
         &self.publisher
     }
@@ -62,12 +62,12 @@ impl Source for Stage {
     }
 }
 
-struct Served {
-    stage: Arc<Stage>,
+struct TestServer {
+    source: Arc<TestSource>,
     channel: Channel,
 }
 
-impl Served {
+impl TestServer {
     async fn start() -> Self {
         let settings = Settings {
             progress: Duration::from_millis(50),
@@ -76,7 +76,7 @@ impl Served {
             streams: 1_000,
             streams_per_address: 0,
         };
-        let stage = Arc::new(Stage {
+        let source = Arc::new(TestSource {
             publisher: Publisher::new(settings, CancellationToken::new()),
             behind_ms: AtomicU64::new(0),
         });
@@ -84,12 +84,12 @@ impl Served {
         let incoming = TcpIncoming::bind(address).expect("a free port");
         let address = incoming.local_addr().expect("it is bound");
         let serving = tonic::transport::Server::builder()
-            .add_service(annulus_publish::service(Arc::clone(&stage)))
+            .add_service(annulus_publish::service(Arc::clone(&source)))
             .serve_with_incoming(incoming);
         tokio::spawn(serving);
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
         let channel = endpoint.connect().await.expect("it listens");
-        let served = Self { stage, channel };
+        let served = Self { source, channel };
         served.publish(7);
         served
     }
@@ -101,12 +101,12 @@ impl Served {
         };
         let ring = RING.parse().expect("a name");
         let place = (Generation(0), Epoch(epoch));
-        self.stage.publisher.hub.offer(&ring, place, bytes, None);
+        self.source.publisher.hub.offer(&ring, place, bytes, None);
     }
 
     fn is_behind(&self, behind: Duration) {
         let behind = behind.as_millis() as u64;
-        self.stage.behind_ms.store(behind, Ordering::Relaxed);
+        self.source.behind_ms.store(behind, Ordering::Relaxed);
     }
 
     async fn watch(&self, have: Option<u64>, patient: bool) -> Streaming<v1::WatchEvent> {
@@ -127,7 +127,7 @@ impl Served {
 
     fn skipped(&self) -> String {
         let mut registry = Registry::default();
-        self.stage.publisher.metrics.register(&mut registry);
+        self.source.publisher.metrics.register(&mut registry);
         let mut page = String::new();
         text::encode(&mut page, &registry).expect("a string takes everything");
         let line = page
@@ -158,13 +158,13 @@ async fn bye(mut stream: Streaming<v1::WatchEvent>) -> v1::Bye {
 }
 
 #[tokio::test]
-async fn readers_of_a_server_that_stops_are_sent_to_all_the_others_alike() {
-    let served = Served::start().await;
+async fn a_stopping_server_redirects_its_readers_evenly_to_the_other_servers() {
+    let served = TestServer::start().await;
     let mut streams = Vec::new();
     for _ in 0..30 {
         streams.push(served.watch(Some(7), false).await);
     }
-    served.stage.publisher.stop.cancel();
+    served.source.publisher.stop.cancel();
     let mut first: BTreeMap<String, u32> = BTreeMap::new();
     for stream in streams {
         let bye = bye(stream).await;
@@ -177,8 +177,8 @@ async fn readers_of_a_server_that_stops_are_sent_to_all_the_others_alike() {
 }
 
 #[tokio::test]
-async fn what_a_late_source_sends_is_not_taken_for_news() {
-    let served = Served::start().await;
+async fn a_lagging_server_reports_its_lag_before_it_sends_a_snapshot() {
+    let served = TestServer::start().await;
     served.is_behind(HOUR);
     let mut stream = served.watch(None, false).await;
     let Event::Progress(late) = next(&mut stream).await else {
@@ -194,8 +194,8 @@ async fn what_a_late_source_sends_is_not_taken_for_news() {
 }
 
 #[tokio::test]
-async fn whoever_was_sent_away_everywhere_is_kept_without_a_leader() {
-    let served = Served::start().await;
+async fn a_reader_with_no_other_server_stays_connected_while_there_is_no_leader() {
+    let served = TestServer::start().await;
     served.is_behind(HOUR);
     let mut stream = served.watch(Some(7), true).await;
     for _ in 0..5 {
@@ -222,8 +222,8 @@ async fn whoever_was_sent_away_everywhere_is_kept_without_a_leader() {
 }
 
 #[tokio::test]
-async fn a_reader_that_was_away_is_not_counted_as_slow() {
-    let served = Served::start().await;
+async fn epochs_missed_before_a_stream_opens_are_not_counted_as_skipped() {
+    let served = TestServer::start().await;
     let mut stream = served.watch(Some(2), false).await;
     assert!(matches!(next(&mut stream).await, Event::Full(_)));
     assert_eq!(served.skipped(), "0");

@@ -42,19 +42,19 @@ use tonic::{Code, Status, metadata::MetadataMap, service::Routes};
 /// The limit on watched rings, which equals the control plane's limit on rings.
 const MAX_RINGS: usize = 256;
 /// Limits on the snapshots stored per ring as delta bases: their number and their total size.
-const KEPT: usize = 256;
-const KEPT_BYTES: usize = 32 << 20;
+const MAX_STORED_EPOCHS: usize = 256;
+const MAX_STORED_BYTES: usize = 32 << 20;
 /// How long a request waits for a ring's first snapshot. It is shorter than the client's timeout. If
 /// upstream takes longer, the client retries and then finds the snapshot.
-const FIRST: Duration = Duration::from_millis(700);
+const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(700);
 /// How often the epochs that readers have applied are collected for the report to upstream.
-const LOOK: Duration = Duration::from_secs(1);
+const READER_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The default limit on open streams.
 pub const STREAMS: u32 = 100_000;
 /// The limit on concurrent calls per connection, the same as on a server.
 const STREAMS_PER_CONNECTION: u32 = 1_000;
 /// How long shutdown waits for open streams to end.
-const GOODBYE: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Settings of a relay.
 #[derive(Clone, Debug)]
@@ -192,7 +192,7 @@ impl Relay {
             rings: Mutex::default(),
         });
         for ring in &inner.config.rings {
-            let _client = inner.take_up(ring)?;
+            let _client = inner.watch_ring(ring)?;
         }
         let mut metrics_addr = None;
         if let Some(address) = inner.config.metrics_listen {
@@ -209,9 +209,9 @@ impl Relay {
         inner
             .health
             .spawn("revocations", Arc::clone(&inner).forward_revocations());
-        let copies = Arc::new(Copies(Arc::clone(&inner)));
+        let relay_source = Arc::new(RelaySource(Arc::clone(&inner)));
         let routes =
-            Routes::new(inner.health.service()).add_service(annulus_publish::service(copies));
+            Routes::new(inner.health.service()).add_service(annulus_publish::service(relay_source));
         let services = [HEALTH_SERVICE, v1::watch_server::SERVICE_NAME];
         let routes = annulus_proto::grpc::standard(routes, &services, &[]);
         let router = tonic::transport::Server::builder()
@@ -261,7 +261,7 @@ impl Relay {
     pub async fn shutdown(mut self) {
         self.inner.health.begin_stop();
         self.inner.publisher.stop.cancel();
-        if tokio::time::timeout(GOODBYE, &mut self.serving)
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, &mut self.serving)
             .await
             .is_err()
         {
@@ -319,7 +319,7 @@ impl Inner {
     }
 
     /// The client that watches `ring` upstream. It is created on first use.
-    fn take_up(self: &Arc<Self>, ring: &RingName) -> Result<Client, ConfigError> {
+    fn watch_ring(self: &Arc<Self>, ring: &RingName) -> Result<Client, ConfigError> {
         if self
             .gate
             .tls()
@@ -365,8 +365,8 @@ impl Inner {
         if let Some(table) = established.as_ref().and_then(Client::current) {
             builder = builder.cluster_id(table.snapshot().cluster_id);
         }
-        let (readers, told) = watch::channel(BTreeMap::new());
-        let client = builder.readers(told).connect_lazy()?;
+        let (readers, reported) = watch::channel(BTreeMap::new());
+        let client = builder.readers(reported).connect_lazy()?;
         if let Some(established) = &established {
             client.learn_servers_from(established);
         }
@@ -391,7 +391,7 @@ impl Inner {
         let mut epochs = client.epochs();
         epochs.mark_changed();
         let stop = self.publisher.stop.clone();
-        let mut look = tokio::time::interval(LOOK);
+        let mut report_timer = tokio::time::interval(READER_REPORT_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -403,11 +403,11 @@ impl Inner {
                     }
                     Err(_) => return,
                 },
-                _ = look.tick() => {
+                _ = report_timer.tick() => {
                     let now = self.publisher.watchers.by_epoch(&ring);
-                    readers.send_if_modified(|told| {
-                        let moved = *told != now;
-                        *told = now;
+                    readers.send_if_modified(|reported| {
+                        let moved = *reported != now;
+                        *reported = now;
                         moved
                     });
                 }
@@ -445,7 +445,9 @@ impl Inner {
             known.kept.push_back((held, bytes.clone()));
             let size = |(_, bytes): &(EpochRef, v1::SnapshotBytes)| bytes.encoded_len();
             let mut total: usize = known.kept.iter().map(size).sum();
-            while known.kept.len() > KEPT || (total > KEPT_BYTES && known.kept.len() > 1) {
+            while known.kept.len() > MAX_STORED_EPOCHS
+                || (total > MAX_STORED_BYTES && known.kept.len() > 1)
+            {
                 total -= known.kept.pop_front().as_ref().map_or(0, size);
             }
         }
@@ -461,9 +463,9 @@ impl Inner {
 
 /// The [`Source`] of a relay's streams.
 #[derive(Debug)]
-struct Copies(Arc<Inner>);
+struct RelaySource(Arc<Inner>);
 
-impl Source for Copies {
+impl Source for RelaySource {
     fn publisher(&self) -> &Publisher {
         &self.0.publisher
     }
@@ -499,12 +501,12 @@ impl Source for Copies {
     async fn find(&self, ring: &RingName, metadata: &MetadataMap) -> Result<(), Status> {
         let asked = metadata.get("grpc-timeout");
         let asked = asked.and_then(|asked| grpc_timeout(asked.to_str().ok()?));
-        let patience = asked.map_or(FIRST, |asked| {
-            annulus_proto::grpc::working_time(asked).min(FIRST)
+        let wait_limit = asked.map_or(FIRST_SNAPSHOT_TIMEOUT, |asked| {
+            annulus_proto::grpc::working_time(asked).min(FIRST_SNAPSHOT_TIMEOUT)
         });
-        let client = self.0.take_up(ring);
+        let client = self.0.watch_ring(ring);
         let client = client.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        let ready = client.ready(patience).await;
+        let ready = client.ready(wait_limit).await;
         ready.map_err(|error| Status::unavailable(format!("upstream: {error}")))?;
         self.0.publish(ring, &client);
         Ok(())

@@ -12,13 +12,13 @@ use annulus_ring::{
     Snapshot, snapshot::FORMAT,
 };
 use annulus_security::{Authority, CA_VALIDITY, CERT_VALIDITY, Limits, Mode, Tls};
-use shop::Shop;
+use test_publisher::TestPublisher;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
-mod shop;
+mod test_publisher;
 
 const CLUSTER: ClusterId = ClusterId(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ fn ring(name: &str, epoch: u64) -> Snapshot {
 
 #[tokio::test]
 async fn a_relay_survives_the_replacement_of_its_upstream() {
-    let old = Shop::open(&ring("a", 1)).await;
+    let old = TestPublisher::open(&ring("a", 1)).await;
     let upstream = vec![old.endpoint.parse().unwrap()];
     let config = Config::new(upstream, "127.0.0.1:0".parse().unwrap());
     let relay = Relay::start(config).await.unwrap();
@@ -54,7 +54,7 @@ async fn a_relay_survives_the_replacement_of_its_upstream() {
     let client = builder("a").connect_lazy().unwrap();
     client.ready(TIMEOUT).await.unwrap();
 
-    let new = Shop::open(&ring("a", 5)).await;
+    let new = TestPublisher::open(&ring("a", 5)).await;
     old.publisher()
         .hub
         .announce(CLUSTER, vec![new.endpoint.clone()], 1);
@@ -96,7 +96,7 @@ async fn wait_for_error(client: &Client, text: &str) {
 }
 
 #[tokio::test]
-async fn a_revocation_and_its_reversal_reach_the_end_of_a_chain() {
+async fn a_revocation_and_its_reversal_propagate_through_a_chain_of_relays() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::create(dir.path(), CA_VALIDITY).unwrap();
     let tls = |identity: &str, mode| {
@@ -111,7 +111,7 @@ async fn a_revocation_and_its_reversal_reach_the_end_of_a_chain() {
         );
         Relay::start_secure(config, tls, Limits::default())
     };
-    let source = Shop::open(&ring("a", 1)).await;
+    let source = TestPublisher::open(&ring("a", 1)).await;
     let hub = &source.publisher().hub;
     hub.announce(CLUSTER, Vec::new(), 1);
     let first = relay(source.endpoint.clone(), tls("relay/first", Mode::Accept))
@@ -161,9 +161,9 @@ async fn scrape(address: SocketAddr) -> String {
 #[tokio::test]
 async fn a_relay_exports_snapshot_age_until_the_ring_is_deleted() {
     const AGE: &str = "annulus_client_snapshot_age_seconds{ring=\"a\"}";
-    let shop = Shop::open(&ring("a", 1)).await;
+    let test_publisher = TestPublisher::open(&ring("a", 1)).await;
     let any_port = "127.0.0.1:0".parse().unwrap();
-    let mut config = Config::new(vec![shop.endpoint.parse().unwrap()], any_port);
+    let mut config = Config::new(vec![test_publisher.endpoint.parse().unwrap()], any_port);
     config.metrics_listen = Some(any_port);
     let relay = Relay::start(config).await.unwrap();
     let metrics = relay.metrics_addr().unwrap();
@@ -176,7 +176,7 @@ async fn a_relay_exports_snapshot_age_until_the_ring_is_deleted() {
         .unwrap();
     assert!(scrape(metrics).await.contains(AGE));
 
-    shop.publisher().hub.retain(|_| false);
+    test_publisher.publisher().hub.retain(|_| false);
     let removed = async {
         while scrape(metrics).await.contains(AGE) {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_decides_and_the_code_stands_in_for_it() {
+    fn a_wrong_peer_is_detected_by_the_misdirected_header_or_else_by_the_status_code() {
         for (code, header, wrong) in [
             (Code::Ok, Some("true"), true),
             (Code::FailedPrecondition, Some("false"), false),

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn saved_forms_of_toml_give_the_same_text() {
+    fn toml_reads_the_same_in_any_supported_encoding_and_line_ending() {
         let clean = "\na = 1\nb = \"é\u{a0}🦀\"\n";
         let marked = format!("\u{feff}{clean}");
         let forms: [Vec<u8>; 7] = [

@@ -269,7 +269,7 @@ impl KvClient {
         value: Option<Bytes>,
     ) -> Result<Written, CallError> {
         let mut stub = self.stub(target)?;
-        let (stamp, timeout_ms) = head(target);
+        let (stamp, timeout_ms) = stamp_and_timeout(target);
         let response = match value {
             Some(value) => {
                 stub.put(pb::PutRequest {
@@ -289,9 +289,11 @@ impl KvClient {
                 .await
             }
         };
-        let response = response.map_err(|status| broken(&status))?.into_inner();
+        let response = response
+            .map_err(|status| classify_status(&status))?
+            .into_inner();
         let result = response.result.and_then(|result| result.result);
-        self.note(target, response.epoch);
+        self.refresh_if_behind(target, response.epoch);
         match result {
             Some(pb::write_result::Result::Written(version)) => Ok(Written {
                 version: version.into(),
@@ -335,7 +337,7 @@ impl KvClient {
         mode: pb::ReadMode,
     ) -> Result<Found, CallError> {
         let mut stub = self.stub(target)?;
-        let (stamp, timeout_ms) = head(target);
+        let (stamp, timeout_ms) = stamp_and_timeout(target);
         let request = pb::GetRequest {
             stamp,
             key,
@@ -345,9 +347,9 @@ impl KvClient {
         let response = stub
             .get(request)
             .await
-            .map_err(|status| broken(&status))?
+            .map_err(|status| classify_status(&status))?
             .into_inner();
-        self.note(target, response.epoch);
+        self.refresh_if_behind(target, response.epoch);
         match response.result {
             Some(pb::get_response::Result::Found(found)) => Ok(Found {
                 value: found.value,
@@ -377,7 +379,7 @@ impl KvClient {
     }
 
     /// Starts a background refresh of the ring if the node responded with a newer epoch.
-    fn note(&self, target: &Target, seen: u64) {
+    fn refresh_if_behind(&self, target: &Target, seen: u64) {
         if Epoch(seen) > target.stamp.epoch {
             self.ring().refresh(target.stamp.epoch);
         }
@@ -385,7 +387,7 @@ impl KvClient {
 }
 
 /// A request's stamp and its remaining time in milliseconds.
-fn head(target: &Target) -> (Option<pb::Stamp>, u32) {
+fn stamp_and_timeout(target: &Target) -> (Option<pb::Stamp>, u32) {
     let stamp = pb::Stamp {
         ring: target.stamp.ring.to_string(),
         generation: target.stamp.generation.0,
@@ -402,7 +404,7 @@ fn timeout_ms(deadline: Instant) -> u32 {
 }
 
 /// Classifies a failed gRPC call by whether the node may have executed it.
-fn broken(status: &Status) -> CallError {
+fn classify_status(status: &Status) -> CallError {
     match refused_at_gate(status) {
         Some(Cause::Unavailable(text)) => return CallError::Unavailable(text.into()),
         Some(denied) => return CallError::Failed(denied.into()),

@@ -26,7 +26,7 @@ struct State {
     last: Position,
     pending: BTreeMap<Position, Arc<Write>>,
     /// A write failed in this term, so the acknowledged writes no longer form a contiguous prefix.
-    holed: bool,
+    has_failed_write: bool,
 }
 
 /// Why no positions were assigned.
@@ -48,7 +48,7 @@ pub(crate) enum Standing {
 
 impl State {
     fn acknowledged(&self) -> Option<Position> {
-        if self.holed {
+        if self.has_failed_write {
             return None;
         }
         Some(match self.pending.first_key_value() {
@@ -79,12 +79,17 @@ impl Lane {
     /// Whether the lane accepts writes in this ownership term.
     pub fn is_open(&self, reign: Epoch) -> bool {
         let state = self.state();
-        state.reign == Some(reign) && !state.holed
+        state.reign == Some(reign) && !state.has_failed_write
     }
 
     /// Opens the lane for an ownership term. New positions follow `last`, and the `unconfirmed` writes
     /// become pending again. Returns the previously pending writes, which the caller must fail.
-    pub fn open(&self, reign: Epoch, last: Position, open_ends: &[Arc<Write>]) -> Vec<Arc<Write>> {
+    pub fn open(
+        &self,
+        reign: Epoch,
+        last: Position,
+        unconfirmed: &[Arc<Write>],
+    ) -> Vec<Arc<Write>> {
         let mut state = self.state();
         let last = last.max(Position::new(reign, 0));
         let former = std::mem::replace(
@@ -95,7 +100,7 @@ impl Lane {
                 ..State::default()
             },
         );
-        open_ends.iter().for_each(|write| state.register(write));
+        unconfirmed.iter().for_each(|write| state.register(write));
         former.pending.into_values().collect()
     }
 
@@ -112,7 +117,7 @@ impl Lane {
         submit: impl FnOnce(&[Arc<Write>], Option<Position>) -> Result<(), StoreError>,
     ) -> Result<Vec<Arc<Write>>, NotAssigned> {
         let mut state = self.state();
-        if state.reign != Some(reign) || state.holed {
+        if state.reign != Some(reign) || state.has_failed_write {
             return Err(NotAssigned::OtherReign);
         }
         let seq = state.last.seq;
@@ -144,7 +149,7 @@ impl Lane {
             return;
         }
         state.pending.remove(version);
-        state.holed |= failed;
+        state.has_failed_write |= failed;
     }
 
     /// The position up to which every write is acknowledged. `None` after a failed write.
@@ -156,7 +161,7 @@ impl Lane {
     /// becomes pending before it is readable, so one that is not pending was acknowledged.
     pub fn standing(&self, reign: Epoch, version: Position) -> Standing {
         let state = self.state();
-        if state.reign != Some(reign) || state.holed {
+        if state.reign != Some(reign) || state.has_failed_write {
             return Standing::Closed;
         }
         match state.pending.get(&version) {

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_inclusive_and_named() {
+    fn size_limits_are_inclusive_and_each_has_its_own_error() {
         assert_eq!(check_key(b""), Err(LimitError::KeyEmpty));
         assert_eq!(check_key(&[0; MAX_KEY_BYTES]), Ok(()));
         let long = check_key(&[0; MAX_KEY_BYTES + 1]).unwrap_err();

@@ -140,7 +140,7 @@ pub enum LoadError {
     },
 }
 
-/// An acknowledged write, as passed to the [`Load::on_acknowledged`] callback.
+/// An acknowledged write, as passed to the [`Load::on_acknowledged()`] callback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Acknowledged {
     /// The key's slot.
@@ -265,8 +265,11 @@ impl Load {
 
     /// Calls `callback` on the writer's task for each write acknowledged while the load runs.
     #[must_use]
-    pub fn on_acknowledged(mut self, tell: impl Fn(Acknowledged) + Send + Sync + 'static) -> Self {
-        self.on_acknowledged = Some(Arc::new(tell));
+    pub fn on_acknowledged(
+        mut self,
+        callback: impl Fn(Acknowledged) + Send + Sync + 'static,
+    ) -> Self {
+        self.on_acknowledged = Some(Arc::new(callback));
         self
     }
 
@@ -291,10 +294,10 @@ impl Load {
         // slow one responds.
         const CHUNK: usize = 12_000;
         const CHUNK_BYTES: usize = 16 << 20;
-        const AT_ONCE: usize = 3;
+        const CONCURRENCY: usize = 3;
         // After one chunk has failed, the others wait only this long, so that a dead owner does not cost
         // the full idle timeout for each.
-        const SPENT: Duration = Duration::from_secs(1);
+        const IDLE_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(1);
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
         let (client, values) = (&self.client, &self.values);
@@ -323,14 +326,14 @@ impl Load {
                 idempotent: true,
             };
             let patience = if gave_up.load(Relaxed) {
-                patience.min(SPENT)
+                patience.min(IDLE_TIMEOUT_AFTER_FAILURE)
             } else {
                 patience
             };
-            let tell = |count| {
+            let callback = |count| {
                 written.fetch_add(count, Relaxed);
             };
-            let results = client.batch_while(&items, options, Some(patience), progress, &tell);
+            let results = client.batch_while(&items, options, Some(patience), progress, &callback);
             let results = results.await;
             let (mut unknown, mut first) = (0, None);
             for ((history, write), result) in chunk.iter_mut().zip(writes).zip(results) {
@@ -346,7 +349,7 @@ impl Load {
             gave_up.fetch_or(first.is_some(), Relaxed);
             (unknown, first)
         });
-        let mut chunks = stream::iter(chunks).buffer_unordered(AT_ONCE);
+        let mut chunks = stream::iter(chunks).buffer_unordered(CONCURRENCY);
         let (mut unknown, mut first) = (0, None);
         while let Some((of_unknown, error)) = chunks.next().await {
             unknown += of_unknown;
@@ -416,7 +419,7 @@ impl Load {
         read: &AtomicUsize,
     ) -> Report {
         // Replicas confirm ownership in batches, so concurrent linearizable reads are cheaper.
-        const AT_ONCE: usize = 512;
+        const CONCURRENCY: usize = 512;
         let Limits { deadline, patience } = limits.into();
         let begun = Instant::now();
         // When the last read succeeded, in milliseconds since `begun`.
@@ -437,7 +440,7 @@ impl Load {
                 loop {
                     match client.get(&history.key).await {
                         Ok(found) => {
-                            counters.judged(&history.judge(values, &found));
+                            counters.record_verdict(&history.check_read(values, &found));
                             progress.fetch_max(ms(begun.elapsed()), Relaxed);
                             read.fetch_add(1, Relaxed);
                             return 0;
@@ -451,15 +454,15 @@ impl Load {
                     }
                 }
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY)
             .fold(0, |sum, unread| async move { sum + unread })
             .await;
-        let judged = self.counters.snapshot();
+        let checked = self.counters.snapshot();
         Report {
             counts: Snapshot {
-                lost: judged.lost,
-                resurrected: judged.resurrected,
-                wrong_reads: judged.wrong_reads,
+                lost: checked.lost,
+                resurrected: checked.resurrected,
+                wrong_reads: checked.wrong_reads,
                 ..counts
             },
             unread,

@@ -21,7 +21,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use annulus_client::Channels;
 
-use crate::{backpressure, lane::Lanes, metrics::Metrics, peers::Link, store::Store};
+use crate::{backpressure, lane::Lanes, metrics::Metrics, peers::PeerQueues, store::Store};
 
 /// Settings of the data path.
 #[derive(Default)]
@@ -55,7 +55,7 @@ pub(crate) type StepBack = Box<dyn Fn() + Send + Sync>;
 
 /// Why a wait ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Late {
+pub(crate) enum Interrupted {
     #[error("before the deadline")]
     Deadline,
     #[error("before this node stopped")]
@@ -75,7 +75,7 @@ pub(crate) struct Node {
     /// Room for batched writes; see [`backpressure`].
     pub batch_window: Semaphore,
     pub health: Health,
-    links: RwLock<HashMap<NodeId, Arc<Link>>>,
+    links: RwLock<HashMap<NodeId, Arc<PeerQueues>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
     runtime: tokio::runtime::Handle,
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// The outgoing queues for a peer. The first call starts the tasks that send them.
-    pub fn link(self: &Arc<Self>, peer: &NodeId) -> Arc<Link> {
+    pub fn link(self: &Arc<Self>, peer: &NodeId) -> Arc<PeerQueues> {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(peer) {
             return link.clone();
@@ -135,10 +135,10 @@ impl Node {
         if let Some(link) = links.get(peer) {
             return link.clone();
         }
-        let link = Link::new(peer.clone());
+        let link = PeerQueues::new(peer.clone());
         links.insert(peer.clone(), link.clone());
         self.spawn(self.clone().replicate(link.clone()));
-        self.spawn(self.clone().question(link.clone()));
+        self.spawn(self.clone().run_confirmations(link.clone()));
         link
     }
 
@@ -147,12 +147,12 @@ impl Node {
         &self,
         deadline: Instant,
         work: impl Future<Output = T>,
-    ) -> Result<T, Late> {
+    ) -> Result<T, Interrupted> {
         tokio::select! {
             biased;
             done = work => Ok(done),
-            () = self.stop.cancelled() => Err(Late::Stopping),
-            () = tokio::time::sleep_until(deadline) => Err(Late::Deadline),
+            () = self.stop.cancelled() => Err(Interrupted::Stopping),
+            () = tokio::time::sleep_until(deadline) => Err(Interrupted::Deadline),
         }
     }
 

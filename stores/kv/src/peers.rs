@@ -41,25 +41,25 @@ const MESSAGE_BYTES: usize = 2 << 20;
 const QUEUE_ITEMS: usize = 32_768;
 const QUEUE_BYTES: usize = 64 << 20;
 /// The limit on ownership confirmations in one message.
-const MESSAGE_ASKS: usize = 4_096;
+const MESSAGE_CONFIRMATIONS: usize = 4_096;
 /// The timeout of one call to a peer.
-const CALL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a rejected write is sent again with the current epoch.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The initial and maximum backoff after a failed call.
-const BROKEN_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const FAILURE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// The writes and ownership confirmations that are queued for one peer.
-pub(crate) struct Link {
+pub(crate) struct PeerQueues {
     node: NodeId,
     queue: Mutex<Queue>,
     queued: Notify,
-    asks: Mutex<Vec<Ask>>,
+    confirmations: Mutex<Vec<ConfirmRequest>>,
     asked: Notify,
 }
 
 /// A request that a peer confirm this node's ownership term, and the channel for its response.
-struct Ask {
+struct ConfirmRequest {
     slot: Slot,
     reign: Epoch,
     epoch: Epoch,
@@ -139,20 +139,20 @@ impl Queue {
         }
     }
 
-    fn put_off(&mut self, write: Arc<Write>) {
+    fn retry_later(&mut self, write: Arc<Write>) {
         self.bytes += write.record.payload_bytes();
         self.later
-            .push_back((Instant::now() + REFUSED_PAUSE, write));
+            .push_back((Instant::now() + REJECTED_RETRY_DELAY, write));
     }
 }
 
-impl Link {
+impl PeerQueues {
     pub fn new(node: NodeId) -> Arc<Self> {
         Arc::new(Self {
             node,
             queue: Mutex::default(),
             queued: Notify::new(),
-            asks: Mutex::default(),
+            confirmations: Mutex::default(),
             asked: Notify::new(),
         })
     }
@@ -161,8 +161,10 @@ impl Link {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn asks(&self) -> MutexGuard<'_, Vec<Ask>> {
-        self.asks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn confirmations(&self) -> MutexGuard<'_, Vec<ConfirmRequest>> {
+        self.confirmations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of queued writes.
@@ -173,10 +175,10 @@ impl Link {
 }
 
 /// What to do with a write that is queued for a peer.
-enum Way {
+enum Delivery {
     Send(pb::ReplicateItem),
     /// Skip the write: the peer already has it, or should no longer get it.
-    Done,
+    Skip,
 }
 
 impl Node {
@@ -184,7 +186,7 @@ impl Node {
     pub(crate) fn send(self: &Arc<Self>, writes: &[Arc<Write>]) {
         let view = self.guard.view();
         let mut set: Option<(Slot, Vec<Peer>)> = None;
-        let mut woken: Vec<Arc<Link>> = Vec::new();
+        let mut woken: Vec<Arc<PeerQueues>> = Vec::new();
         for write in writes {
             let slot = write.lane.slot;
             let (_, peers) = match set.take() {
@@ -215,7 +217,7 @@ impl Node {
     ) -> oneshot::Receiver<Result<(), Refused>> {
         let (answer, answered) = oneshot::channel();
         let link = self.link(peer);
-        link.asks().push(Ask {
+        link.confirmations().push(ConfirmRequest {
             slot,
             reign,
             epoch,
@@ -226,9 +228,9 @@ impl Node {
     }
 
     /// Sends one peer's queued writes until the node stops.
-    pub(crate) async fn replicate(self: Arc<Self>, link: Arc<Link>) {
+    pub(crate) async fn replicate(self: Arc<Self>, link: Arc<PeerQueues>) {
         let mut broken = false;
-        let mut backoff = Backoff::new(BROKEN_PAUSES.0, BROKEN_PAUSES.1);
+        let mut backoff = Backoff::new(FAILURE_BACKOFF.0, FAILURE_BACKOFF.1);
         loop {
             let batch = link.queue().take();
             if batch.is_empty() {
@@ -271,7 +273,7 @@ impl Node {
     /// Sends one batch. On failure, returns the writes that may not have arrived.
     async fn send_batch(
         self: &Arc<Self>,
-        link: &Arc<Link>,
+        link: &Arc<PeerQueues>,
         batch: Vec<Arc<Write>>,
     ) -> Result<(), (Vec<Arc<Write>>, String)> {
         let view = self.guard.view();
@@ -292,12 +294,12 @@ impl Node {
                 set = Some((slot, peer));
             }
             let peer = set.as_ref().and_then(|(_, peer)| peer.as_ref());
-            match way(&view, &write, peer) {
-                Way::Send(item) => {
+            match delivery(&view, &write, peer) {
+                Delivery::Send(item) => {
                     items.push(item);
                     sent.push((write, peer.map(|peer| peer.handle)));
                 }
-                Way::Done => {}
+                Delivery::Skip => {}
             }
         }
         if items.is_empty() {
@@ -322,10 +324,10 @@ impl Node {
         let mut client = ReplicaClient::new(channel)
             .max_decoding_message_size(crate::limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(crate::limits::MAX_MESSAGE_BYTES);
-        let results = match tokio::time::timeout(CALL, client.replicate(request)).await {
+        let results = match tokio::time::timeout(CALL_TIMEOUT, client.replicate(request)).await {
             Ok(Ok(response)) => response.into_inner().results,
             Ok(Err(status)) => return Err((back(sent), explain::status(&status))),
-            Err(_) => return Err((back(sent), format!("no response within {CALL:?}"))),
+            Err(_) => return Err((back(sent), format!("no response within {CALL_TIMEOUT:?}"))),
         };
         if results.len() != sent.len() {
             let text = format!(
@@ -356,7 +358,7 @@ impl Node {
                         step_back();
                     }
                     refused_count += 1;
-                    link.queue().put_off(write);
+                    link.queue().retry_later(write);
                 }
             }
         }
@@ -387,35 +389,39 @@ impl Node {
 
     /// Sends one peer's ownership confirmations until the node stops. One message is in flight at a time.
     /// Reads that arrive meanwhile share the next one, so each is confirmed after it arrived.
-    pub(crate) async fn question(self: Arc<Self>, link: Arc<Link>) {
+    pub(crate) async fn run_confirmations(self: Arc<Self>, link: Arc<PeerQueues>) {
         loop {
-            let asks = {
-                let mut asks = link.asks();
+            let confirmations = {
+                let mut confirmations = link.confirmations();
                 // Skip reads that have timed out, or already have a quorum from other replicas.
-                asks.retain(|ask| !ask.answer.is_closed());
-                let count = asks.len().min(MESSAGE_ASKS);
-                asks.drain(..count).collect::<Vec<_>>()
+                confirmations.retain(|ask| !ask.answer.is_closed());
+                let count = confirmations.len().min(MESSAGE_CONFIRMATIONS);
+                confirmations.drain(..count).collect::<Vec<_>>()
             };
-            if asks.is_empty() {
+            if confirmations.is_empty() {
                 link.asked.notified().await;
                 continue;
             }
             // On failure the response channels are dropped, which the reads treat as not confirmed.
-            if let Err(why) = self.ask_batch(&link, asks).await {
+            if let Err(why) = self.send_confirmations(&link, confirmations).await {
                 tracing::debug!(epoch = %self.epoch(), peer = %link.node, %why,
                     "ownership confirmation request failed");
             }
         }
     }
 
-    async fn ask_batch(self: &Arc<Self>, link: &Link, asks: Vec<Ask>) -> Result<(), String> {
+    async fn send_confirmations(
+        self: &Arc<Self>,
+        link: &PeerQueues,
+        confirmations: Vec<ConfirmRequest>,
+    ) -> Result<(), String> {
         let view = self.guard.view();
         let endpoint = view
             .endpoint(&link.node)
             .cloned()
             .ok_or("the peer is no longer a member")?;
         // Reads of the same slot share one confirmation.
-        let mut items: Vec<(Slot, Epoch, Epoch)> = asks
+        let mut items: Vec<(Slot, Epoch, Epoch)> = confirmations
             .iter()
             .map(|ask| (ask.slot, ask.reign, ask.epoch))
             .collect();
@@ -443,9 +449,9 @@ impl Node {
             .addressed(&endpoint, Addressee::peer(&view, Some(&link.node)))
             .map_err(|error| error.to_string())?;
         let mut client = ReplicaClient::new(channel);
-        let results = tokio::time::timeout(CALL, client.confirm_reign(request))
+        let results = tokio::time::timeout(CALL_TIMEOUT, client.confirm_reign(request))
             .await
-            .map_err(|_| format!("no response within {CALL:?}"))?
+            .map_err(|_| format!("no response within {CALL_TIMEOUT:?}"))?
             .map_err(|status| explain::status(&status))?
             .into_inner()
             .results;
@@ -458,7 +464,7 @@ impl Node {
         }
         let first = results.first().and_then(|result| result.refused.as_ref());
         self.check_responder(&endpoint, first)?;
-        for ask in asks {
+        for ask in confirmations {
             let at = items
                 .binary_search(&(ask.slot, ask.reign, ask.epoch))
                 .expect("every question is in the sorted list of them");
@@ -474,15 +480,17 @@ impl Node {
 }
 
 /// Decides, under `view`, whether to send a write to a peer, and builds the item if so.
-fn way(view: &NodeView, write: &Arc<Write>, peer: Option<&Peer>) -> Way {
+fn delivery(view: &NodeView, write: &Arc<Write>, peer: Option<&Peer>) -> Delivery {
     let slot = write.lane.slot;
-    let Some(peer) = peer else { return Way::Done };
+    let Some(peer) = peer else {
+        return Delivery::Skip;
+    };
     // Skip a write from an earlier ownership term. It was failed, and peers sync with the new owner.
     if write.is_held_by(peer.handle) || view.reign(slot) != write.reign || !view.owns(slot) {
-        return Way::Done;
+        return Delivery::Skip;
     }
     let record = &write.record;
-    Way::Send(pb::ReplicateItem {
+    Delivery::Send(pb::ReplicateItem {
         slot: slot.0,
         epoch: view.epoch().0,
         reign: write.reign.0,

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The delay before a read retries a failed ownership confirmation.
-const ASK_PAUSE: std::time::Duration = std::time::Duration::from_millis(20);
+const CONFIRM_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl Node {
                 return Ok(admission);
             }
             if !admission.outdated() {
-                let _ = tokio::time::timeout(ASK_PAUSE, views.changed()).await;
+                let _ = tokio::time::timeout(CONFIRM_RETRY_DELAY, views.changed()).await;
             }
         }
     }

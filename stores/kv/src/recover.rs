@@ -73,27 +73,27 @@ impl Node {
                 .map_err(|error| refuse(Cause::Unavailable(error.to_string())))?
                 .map_err(|error| refuse(error.into()))?
         };
-        let open_ends: Vec<_> = records
+        let unconfirmed: Vec<_> = records
             .into_iter()
             .map(|record| Write::new(lane.clone(), record, admission.clone()))
             .collect();
-        self.pending.fetch_add(open_ends.len(), Ordering::Relaxed);
-        let former = lane.open(reign, held, &open_ends);
+        self.pending.fetch_add(unconfirmed.len(), Ordering::Relaxed);
+        let former = lane.open(reign, held, &unconfirmed);
         drop(opening);
         let lost = Cause::Unknown("the slot began a new ownership term".into()).at(admission.epoch);
         former
             .iter()
             .for_each(|write| self.fail(write, lost.clone()));
-        for write in &open_ends {
+        for write in &unconfirmed {
             self.hold(write, admission.own);
         }
-        self.send(&open_ends);
+        self.send(&unconfirmed);
         // If the view changed before these writes were pending, `follow` missed them, so restamp here.
         if admission.outdated() {
-            open_ends.iter().for_each(|write| self.restamp(write));
+            unconfirmed.iter().for_each(|write| self.restamp(write));
         }
-        if !open_ends.is_empty() {
-            tracing::debug!(epoch = %admission.epoch, %slot, %reign, records = open_ends.len(),
+        if !unconfirmed.is_empty() {
+            tracing::debug!(epoch = %admission.epoch, %slot, %reign, records = unconfirmed.len(),
                 "resending records that may be unacknowledged");
         }
         Ok(lane)

@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cause_comes_back_from_the_wire() {
+    fn every_rejection_cause_round_trips_through_protobuf() {
         let node = NodeId::new("n1").unwrap();
         let causes = [
             Cause::Stale {

@@ -23,7 +23,7 @@ pub(crate) const POSITION_TAKEN: &str = "PositionTaken";
 
 /// Writes in a message that share these fields are admitted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Lot {
+struct GroupKey {
     slot: Slot,
     epoch: Epoch,
     reign: Epoch,
@@ -32,7 +32,7 @@ struct Lot {
 
 /// The records of one group, with their indexes in the message.
 #[derive(Default)]
-struct Lots {
+struct GroupRecords {
     places: Vec<usize>,
     records: Vec<Record>,
     acknowledged: Option<Position>,
@@ -40,20 +40,20 @@ struct Lots {
 
 impl Node {
     /// Admits and stores one group of writes. They are durable when this returns `Ok`.
-    async fn take_lot(
+    async fn store_group(
         &self,
         generation: Generation,
-        lot: Lot,
+        group_key: GroupKey,
         sender: &Sender<'_>,
         records: Vec<Record>,
         acknowledged: Option<Position>,
     ) -> Result<(), Refused> {
-        let Lot {
+        let GroupKey {
             slot,
             epoch,
             reign,
             session,
-        } = lot;
+        } = group_key;
         let stamp = ReplicaStamp {
             generation,
             epoch,
@@ -229,14 +229,14 @@ impl Replica for ReplicaService {
             (0..count).for_each(|place| set(place, refused.clone()));
             return Ok(Response::new(pb::ReplicateResponse { results }));
         }
-        let mut lots: BTreeMap<Lot, Lots> = BTreeMap::new();
+        let mut groups: BTreeMap<GroupKey, GroupRecords> = BTreeMap::new();
         for (place, item) in request.items.into_iter().enumerate() {
             match read(item) {
-                Ok((lot, record, acknowledged)) => {
-                    let lots = lots.entry(lot).or_default();
-                    lots.places.push(place);
-                    lots.records.push(record);
-                    lots.acknowledged = lots.acknowledged.max(acknowledged);
+                Ok((group_key, record, acknowledged)) => {
+                    let group = groups.entry(group_key).or_default();
+                    group.places.push(place);
+                    group.records.push(record);
+                    group.acknowledged = group.acknowledged.max(acknowledged);
                 }
                 Err(cause) => set(place, cause.at(node.epoch())),
             }
@@ -246,11 +246,17 @@ impl Replica for ReplicaService {
             name: &request.sender,
             endpoint: &request.sender_endpoint,
         };
-        let taken = join_all(lots.into_iter().map(|(lot, lots)| async move {
+        let taken = join_all(groups.into_iter().map(|(group_key, group)| async move {
             let taken = node
-                .take_lot(generation, lot, sender, lots.records, lots.acknowledged)
+                .store_group(
+                    generation,
+                    group_key,
+                    sender,
+                    group.records,
+                    group.acknowledged,
+                )
                 .await;
-            (lots.places, taken)
+            (group.places, taken)
         }));
         for (places, taken) in taken.await {
             if let Err(refused) = taken {
@@ -271,7 +277,7 @@ impl Replica for ReplicaService {
         let request = request.into_inner();
         caller.require_node(&request.ring, &request.sender)?;
         let node = &self.0;
-        let astray = node
+        let misdirected = node
             .check_addressee(cluster.as_ref(), &request.ring, &request.receiver)
             .err();
         let sender = &Sender {
@@ -279,10 +285,10 @@ impl Replica for ReplicaService {
             endpoint: &request.sender_endpoint,
         };
         let results = join_all(request.items.iter().map(|item| {
-            let astray = astray.clone();
+            let misdirected = misdirected.clone();
             async move {
                 let (slot, reign, epoch) = (Slot(item.slot), Epoch(item.reign), Epoch(item.epoch));
-                let confirmed = match astray {
+                let confirmed = match misdirected {
                     Some(refused) => Err(refused),
                     None => node
                         .guard
@@ -322,13 +328,13 @@ impl Replica for ReplicaService {
 }
 
 /// Validates and decodes one replicated write.
-fn read(item: pb::ReplicateItem) -> Result<(Lot, Record, Option<Position>), Cause> {
+fn read(item: pb::ReplicateItem) -> Result<(GroupKey, Record, Option<Position>), Cause> {
     limits::check_write(&item.key, item.value.as_deref())?;
     let version = item.version.ok_or_else(|| Cause::Invalid {
         name: "NoVersion".to_owned(),
         message: "the replicated write has no version".to_owned(),
     })?;
-    let lot = Lot {
+    let group_key = GroupKey {
         slot: Slot(item.slot),
         epoch: Epoch(item.epoch),
         reign: Epoch(item.reign),
@@ -339,5 +345,5 @@ fn read(item: pb::ReplicateItem) -> Result<(Lot, Record, Option<Position>), Caus
         version: version.into(),
         value: item.value,
     };
-    Ok((lot, record, item.acknowledged.map(Into::into)))
+    Ok((group_key, record, item.acknowledged.map(Into::into)))
 }

@@ -24,7 +24,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request waits for a handover to finish. This node learns the new owner before most clients
 /// do, so forwarding the request is faster than a client's retry.
-const SEAL_PATIENCE: Duration = Duration::from_millis(50);
+const HANDOVER_WAIT: Duration = Duration::from_millis(50);
 /// A request with this hop count is not forwarded: it went from a client to a node, and on to this one.
 const MAX_HOPS: u32 = 2;
 
@@ -33,12 +33,12 @@ const MAX_HOPS: u32 = 2;
 pub(crate) struct KvService(pub Arc<Node>);
 
 /// A request's validated stamp and its deadline.
-struct Head {
+struct RequestMeta {
     stamp: pb::Stamp,
     deadline: Instant,
 }
 
-impl Head {
+impl RequestMeta {
     fn new(node: &Node, stamp: Option<pb::Stamp>, timeout_ms: u32) -> Result<Self, Refused> {
         let view = node.guard.view();
         let invalid = |name: &str, message: String| {
@@ -141,43 +141,43 @@ impl KvService {
         }
     }
 
-    async fn write(&self, head: &Head, item: Item) -> Result<Position, Refused> {
+    async fn write(&self, meta: &RequestMeta, item: Item) -> Result<Position, Refused> {
         let epoch = self.0.epoch();
         limits::check_write(&item.0, item.1.as_deref())
             .map_err(|error| Cause::from(error).at(epoch))?;
         let place = self.place(&item.0)?;
-        let stamp = wire::stamp(&head.stamp);
+        let stamp = wire::stamp(&meta.stamp);
         let mut results = self
             .0
-            .write(place, stamp, vec![item], head.deadline)
+            .write(place, stamp, vec![item], meta.deadline)
             .await?;
         results.pop().expect("one result for one write")
     }
 
     /// Runs `attempt`, and retries it once if the slot was sealed and a new epoch arrives shortly.
-    async fn patiently<T, F: Future<Output = Result<T, Refused>>>(
+    async fn retry_after_handover<T, F: Future<Output = Result<T, Refused>>>(
         &self,
-        head: &Head,
-        ask: impl Fn() -> F,
+        meta: &RequestMeta,
+        attempt: impl Fn() -> F,
     ) -> Result<T, Refused> {
-        let answer = ask().await;
-        if self.goes_on(head, &answer).await {
-            return ask().await;
+        let answer = attempt().await;
+        if self.wait_for_handover(meta, &answer).await {
+            return attempt().await;
         }
         answer
     }
 
     /// If `answer` says that the slot is sealed, waits briefly for a newer epoch. Returns whether one
     /// came.
-    async fn goes_on<T>(&self, head: &Head, answer: &Result<T, Refused>) -> bool {
+    async fn wait_for_handover<T>(&self, meta: &RequestMeta, answer: &Result<T, Refused>) -> bool {
         let epoch = match answer {
             Err(refused) if refused.cause == Cause::Sealed => refused.epoch,
             Err(_) | Ok(_) => return false,
         };
         let mut views = self.0.guard.changes();
         let newer = async { views.wait_for(|view| view.epoch() > epoch).await.is_ok() };
-        let patience = self.0.settings.seal_patience.unwrap_or(SEAL_PATIENCE);
-        let until = head.deadline.min(Instant::now() + patience);
+        let wait_limit = self.0.settings.seal_patience.unwrap_or(HANDOVER_WAIT);
+        let until = meta.deadline.min(Instant::now() + wait_limit);
         self.0.wait(until, newer).await.unwrap_or(false)
     }
 
@@ -185,20 +185,20 @@ impl KvService {
     async fn write_or_forward(
         &self,
         op: &'static str,
-        head: Result<Head, Refused>,
+        meta: Result<RequestMeta, Refused>,
         item: Item,
     ) -> pb::WriteResponse {
-        let written = match &head {
-            Ok(head) => {
-                self.patiently(head, || self.write(head, item.clone()))
+        let written = match &meta {
+            Ok(meta) => {
+                self.retry_after_handover(meta, || self.write(meta, item.clone()))
                     .await
             }
             Err(refused) => Err(refused.clone()),
         };
-        if let (Ok(head), Err(refused)) = (&head, &written) {
+        if let (Ok(meta), Err(refused)) = (&meta, &written) {
             let view = self.0.guard.view();
-            if let Some(owner) = next_hop(refused, head.stamp.hops, &view)
-                && let Some(response) = self.forward_write(head, &view, &owner, item).await
+            if let Some(owner) = next_hop(refused, meta.stamp.hops, &view)
+                && let Some(response) = self.forward_write(meta, &view, &owner, item).await
             {
                 self.0.metrics.count(op, "forwarded");
                 return response;
@@ -216,12 +216,12 @@ impl KvService {
     /// Forwards a write. Returns `None` if the owner certainly did not execute it.
     async fn forward_write(
         &self,
-        head: &Head,
+        meta: &RequestMeta,
         view: &NodeView,
         owner: &NodeId,
         (key, value): Item,
     ) -> Option<pb::WriteResponse> {
-        let (stamp, timeout_ms) = head.forwarded(view);
+        let (stamp, timeout_ms) = meta.forwarded(view);
         let stamp = Some(stamp);
         let mut client = self.client(view, owner).ok()?;
         let answer = async {
@@ -248,12 +248,12 @@ impl KvService {
             }
         };
         // The owner responds by the deadline even if the write times out, so wait only a little longer.
-        let patience = head.deadline + Duration::from_secs(1);
+        let wait_limit = meta.deadline + Duration::from_secs(1);
         let unknown = |text: String| {
             let refused = Cause::Unknown(format!("forwarded to {owner}: {text}")).at(view.epoch());
             Some(write_response(view.epoch().0, Err(refused)))
         };
-        match tokio::time::timeout_at(patience, answer).await {
+        match tokio::time::timeout_at(wait_limit, answer).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
                 if let Some(refused) = response.result.as_ref().and_then(wire::refusal) {
@@ -268,13 +268,18 @@ impl KvService {
         }
     }
 
-    async fn read(&self, head: &Head, key: &[u8], mode: pb::ReadMode) -> Result<Answer, Refused> {
+    async fn read(
+        &self,
+        meta: &RequestMeta,
+        key: &[u8],
+        mode: pb::ReadMode,
+    ) -> Result<Answer, Refused> {
         let epoch = self.0.epoch();
         limits::check_key(key).map_err(|error| Cause::from(error).at(epoch))?;
         let place = self.place(key)?;
-        let stamp = wire::stamp(&head.stamp);
+        let stamp = wire::stamp(&meta.stamp);
         match mode {
-            pb::ReadMode::Exact => self.0.read_exact(place, stamp, key, head.deadline).await,
+            pb::ReadMode::Exact => self.0.read_exact(place, stamp, key, meta.deadline).await,
             pb::ReadMode::Any => self.0.read_any(place, stamp, key).await,
             pb::ReadMode::Unspecified => {
                 let message = "the request has no read mode; set it to exact or any".to_owned();
@@ -289,17 +294,17 @@ impl KvService {
 
     async fn forward_read(
         &self,
-        head: &Head,
+        meta: &RequestMeta,
         view: &NodeView,
         owner: &NodeId,
         mut request: pb::GetRequest,
     ) -> Option<pb::GetResponse> {
-        let (stamp, timeout_ms) = head.forwarded(view);
+        let (stamp, timeout_ms) = meta.forwarded(view);
         request.stamp = Some(stamp);
         request.timeout_ms = timeout_ms;
         let mut client = self.client(view, owner).ok()?;
         // If forwarding fails, the client gets the original rejection. A read is safe to retry.
-        let answer = tokio::time::timeout_at(head.deadline, client.get(request)).await;
+        let answer = tokio::time::timeout_at(meta.deadline, client.get(request)).await;
         let response = answer.ok()?.ok()?.into_inner();
         if let Some(pb::get_response::Result::Refused(refused)) = &response.result {
             self.note_refusal(view, owner, refused);
@@ -310,14 +315,14 @@ impl KvService {
     /// Executes the writes of a batch that belong to one slot.
     async fn write_slot(
         &self,
-        head: &Head,
+        meta: &RequestMeta,
         place: Place,
         items: Vec<(usize, Item)>,
     ) -> Vec<(usize, Result<Position, Refused>)> {
         let (ordinals, items): (Vec<_>, Vec<_>) = items.into_iter().unzip();
         match self
             .0
-            .write(place, wire::stamp(&head.stamp), items, head.deadline)
+            .write(place, wire::stamp(&meta.stamp), items, meta.deadline)
             .await
         {
             Ok(results) => ordinals.into_iter().zip(results).collect(),
@@ -354,18 +359,18 @@ impl Kv for KvService {
     ) -> Result<Response<pb::GetResponse>, Status> {
         let request = request.into_inner();
         let mode = request.mode();
-        let head = Head::new(&self.0, request.stamp.clone(), request.timeout_ms);
-        let found = match &head {
-            Ok(head) => {
-                let read = || self.read(head, &request.key, mode);
-                self.patiently(head, read).await
+        let meta = RequestMeta::new(&self.0, request.stamp.clone(), request.timeout_ms);
+        let found = match &meta {
+            Ok(meta) => {
+                let read = || self.read(meta, &request.key, mode);
+                self.retry_after_handover(meta, read).await
             }
             Err(refused) => Err(refused.clone()),
         };
-        if let (Ok(head), Err(refused)) = (&head, &found) {
+        if let (Ok(meta), Err(refused)) = (&meta, &found) {
             let view = self.0.guard.view();
-            if let Some(owner) = next_hop(refused, head.stamp.hops, &view)
-                && let Some(response) = self.forward_read(head, &view, &owner, request).await
+            if let Some(owner) = next_hop(refused, meta.stamp.hops, &view)
+                && let Some(response) = self.forward_read(meta, &view, &owner, request).await
             {
                 self.0.metrics.count("get", "forwarded");
                 return Ok(Response::new(response));
@@ -400,9 +405,9 @@ impl Kv for KvService {
             value,
             timeout_ms,
         } = request.into_inner();
-        let head = Head::new(&self.0, stamp, timeout_ms);
+        let meta = RequestMeta::new(&self.0, stamp, timeout_ms);
         Ok(Response::new(
-            self.write_or_forward("put", head, (key, Some(value))).await,
+            self.write_or_forward("put", meta, (key, Some(value))).await,
         ))
     }
 
@@ -415,9 +420,9 @@ impl Kv for KvService {
             key,
             timeout_ms,
         } = request.into_inner();
-        let head = Head::new(&self.0, stamp, timeout_ms);
+        let meta = RequestMeta::new(&self.0, stamp, timeout_ms);
         Ok(Response::new(
-            self.write_or_forward("delete", head, (key, None)).await,
+            self.write_or_forward("delete", meta, (key, None)).await,
         ))
     }
 
@@ -431,21 +436,21 @@ impl Kv for KvService {
             timeout_ms,
         } = request.into_inner();
         let epoch = self.0.epoch();
-        let head = Head::new(&self.0, stamp, timeout_ms).and_then(|head| {
+        let meta = RequestMeta::new(&self.0, stamp, timeout_ms).and_then(|meta| {
             let sizes = items.iter().map(|item| (&item.key, item.value.as_ref()));
             limits::check_batch(sizes).map_err(|error| Cause::from(error).at(epoch))?;
-            Ok(head)
+            Ok(meta)
         });
         let mut results = vec![None; items.len()];
         let admitted = async {
-            let head = head?;
-            let permit = self.0.admit_batch(&items, head.deadline).await?;
-            Ok::<_, Refused>((head, permit))
+            let meta = meta?;
+            let permit = self.0.admit_batch(&items, meta.deadline).await?;
+            Ok::<_, Refused>((meta, permit))
         }
         .await;
         match admitted {
             Err(refused) => results.fill(Some(Err(refused))),
-            Ok((head, _permit)) => {
+            Ok((meta, _permit)) => {
                 let mut by_slot: std::collections::BTreeMap<Place, Vec<(usize, Item)>> =
                     std::collections::BTreeMap::new();
                 for (ordinal, item) in items.into_iter().enumerate() {
@@ -461,11 +466,11 @@ impl Kv for KvService {
                         Err(refused) => results[ordinal] = Some(Err(refused)),
                     }
                 }
-                let head = &head;
+                let meta = &meta;
                 let written = join_all(
                     by_slot
                         .into_iter()
-                        .map(|(place, items)| self.write_slot(head, place, items)),
+                        .map(|(place, items)| self.write_slot(meta, place, items)),
                 );
                 for (ordinal, result) in written.await.into_iter().flatten() {
                     results[ordinal] = Some(result);

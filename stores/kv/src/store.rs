@@ -51,10 +51,10 @@ use self::{
     compact::Compactor,
     in_place::{InPlace, Pace},
     merge::{Merge, Outcome},
-    scan::Reading,
+    scan::ReplicaReader,
     tables::{AREAS, FORMAT, FORMAT_KEY, META, RECORDS, VERSIONS},
     undo::Undo,
-    writer::{Desk, Work, Writer},
+    writer::{Committer, Work, Writer},
 };
 
 /// The database's file in the node's directory.
@@ -256,7 +256,7 @@ impl Shared {
         }
     }
 
-    fn break_with(&self, fault: StoreFault) {
+    fn fail_with(&self, fault: StoreFault) {
         // Reject operations before announcing the fault, so that a task that sees it can no longer read.
         drop(self.broken.set(fault.clone()));
         self.fault.send_replace(Some(fault));
@@ -302,7 +302,7 @@ impl Store {
             source,
         })?;
         let path = dir.join(FILE);
-        Self::on(dir, open_whole(&path)?)
+        Self::on(dir, open_verified(&path)?)
     }
 
     /// Opens or creates the store on a simulated disk. `pace` returns the duration of each sync. Writes
@@ -321,8 +321,8 @@ impl Store {
                 source: Box::new(error.into()),
             })?;
         let (catalog, shared) = Self::read(SIMULATED.to_owned(), database)?;
-        let desk = Desk::new(catalog, shared.clone());
-        let writer = Writer::InPlace(InPlace::new(desk, Box::new(pace) as Pace));
+        let committer = Committer::new(catalog, shared.clone());
+        let writer = Writer::InPlace(InPlace::new(committer, Box::new(pace) as Pace));
         Ok(Self {
             inner: Arc::new(Inner {
                 _compactor: None,
@@ -344,11 +344,11 @@ impl Store {
         drop(std::fs::remove_file(dir.join(compact::PARTIAL_FILE)));
         // The new file's name must survive a power cut as well as its pages.
         annulus_util::sync_directory(dir).map_err(io)?;
-        let desk = Desk::new(catalog, shared.clone());
+        let committer = Committer::new(catalog, shared.clone());
         Ok(Self {
             inner: Arc::new(Inner {
                 _compactor: Some(Compactor::start(shared.clone(), dir.to_owned()).map_err(io)?),
-                writer: Writer::start(desk).map_err(io)?,
+                writer: Writer::start(committer).map_err(io)?,
                 shared,
                 dir: Some(dir.to_owned()),
             }),
@@ -409,9 +409,9 @@ impl Store {
             .map_or(Ok(()), |fault| Err(fault.clone().into()))
     }
 
-    fn reading(&self, slot: Slot, copy: Copy) -> Result<Reading, StoreError> {
+    fn reading(&self, slot: Slot, copy: Copy) -> Result<ReplicaReader, StoreError> {
         self.check()?;
-        Reading::open(&self.inner.shared, slot, copy)
+        ReplicaReader::open(&self.inner.shared, slot, copy)
     }
 
     /// For tests: delays every later repair of a complete replica by `by`.
@@ -581,7 +581,7 @@ fn builder() -> redb::Builder {
 
 /// Opens or creates the file and verifies every page, so that silent disk corruption is never served as
 /// data.
-fn open_whole(path: &Path) -> Result<Database, OpenError> {
+fn open_verified(path: &Path) -> Result<Database, OpenError> {
     let shown = path.display().to_string();
     let open = || -> Result<Database, redb::Error> {
         let checked = Arc::new(AtomicBool::new(false));

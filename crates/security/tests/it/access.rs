@@ -3,7 +3,7 @@ use annulus_security::Limits;
 use crate::support::*;
 
 #[tokio::test]
-async fn a_call_needs_a_rule_a_role_and_the_ring() {
+async fn a_call_needs_an_access_rule_an_allowed_role_and_a_certificate_for_the_ring() {
     let pki = Pki::new();
     let server = pki.server(Limits::default());
     for (path, allowed, denied) in [
@@ -38,7 +38,7 @@ async fn a_call_needs_a_rule_a_role_and_the_ring() {
 }
 
 #[tokio::test]
-async fn every_ring_of_a_watch_must_be_covered() {
+async fn a_watch_is_denied_unless_the_certificate_covers_all_of_its_rings() {
     let pki = Pki::new();
     let channel = pki
         .server(Limits::default())
@@ -55,7 +55,7 @@ async fn every_ring_of_a_watch_must_be_covered() {
 }
 
 #[tokio::test]
-async fn only_a_server_forwards_and_the_callers_rights_apply() {
+async fn only_a_server_may_forward_a_call_and_the_original_callers_rights_apply() {
     let pki = Pki::new();
     let server = pki.server(Limits::default());
     server
@@ -95,7 +95,7 @@ async fn revocation_closes_streams_and_can_be_undone() {
 }
 
 #[tokio::test]
-async fn a_dialer_leaves_a_revoked_peer() {
+async fn an_outgoing_connection_closes_when_its_peer_is_revoked() {
     let pki = Pki::new();
     let tls = pki.tls("node/n");
     let channel = pki.server(Limits::default()).dial(&tls);

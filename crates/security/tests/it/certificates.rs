@@ -128,7 +128,7 @@ fn bad_hosts_and_lifetimes_are_rejected() {
 }
 
 #[test]
-fn errors_never_quote_a_key() {
+fn errors_never_contain_a_private_key() {
     let pki = Pki::new();
     let issued = pki.issue("admin/a");
     let damaged = pki.files(&issued);
@@ -145,7 +145,7 @@ fn errors_never_quote_a_key() {
 }
 
 #[test]
-fn no_root_is_lost_to_the_encoding_of_a_bundle() {
+fn all_roots_of_a_ca_bundle_load_in_any_text_encoding() {
     let pki = Pki::new();
     let files = pki.files(&pki.issue("viewer/v"));
     let sooner = Authority::generate(CA_VALIDITY / 2).unwrap();

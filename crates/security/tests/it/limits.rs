@@ -94,7 +94,7 @@ async fn an_idle_socket_times_out() {
 }
 
 #[tokio::test]
-async fn an_idle_socket_makes_room_for_a_caller() {
+async fn an_idle_socket_is_evicted_to_admit_a_new_caller() {
     let pki = Pki::new();
     let server = pki.server(Limits {
         pending_connections: 1,

@@ -15,7 +15,9 @@ use annulus_util::Backoff;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{BatchItem, Error, KvClient, WriteOptions, Written, broken, head};
+use super::{
+    BatchItem, Error, KvClient, WriteOptions, Written, classify_status, stamp_and_timeout,
+};
 use crate::{
     limits::{self, MAX_BATCH_BYTES, MAX_BATCH_ITEMS},
     pb,
@@ -23,14 +25,14 @@ use crate::{
 };
 
 /// The limit on concurrent requests of one batch.
-const AT_ONCE: usize = 12;
+const MAX_CONCURRENT_REQUESTS: usize = 12;
 /// The initial and maximum backoff before rejected writes are retried.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
 /// The writes for one request to one owner, as indexes into the caller's list.
-struct Lot {
+struct OwnerBatch {
     target: Target,
-    places: Vec<usize>,
+    indexes: Vec<usize>,
 }
 
 /// Redirects by write index: the epoch of the node that rejected the write, and the owner that it named.
@@ -38,12 +40,12 @@ struct Lot {
 type Hints = BTreeMap<usize, (Epoch, NodeId)>;
 
 /// The outcome of one attempt at one write.
-enum Came {
+enum Outcome {
     Written(Written),
     /// The write had no effect and can be retried. The error is returned if the deadline passes first.
-    Again(Error),
+    Retry(Error),
     Unknown(String),
-    Over(Error),
+    Failed(Error),
 }
 
 /// When a write was last acknowledged. The concurrent calls of a bulk load share one, so that a call
@@ -83,15 +85,15 @@ impl KvClient {
         &self,
         items: &[BatchItem],
         options: WriteOptions,
-        patience: Option<Duration>,
+        idle_timeout: Option<Duration>,
         progress: &Progress,
-        tell: &(dyn Fn(usize) + Sync),
+        on_written: &(dyn Fn(usize) + Sync),
     ) -> Vec<Result<Written, Error>> {
         let last = Deadline::from(options.deadline.unwrap_or(self.deadline)).at();
         let started = Instant::now();
         let next_deadline = &|| {
-            patience.map_or(last, |patience| {
-                last.min(progress.idle_since(started) + patience)
+            idle_timeout.map_or(last, |idle_timeout| {
+                last.min(progress.idle_since(started) + idle_timeout)
             })
         };
         // Attempts that may have been applied; a later rejection does not undo them.
@@ -101,59 +103,61 @@ impl KvClient {
             .map(|item| limits::check_write(&item.key, item.value.as_deref()).err())
             .map(|limit| limit.map(|limit| Err(limit.into())))
             .collect();
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+        let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
         let mut hints = Hints::new();
         loop {
             let deadline = next_deadline();
             let left: Vec<usize> = (0..items.len())
-                .filter(|place| is_open(results[*place].as_ref()))
+                .filter(|index| is_open(results[*index].as_ref()))
                 .collect();
             if left.is_empty() {
                 break;
             }
-            let lots = match self.lots(items, &left, &hints, deadline).await {
-                Ok(lots) => lots,
+            let groups = match self.groups(items, &left, &hints, deadline).await {
+                Ok(groups) => groups,
                 Err(text) => {
                     fill(&mut results, &left, || Error::NoRoute(text.clone()));
                     break;
                 }
             };
-            let mut rounds = stream::iter(lots)
-                .map(|mut lot| async move {
-                    lot.target.deadline = next_deadline();
-                    let came = self.send_lot(items, &lot).await;
-                    (lot, came)
+            let mut rounds = stream::iter(groups)
+                .map(|mut group| async move {
+                    group.target.deadline = next_deadline();
+                    let outcome = self.send_group(items, &group).await;
+                    (group, outcome)
                 })
-                .buffer_unordered(AT_ONCE);
+                .buffer_unordered(MAX_CONCURRENT_REQUESTS);
             let mut behind = None;
             hints.clear();
-            while let Some((lot, came)) = rounds.next().await {
-                let written = came.iter().filter(|came| matches!(came, Came::Written(_)));
+            while let Some((group, outcome)) = rounds.next().await {
+                let written = outcome
+                    .iter()
+                    .filter(|outcome| matches!(outcome, Outcome::Written(_)));
                 let written = written.count();
                 if written > 0 {
                     progress.record();
-                    tell(written);
+                    on_written(written);
                 }
-                let Lot { target, places } = lot;
-                for (place, came) in places.into_iter().zip(came) {
-                    let result = match came {
-                        Came::Written(written) => Ok(written),
-                        Came::Unknown(text) => Err(Error::Unknown(text)),
-                        Came::Again(error) | Came::Over(error) => Err(error),
+                let OwnerBatch { target, indexes } = group;
+                for (index, outcome) in indexes.into_iter().zip(outcome) {
+                    let result = match outcome {
+                        Outcome::Written(written) => Ok(written),
+                        Outcome::Unknown(text) => Err(Error::Unknown(text)),
+                        Outcome::Retry(error) | Outcome::Failed(error) => Err(error),
                     };
                     if let Err(Error::RefusedWrite { refused, .. }) = &result
                         && refused.epoch > target.stamp.epoch
                     {
                         behind = behind.max(Some(refused.epoch));
                         let hint = self.hint(&target, refused);
-                        hints.extend(hint.map(|node| (place, (refused.epoch, node))));
+                        hints.extend(hint.map(|node| (index, (refused.epoch, node))));
                     }
-                    results[place] = Some(result);
+                    results[index] = Some(result);
                 }
             }
             let again = results
                 .iter()
-                .any(|result| goes_on(result.as_ref(), options.idempotent));
+                .any(|result| should_retry(result.as_ref(), options.idempotent));
             let deadline = next_deadline();
             let pause = backoff.next_ceiling();
             if !again || Instant::now() + pause >= deadline {
@@ -163,7 +167,7 @@ impl KvClient {
                 // A node has a newer epoch, so wait for it. Use at most half of the remaining time, to
                 // leave some for following the node's redirect.
                 let now = Instant::now();
-                let until = now + PAUSES.1.min((deadline - now) / 2);
+                let until = now + RETRY_BACKOFF.1.min((deadline - now) / 2);
                 drop(self.ring().wait_newer_than(Epoch(epoch.0 - 1), until).await);
             }
             sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
@@ -171,16 +175,16 @@ impl KvClient {
                 // A request sent now would time out, and turn a rejection into an unknown outcome.
                 break;
             }
-            for (place, result) in results.iter_mut().enumerate() {
-                if goes_on(result.as_ref(), options.idempotent)
+            for (index, result) in results.iter_mut().enumerate() {
+                if should_retry(result.as_ref(), options.idempotent)
                     && let Some(Err(Error::Unknown(text))) = result.take()
                 {
-                    unknown.insert(place, text);
+                    unknown.insert(index, text);
                 }
             }
         }
-        for (place, text) in unknown {
-            if let Some(Err(error)) = &mut results[place] {
+        for (index, text) in unknown {
+            if let Some(Err(error)) = &mut results[index] {
                 *error = Error::Unknown(text);
             }
         }
@@ -207,37 +211,37 @@ impl KvClient {
     }
 
     /// Groups the pending writes by owner, into requests within the batch limits.
-    async fn lots(
+    async fn groups(
         &self,
         items: &[BatchItem],
-        places: &[usize],
+        indexes: &[usize],
         hints: &Hints,
         deadline: Instant,
-    ) -> Result<Vec<Lot>, String> {
+    ) -> Result<Vec<OwnerBatch>, String> {
         self.ring()
             .ready(deadline)
             .await
             .map_err(|error| error.to_string())?;
-        let mut lots: Vec<Lot> = Vec::new();
+        let mut groups: Vec<OwnerBatch> = Vec::new();
         let mut open: BTreeMap<(NodeId, Endpoint, u8), (usize, usize)> = BTreeMap::new();
-        let mut places = places.to_vec();
-        places.sort_by_cached_key(|place| self.write_order(&items[*place].key));
-        for place in &places {
-            let item = &items[*place];
+        let mut indexes = indexes.to_vec();
+        indexes.sort_by_cached_key(|index| self.write_order(&items[*index].key));
+        for index in &indexes {
+            let item = &items[*index];
             let route = self
                 .ring()
                 .lookup(&item.key)
                 .map_err(|error| error.to_string())?;
             let snapshot = route.lookup().snapshot();
-            let newer = hints.get(place).filter(|(epoch, _)| *epoch > route.epoch());
+            let newer = hints.get(index).filter(|(epoch, _)| *epoch > route.epoch());
             let hinted = newer.and_then(|(_, node)| snapshot.member(node));
             let (owner, hops) = hinted.map_or_else(|| (route.owner(), 1), |member| (member, 2));
             let bytes = item.key.len() + item.value.as_ref().map_or(0, bytes::Bytes::len);
             let of = (owner.node_id.clone(), owner.endpoint.clone(), hops);
-            let fits = open.get(&of).copied().filter(|(lot, filled)| {
-                lots[*lot].places.len() < MAX_BATCH_ITEMS && filled + bytes <= MAX_BATCH_BYTES
+            let fits = open.get(&of).copied().filter(|(group, filled)| {
+                groups[*group].indexes.len() < MAX_BATCH_ITEMS && filled + bytes <= MAX_BATCH_BYTES
             });
-            let (lot, filled) = fits.unwrap_or_else(|| {
+            let (group, filled) = fits.unwrap_or_else(|| {
                 let stamp = Stamp {
                     ring: self.ring().ring().clone(),
                     generation: route.generation(),
@@ -252,22 +256,22 @@ impl KvClient {
                     stamp,
                     deadline,
                 };
-                lots.push(Lot {
+                groups.push(OwnerBatch {
                     target,
-                    places: Vec::new(),
+                    indexes: Vec::new(),
                 });
-                (lots.len() - 1, 0)
+                (groups.len() - 1, 0)
             });
-            lots[lot].places.push(*place);
-            open.insert(of, (lot, filled + bytes));
+            groups[group].indexes.push(*index);
+            open.insert(of, (group, filled + bytes));
         }
-        Ok(lots)
+        Ok(groups)
     }
 
-    async fn send_lot(&self, items: &[BatchItem], lot: &Lot) -> Vec<Came> {
-        let count = lot.places.len();
-        let (stamp, timeout_ms) = head(&lot.target);
-        let items = lot.places.iter().map(|place| &items[*place]);
+    async fn send_group(&self, items: &[BatchItem], group: &OwnerBatch) -> Vec<Outcome> {
+        let count = group.indexes.len();
+        let (stamp, timeout_ms) = stamp_and_timeout(&group.target);
+        let items = group.indexes.iter().map(|index| &items[*index]);
         let items = items.map(|item| pb::BatchItem {
             key: item.key.clone(),
             value: item.value.clone(),
@@ -277,49 +281,49 @@ impl KvClient {
             items: items.collect(),
             timeout_ms,
         };
-        let mut stub = match self.stub(&lot.target) {
+        let mut stub = match self.stub(&group.target) {
             Ok(stub) => stub,
-            Err(error) => return all(count, || not_reached(lot, error.to_string())),
+            Err(error) => return all(count, || not_reached(group, error.to_string())),
         };
-        let response = match timeout_at(lot.target.deadline, stub.batch(request)).await {
+        let response = match timeout_at(group.target.deadline, stub.batch(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
                 if let Some(denied @ Cause::Invalid { .. }) = refused_at_gate(&status) {
                     return all(count, || {
-                        Came::Over(Error::RefusedWrite {
-                            node: lot.target.node_id.clone(),
-                            endpoint: lot.target.endpoint.clone(),
-                            refused: denied.clone().at(lot.target.stamp.epoch),
+                        Outcome::Failed(Error::RefusedWrite {
+                            node: group.target.node_id.clone(),
+                            endpoint: group.target.endpoint.clone(),
+                            refused: denied.clone().at(group.target.stamp.epoch),
                         })
                     });
                 }
-                return match broken(&status) {
+                return match classify_status(&status) {
                     annulus_client::CallError::Unavailable(text) => {
-                        all(count, || not_reached(lot, text.to_string()))
+                        all(count, || not_reached(group, text.to_string()))
                     }
-                    error => all(count, || Came::Unknown(at(lot, &error.to_string()))),
+                    error => all(count, || Outcome::Unknown(at(group, &error.to_string()))),
                 };
             }
             Err(_) => {
                 return all(count, || {
-                    Came::Unknown(at(lot, "no response before the deadline"))
+                    Outcome::Unknown(at(group, "no response before the deadline"))
                 });
             }
         };
-        self.note(&lot.target, response.epoch);
+        self.refresh_if_behind(&group.target, response.epoch);
         for refused in response.results.iter().filter_map(crate::wire::refusal) {
-            self.note_refusal(&lot.target, refused);
+            self.note_refusal(&group.target, refused);
         }
         if response.results.len() != count {
             let found = response.results.len();
             let what = format!("received {found} results for {count} writes");
-            return all(count, || Came::Unknown(at(lot, &what)));
+            return all(count, || Outcome::Unknown(at(group, &what)));
         }
         let epoch = Epoch(response.epoch);
         response
             .results
             .into_iter()
-            .map(|result| came(lot, result, epoch))
+            .map(|result| outcome(group, result, epoch))
             .collect()
     }
 }
@@ -329,7 +333,7 @@ fn is_open(result: Option<&Result<Written, Error>>) -> bool {
 }
 
 /// Whether a write with this result is retried.
-fn goes_on(result: Option<&Result<Written, Error>>, idempotent: bool) -> bool {
+fn should_retry(result: Option<&Result<Written, Error>>, idempotent: bool) -> bool {
     match result {
         Some(Err(error @ (Error::RefusedWrite { .. } | Error::NotReached { .. }))) => {
             error.is_retryable()
@@ -339,54 +343,54 @@ fn goes_on(result: Option<&Result<Written, Error>>, idempotent: bool) -> bool {
     }
 }
 
-fn came(lot: &Lot, result: pb::WriteResult, epoch: Epoch) -> Came {
+fn outcome(group: &OwnerBatch, result: pb::WriteResult, epoch: Epoch) -> Outcome {
     let refuse = |refused| Error::RefusedWrite {
-        node: lot.target.node_id.clone(),
-        endpoint: lot.target.endpoint.clone(),
+        node: group.target.node_id.clone(),
+        endpoint: group.target.endpoint.clone(),
         refused,
     };
     match result.result {
-        Some(pb::write_result::Result::Written(version)) => Came::Written(Written {
+        Some(pb::write_result::Result::Written(version)) => Outcome::Written(Written {
             version: version.into(),
             epoch,
         }),
         Some(pb::write_result::Result::Refused(refused)) => {
             let refused = Refused::from(refused);
             match refused.cause {
-                Cause::Unknown(text) => Came::Unknown(at(lot, &text)),
-                Cause::Invalid { .. } => Came::Over(refuse(refused)),
-                _ => Came::Again(refuse(refused)),
+                Cause::Unknown(text) => Outcome::Unknown(at(group, &text)),
+                Cause::Invalid { .. } => Outcome::Failed(refuse(refused)),
+                _ => Outcome::Retry(refuse(refused)),
             }
         }
-        None => Came::Unknown("the node's response is empty".to_owned()),
+        None => Outcome::Unknown("the node's response is empty".to_owned()),
     }
 }
 
-fn not_reached(lot: &Lot, why: String) -> Came {
-    Came::Again(Error::NotReached {
-        node: lot.target.node_id.clone(),
-        endpoint: lot.target.endpoint.clone(),
+fn not_reached(group: &OwnerBatch, why: String) -> Outcome {
+    Outcome::Retry(Error::NotReached {
+        node: group.target.node_id.clone(),
+        endpoint: group.target.endpoint.clone(),
         why,
     })
 }
 
-fn at(lot: &Lot, what: &str) -> String {
+fn at(group: &OwnerBatch, what: &str) -> String {
     let Target {
         node_id, endpoint, ..
-    } = &lot.target;
+    } = &group.target;
     format!("{node_id} at {endpoint}: {what}")
 }
 
-fn all(count: usize, came: impl Fn() -> Came) -> Vec<Came> {
-    (0..count).map(|_| came()).collect()
+fn all(count: usize, outcome: impl Fn() -> Outcome) -> Vec<Outcome> {
+    (0..count).map(|_| outcome()).collect()
 }
 
 fn fill(
     results: &mut [Option<Result<Written, Error>>],
-    places: &[usize],
+    indexes: &[usize],
     error: impl Fn() -> Error,
 ) {
-    for place in places {
-        results[*place] = Some(Err(error()));
+    for index in indexes {
+        results[*index] = Some(Err(error()));
     }
 }

@@ -148,11 +148,11 @@ impl Counters {
     /// Counts a successful read and any violation that it showed.
     pub fn read(&self, verdict: &Verdict) {
         self.reads.fetch_add(1, Relaxed);
-        self.judged(verdict);
+        self.record_verdict(verdict);
     }
 
     /// Counts and logs the violation in `verdict`, if there is one.
-    pub fn judged(&self, verdict: &Verdict) {
+    pub fn record_verdict(&self, verdict: &Verdict) {
         let text = match verdict {
             Verdict::Right => return,
             Verdict::Lost(text) => {

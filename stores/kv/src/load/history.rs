@@ -80,7 +80,7 @@ pub(super) struct History {
     /// The newest version that was acknowledged or read.
     version: Position,
     /// The key is not used until this time, because a write with an unknown outcome may be in flight.
-    pub rests_until: Option<Instant>,
+    pub blocked_until: Option<Instant>,
 }
 
 impl History {
@@ -92,7 +92,7 @@ impl History {
             acknowledged: false,
             writes: 0,
             version: Position::default(),
-            rests_until: None,
+            blocked_until: None,
         }
     }
 
@@ -119,9 +119,9 @@ impl History {
     }
 
     /// Records a put, or a delete if `write` is `None`, with an unknown outcome. The key must not be used
-    /// before `rests_until`, by when the write has either got a position or never will.
-    pub fn unknown(&mut self, write: Option<u64>, rests_until: Instant) {
-        self.rests_until = Some(rests_until);
+    /// before `blocked_until`, by when the write has either got a position or never will.
+    pub fn unknown(&mut self, write: Option<u64>, blocked_until: Instant) {
+        self.blocked_until = Some(blocked_until);
         // An empty list already allows any state, so it stays empty.
         if !self.possible.is_empty() {
             self.possible
@@ -130,7 +130,7 @@ impl History {
     }
 
     /// Checks the result of a linearizable read, and narrows the key's possible states.
-    pub fn judge(&mut self, values: &Values, found: &Found) -> Verdict {
+    pub fn check_read(&mut self, values: &Values, found: &Found) -> Verdict {
         let state = match &found.value {
             None => State::Absent,
             Some(value) => match values.parse(self.index, value) {
@@ -243,7 +243,7 @@ mod tests {
                 watermark: None,
                 epoch: Epoch(1),
             };
-            self.history.judge(&self.values, &found)
+            self.history.check_read(&self.values, &found)
         }
     }
 
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_write_may_be_seen_or_not_until_it_is_seen_or_replaced() {
+    fn a_write_with_an_unknown_outcome_may_be_missed_until_it_is_read_or_overwritten() {
         let mut case = Case::new();
         let sure = case.put();
         let maybe = case.unknown_put();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_delete_may_be_seen() {
+    fn a_delete_with_an_unknown_outcome_may_take_effect() {
         let mut case = Case::new();
         let sure = case.put();
         case.history.unknown(None, Instant::now());
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_never_looked_at_may_hold_anything_once() {
+    fn any_value_is_accepted_on_the_first_read_of_a_key() {
         let mut case = Case::new();
         case.unknown_put();
         assert_eq!(
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_differs_in_one_byte_is_foreign() {
+    fn a_value_with_one_corrupt_byte_counts_as_a_lost_write() {
         let mut case = Case::new();
         let write = case.put();
         let mut value = case.values.make(3, write).to_vec();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_of_a_key_rise() {
+    fn a_write_whose_version_does_not_increase_is_a_violation() {
         let mut case = Case::new();
         case.put();
         let again = case.history.acknowledged(None, Position::new(Epoch(1), 1));

@@ -17,9 +17,9 @@ use super::{
 use crate::client::{Error, KvClient, WriteOptions};
 
 /// How long after its deadline a write with an unknown outcome may still reach its owner.
-const MARGIN: Duration = Duration::from_secs(1);
+const IN_FLIGHT_MARGIN: Duration = Duration::from_secs(1);
 /// The pause after a rejection, or when all keys are waiting out writes with an unknown outcome.
-const IDLE: Duration = Duration::from_millis(20);
+const IDLE_DELAY: Duration = Duration::from_millis(20);
 
 pub(super) struct Writer {
     pub client: KvClient,
@@ -56,7 +56,7 @@ impl Writer {
             }
             match self.choose() {
                 Some(at) => self.operate(at).await,
-                None => sleep(IDLE).await,
+                None => sleep(IDLE_DELAY).await,
             }
         }
         self.histories
@@ -68,8 +68,8 @@ impl Writer {
         for _ in 0..8 {
             let at = self.random.usize(..self.histories.len());
             let history = &mut self.histories[at];
-            if history.rests_until.is_none_or(|until| until <= now) {
-                history.rests_until = None;
+            if history.blocked_until.is_none_or(|until| until <= now) {
+                history.blocked_until = None;
                 return Some(at);
             }
         }
@@ -91,7 +91,8 @@ impl Writer {
         match self.client.get(&history.key).await {
             Ok(found) => {
                 self.counters.read_took(begun.elapsed());
-                self.counters.read(&history.judge(&self.values, &found));
+                self.counters
+                    .read(&history.check_read(&self.values, &found));
             }
             Err(error) => {
                 self.counters.refused.fetch_add(1, Relaxed);
@@ -119,12 +120,12 @@ impl Writer {
                 };
                 count.fetch_add(1, Relaxed);
                 self.counters
-                    .judged(&history.acknowledged(write, written.version));
-                if let Some(tell) = &self.on_acknowledged
+                    .record_verdict(&history.acknowledged(write, written.version));
+                if let Some(callback) = &self.on_acknowledged
                     && let Ok(route) = self.client.ring().lookup(&history.key)
                 {
                     let (version, epoch) = (written.version, written.epoch);
-                    tell(Acknowledged {
+                    callback(Acknowledged {
                         slot: route.slot,
                         version,
                         epoch,
@@ -133,7 +134,7 @@ impl Writer {
             }
             Err(error) if error.is_unknown() => {
                 self.counters.unknown.fetch_add(1, Relaxed);
-                history.unknown(write, begun + self.client.deadline() + MARGIN);
+                history.unknown(write, begun + self.client.deadline() + IN_FLIGHT_MARGIN);
             }
             Err(error) => {
                 self.counters.refused.fetch_add(1, Relaxed);
@@ -146,6 +147,6 @@ impl Writer {
     async fn refused(&self, at: usize, error: &Error) {
         let key = self.histories[at].key.escape_ascii();
         tracing::debug!(%key, %error, "operation was rejected");
-        sleep(IDLE).await;
+        sleep(IDLE_DELAY).await;
     }
 }

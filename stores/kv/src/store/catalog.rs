@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn watermark_stops_at_a_hole_and_jumps_when_it_is_filled() {
+    fn watermark_stops_at_a_gap_and_advances_when_it_is_filled() {
         let mut area = Area::new(Slot(0), Role::Live, 0);
         area.took_through(at(1, 0));
         area.took(at(1, 1));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn watermark_waits_for_the_base_of_a_newer_reign() {
+    fn watermark_enters_a_new_ownership_term_only_after_the_replica_catches_up() {
         let mut area = Area::new(Slot(0), Role::Live, 0);
         area.took_through(at(1, 5));
         area.took(at(2, 1));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_base_everything_is_pending() {
+    fn a_staging_replica_has_no_watermark_until_its_copy_completes() {
         let mut area = Area::new(Slot(0), Role::Staging(SessionId(1)), 1);
         area.took(at(1, 1));
         assert_eq!((area.held, area.pending()), (None, true));
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_and_shuffled_positions_count_once() {
+    fn duplicate_and_reordered_writes_give_the_same_watermark() {
         let mut area = Area::new(Slot(0), Role::Live, 0);
         area.took_through(at(1, 0));
         for seq in [5, 3, 5, 2, 2, 4, 1] {

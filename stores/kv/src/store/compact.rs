@@ -301,7 +301,7 @@ fn replace(shared: &Shared, dir: &Path, new: Database) -> Result<(Arc<OpenFile>,
     let old = shared.replace_file(new);
     // If the rename is not durable, a crash could lose later writes to the new file, so fail the store.
     if let Err(error) = annulus_util::sync_directory(dir) {
-        shared.break_with(StoreFault::engine("replace the data file", &error));
+        shared.fail_with(StoreFault::engine("replace the data file", &error));
     }
     shared.compactions.inc();
     Ok((old, started.elapsed()))

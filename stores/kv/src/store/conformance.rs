@@ -149,7 +149,7 @@ fn scratch() -> tempfile::TempDir {
 }
 
 #[test]
-fn the_store_passes_every_check_of_the_kit() {
+fn the_store_passes_the_conformance_suite() {
     let scratch = scratch();
     let report = conformance::run(&KvLab, scratch.path());
     assert!(report.passed_all(), "{report}");

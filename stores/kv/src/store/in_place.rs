@@ -9,7 +9,7 @@ use std::{
 
 use super::{
     Shared, StoreFault,
-    writer::{Desk, Job},
+    writer::{Committer, Job},
 };
 
 /// How long the next sync takes.
@@ -21,7 +21,7 @@ const STALL: Duration = Duration::from_secs(1);
 pub(super) struct InPlace {
     shared: Arc<Shared>,
     state: Mutex<State>,
-    desk: Mutex<Desk>,
+    committer: Mutex<Committer>,
     pace: Pace,
 }
 
@@ -34,11 +34,11 @@ struct State {
 }
 
 impl InPlace {
-    pub fn new(desk: Desk, pace: Pace) -> Arc<Self> {
+    pub fn new(committer: Committer, pace: Pace) -> Arc<Self> {
         Arc::new(Self {
-            shared: Arc::clone(&desk.shared),
+            shared: Arc::clone(&committer.shared),
             state: Mutex::default(),
-            desk: Mutex::new(desk),
+            committer: Mutex::new(committer),
             pace,
         })
     }
@@ -69,22 +69,25 @@ impl InPlace {
             if let Some(writer) = writer.upgrade() {
                 writer.state().under_way = false;
                 *writer.shared.committing_since() = None;
-                writer.carry_out(None);
+                writer.execute(None);
             }
         });
     }
 
     /// Runs all queued jobs, and then `last`.
-    pub fn carry_out(self: &Arc<Self>, last: Option<Job>) {
-        let mut desk = self.desk.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn execute(self: &Arc<Self>, last: Option<Job>) {
+        let mut committer = self
+            .committer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
         let jobs: Vec<Job> = state.jobs.drain(..).chain(last).collect();
         let broken = state.broken.clone();
         drop(state);
         match broken {
             Some(fault) => jobs.into_iter().for_each(|job| job.refuse(&fault)),
-            None => match desk.carry_out(jobs) {
-                Ok(()) if desk.sweeping => self.soon(),
+            None => match committer.execute(jobs) {
+                Ok(()) if committer.sweeping => self.soon(),
                 Ok(()) => {}
                 Err(fault) => self.state().broken = Some(fault),
             },

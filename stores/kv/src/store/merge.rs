@@ -436,7 +436,7 @@ impl<'txn> Batch<'txn> {
             }
             let (even, odd) = (Slot(2 * area.slot.0), Slot(2 * area.slot.0 + 1));
             let halves = [self.half(&area, even)?, self.half(&area, odd)?];
-            self.deal_out(id, area.slot, |key| {
+            self.distribute(id, area.slot, |key| {
                 halves[usize::from(slot_of(key) == odd)]
             })?;
             halves.into_iter().for_each(|half| self.forget_cuts(half));
@@ -454,7 +454,7 @@ impl<'txn> Batch<'txn> {
     }
 
     /// Copies each record of the area `from` to the area that `to` returns for its key.
-    fn deal_out(
+    fn distribute(
         &mut self,
         from: AreaId,
         slot: Slot,

@@ -21,7 +21,7 @@ impl Store {
         }
     }
 
-    pub(super) fn carry_out(
+    pub(super) fn execute(
         &self,
         work: impl FnOnce(&mut Batch<'_>) -> Result<(), Fault> + Send + 'static,
     ) -> Result<(), StoreError> {
@@ -36,7 +36,7 @@ impl RangeStore for Store {
 
     fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| batch.open_live(&slots))
+        self.execute(move |batch| batch.open_live(&slots))
     }
 
     fn open_staging(
@@ -46,7 +46,7 @@ impl RangeStore for Store {
         slots: &[Slot],
     ) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| batch.open_staging(session, attempt, &slots))
+        self.execute(move |batch| batch.open_staging(session, attempt, &slots))
     }
 
     fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError> {
@@ -97,7 +97,7 @@ impl RangeStore for Store {
         session: SessionId,
         cut: Position,
     ) -> Result<(), StoreError> {
-        self.carry_out(move |batch| batch.mark_complete(slot, session, cut))
+        self.execute(move |batch| batch.mark_complete(slot, session, cut))
     }
 
     fn digest(
@@ -120,7 +120,7 @@ impl RangeStore for Store {
 
     /// Rewrites every record in one transaction, so it needs disk space for a second copy of the data.
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {
-        self.carry_out(move |batch| batch.split(bits, &*slot_of))
+        self.execute(move |batch| batch.split(bits, &*slot_of))
     }
 
     fn fork(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
@@ -149,17 +149,17 @@ impl RangeStore for Store {
     }
 
     fn give_up(&self, slot: Slot, copy: Copy, strays: Vec<Stray>) -> Result<(), StoreError> {
-        self.carry_out(move |batch| batch.give_up(slot, copy, &strays))
+        self.execute(move |batch| batch.give_up(slot, copy, &strays))
     }
 
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| batch.promote(session, &slots))
+        self.execute(move |batch| batch.promote(session, &slots))
     }
 
     fn demote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.demote(session, &slots);
             Ok(())
         })
@@ -167,14 +167,14 @@ impl RangeStore for Store {
 
     fn retain(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.retain(session, &slots);
             Ok(())
         })
     }
 
     fn drop_staging(&self, session: SessionId) -> Result<(), StoreError> {
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.drop_staging(session);
             Ok(())
         })
@@ -182,7 +182,7 @@ impl RangeStore for Store {
 
     fn drop_retained(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
         let slots = slots.to_vec();
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.drop_retained(session, &slots);
             Ok(())
         })
@@ -206,11 +206,11 @@ impl RangeStore for Store {
     }
 
     fn stage(&self, session: SessionId, records: Vec<(Slot, Record)>) -> Result<(), StoreError> {
-        self.carry_out(move |batch| batch.stage(session, &records))
+        self.execute(move |batch| batch.stage(session, &records))
     }
 
     fn cut_over(&self, session: SessionId, term: Epoch) -> Result<(), StoreError> {
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.cut_over(session, term);
             Ok(())
         })
@@ -248,7 +248,7 @@ impl RangeStore for Store {
 
     fn collect(&self, copy: Copy, floors: &[(Slot, Position)]) -> Result<(), StoreError> {
         let floors = floors.to_vec();
-        self.carry_out(move |batch| {
+        self.execute(move |batch| {
             batch.collect(copy, &floors);
             Ok(())
         })
@@ -261,7 +261,7 @@ impl RangeStore for Store {
 
     fn restore(&self, slot: Slot, copy: Copy, records: Vec<Record>) -> Result<(), StoreError> {
         self.delay_repair(slot, copy);
-        self.carry_out(move |batch| batch.restore(slot, copy, &records))
+        self.execute(move |batch| batch.restore(slot, copy, &records))
     }
 
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {

@@ -20,7 +20,7 @@ use super::{
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// A consistent, point-in-time view of one replica.
-pub(super) struct Reading {
+pub(super) struct ReplicaReader {
     pub id: AreaId,
     /// The replica's metadata from the same transaction, so that the watermark matches the records.
     pub area: Area,
@@ -30,7 +30,7 @@ pub(super) struct Reading {
     reader: Arc<()>,
 }
 
-impl Reading {
+impl ReplicaReader {
     pub fn open(shared: &Shared, slot: Slot, copy: Copy) -> Result<Self, StoreError> {
         let missing = || StoreError::Missing { slot, copy };
         let id = shared.catalog().find(slot, copy).ok_or_else(missing)?;

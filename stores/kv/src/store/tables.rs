@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_back_as_they_went() {
+    fn rows_round_trip_through_their_disk_encoding() {
         let at = Position::new(Epoch(3), 9);
         for value in [None, Some(Bytes::new()), Some(Bytes::from_static(b"v"))] {
             let record = Record {

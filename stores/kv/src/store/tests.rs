@@ -87,7 +87,7 @@ fn newest_version_wins_whatever_the_order_of_arrival() {
 }
 
 #[test]
-fn what_live_copies_hold_is_counted_and_survives_a_restart() {
+fn the_size_of_live_replicas_is_tracked_and_survives_a_restart() {
     let held = |store: &Store| {
         let held = store.held().expect("counted from the first record on");
         (held.bytes, held.keys)
@@ -200,7 +200,7 @@ fn staging_is_hidden_until_promoted() {
 }
 
 #[test]
-fn staging_beside_a_live_copy_of_another_slot_stays_apart() {
+fn staging_one_slot_does_not_affect_the_live_replica_of_another() {
     let (_dir, store) = live();
     store
         .merge(SLOT, Copy::Live, vec![put("k", at(1, 1), "live")], None)
@@ -216,7 +216,7 @@ fn staging_beside_a_live_copy_of_another_slot_stays_apart() {
 }
 
 #[test]
-fn a_new_attempt_starts_empty_and_the_same_attempt_keeps_what_it_has() {
+fn reopening_staging_keeps_its_data_only_for_the_same_copy_attempt() {
     let (_dir, store) = open();
     store.open_staging(SESSION, 1, &[SLOT]).unwrap();
     store
@@ -241,7 +241,7 @@ fn a_new_attempt_starts_empty_and_the_same_attempt_keeps_what_it_has() {
 }
 
 #[test]
-fn retained_copies_are_not_served_and_go_only_by_name() {
+fn retained_replicas_are_not_served_and_are_deleted_only_by_their_session() {
     let (_dir, store) = live();
     store
         .merge(SLOT, Copy::Live, vec![put("k", at(1, 1), "v")], None)
@@ -264,7 +264,7 @@ fn retained_copies_are_not_served_and_go_only_by_name() {
 }
 
 #[test]
-fn what_was_promoted_can_be_hidden_again_with_what_came_since() {
+fn demoting_a_replica_to_staging_hides_it_and_keeps_its_later_writes() {
     let (dir, store) = open();
     store.open_staging(SESSION, 1, &[SLOT]).unwrap();
     store.mark_complete(SLOT, SESSION, at(1, 0)).unwrap();
@@ -290,7 +290,7 @@ fn what_was_promoted_can_be_hidden_again_with_what_came_since() {
 }
 
 #[test]
-fn dropped_copies_leave_nothing_behind() {
+fn all_rows_of_a_dropped_replica_are_deleted_even_across_a_restart() {
     let (dir, store) = open();
     store.open_staging(SESSION, 1, &[SLOT]).unwrap();
     let records = (1..=2_000)
@@ -340,7 +340,7 @@ fn a_tail_has_the_newest_record_of_each_key_above_a_position() {
 }
 
 #[test]
-fn watermark_reports_a_hole_until_it_is_repaired() {
+fn watermark_reports_a_gap_until_it_is_repaired() {
     let (_dir, store) = live();
     store
         .merge(SLOT, Copy::Live, vec![put("a", at(1, 1), "1")], None)
@@ -418,7 +418,7 @@ fn digest_at_an_earlier_cut_equals_a_naive_recomputation() {
 }
 
 #[test]
-fn an_old_cut_after_a_restart_is_refused_by_name() {
+fn a_digest_at_a_cut_from_before_a_restart_fails_with_cut_trimmed() {
     let (dir, store) = live();
     let records = (1..=5).map(|seq| put("k", at(1, seq), "v")).collect();
     store.merge(SLOT, Copy::Live, records, None).unwrap();
@@ -432,12 +432,12 @@ fn an_old_cut_after_a_restart_is_refused_by_name() {
     store
         .merge(SLOT, Copy::Live, vec![put("j", at(1, 6), "v")], None)
         .unwrap();
-    let told = store.digest(SLOT, Copy::Live, Some(at(1, 5))).unwrap();
-    assert_eq!(told.digest, naive([put("k", at(1, 5), "v")]));
+    let earlier_digest = store.digest(SLOT, Copy::Live, Some(at(1, 5))).unwrap();
+    assert_eq!(earlier_digest.digest, naive([put("k", at(1, 5), "v")]));
 }
 
 #[test]
-fn everything_acknowledged_is_there_after_a_kill() {
+fn acknowledged_writes_survive_a_crash() {
     let (dir, store) = live();
     store.open_staging(SESSION, 3, &[Slot(9)]).unwrap();
     store
@@ -468,7 +468,7 @@ fn everything_acknowledged_is_there_after_a_kill() {
 
 /// After random bit flips, the store either refuses to open or returns the correct data.
 #[test]
-fn a_damaged_file_is_refused_however_its_store_was_closed() {
+fn a_file_with_flipped_bits_is_rejected_or_returns_correct_data() {
     let values: Vec<String> = (0..400).map(|number| format!("{number:0>200}")).collect();
     let records = || {
         values
@@ -499,10 +499,10 @@ fn a_damaged_file_is_refused_however_its_store_was_closed() {
         match Store::open(dir.path()) {
             Err(error) => {
                 refused += 1;
-                let said = error.to_string();
+                let message = error.to_string();
                 assert!(
-                    said.contains("damaged") && said.contains("--dead"),
-                    "{said}"
+                    message.contains("damaged") && message.contains("--dead"),
+                    "{message}"
                 );
             }
             Ok(store) => {
@@ -521,7 +521,7 @@ fn a_damaged_file_is_refused_however_its_store_was_closed() {
 }
 
 #[test]
-fn a_second_process_is_refused_and_another_format_named() {
+fn opening_fails_if_the_file_is_locked_or_has_an_unknown_format() {
     let (dir, store) = open();
     let second = Store::open(dir.path()).unwrap_err();
     assert!(
@@ -545,7 +545,7 @@ fn a_second_process_is_refused_and_another_format_named() {
 }
 
 #[test]
-fn a_newer_storage_engine_format_is_not_called_damage() {
+fn a_newer_storage_engine_format_is_not_reported_as_corruption() {
     let (dir, store) = open();
     drop(store);
     let path = dir.path().join(super::FILE);
@@ -576,7 +576,7 @@ fn a_cut_does_not_see_later_writes() {
 }
 
 #[test]
-fn jobs_that_wait_share_a_sync() {
+fn queued_writes_share_a_disk_sync() {
     let (_dir, store) = live();
     let before = (store.stats().commits.get(), store.stats().jobs.get());
     let (answer, answers) = std::sync::mpsc::channel();
@@ -606,7 +606,7 @@ fn jobs_that_wait_share_a_sync() {
 
 /// A redb row guard does not keep its page from being reused. redb's assertions catch that mistake.
 #[test]
-fn reads_beside_writes_never_meet_a_page_that_is_used_again() {
+fn reads_concurrent_with_writes_never_see_a_reused_page() {
     let (_dir, store) = live();
     let value = "v".repeat(300);
     let keys: Vec<_> = (0..50).map(|key| format!("k{key}")).collect();
@@ -641,12 +641,12 @@ fn reads_beside_writes_never_meet_a_page_that_is_used_again() {
 }
 
 #[tokio::test]
-async fn a_writer_that_panics_breaks_the_store_and_says_so() {
+async fn a_writer_thread_panic_fails_the_store_and_is_reported() {
     let (_dir, store) = live();
     let failed = store.failed();
     let answer = tokio::task::spawn_blocking({
         let store = store.clone();
-        move || store.carry_out(|_| panic!("as an assertion of the engine would"))
+        move || store.execute(|_| panic!("as an assertion of the engine would"))
     });
     assert!(answer.await.unwrap().is_err());
     let failed = tokio::time::timeout(std::time::Duration::from_secs(10), failed).await;
@@ -659,7 +659,7 @@ async fn a_writer_that_panics_breaks_the_store_and_says_so() {
 
 /// A former owner's divergent records are atomically replaced by the new owner's versions.
 #[test]
-fn strays_are_given_up_for_what_the_owner_holds_and_nothing_newer_is() {
+fn divergent_records_are_replaced_by_the_owners_and_newer_writes_are_kept() {
     let (dir, store) = live();
     let (kept, stray) = (put("both", at(1, 1), "1"), put("both", at(1, 5), "2"));
     let records = vec![kept.clone(), put("alone", at(1, 4), "2"), stray];
@@ -712,7 +712,7 @@ fn strays_are_given_up_for_what_the_owner_holds_and_nothing_newer_is() {
 }
 
 #[test]
-fn an_earlier_cut_cannot_be_told_after_strays_were_given_up() {
+fn earlier_digests_are_unavailable_after_divergent_records_are_discarded() {
     let (_dir, store) = live();
     store
         .merge(SLOT, Copy::Live, vec![put("k", at(1, 1), "1")], None)

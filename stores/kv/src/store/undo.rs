@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use super::catalog::AreaId;
 
 /// The limit on logged writes per replica: one second's worth at 2,000 writes per second.
-const PER_AREA: usize = 2_048;
+const MAX_ENTRIES_PER_AREA: usize = 2_048;
 /// The limit on logged writes across all replicas, about 30 MB. Beyond it the log is cleared, so requests
 /// for earlier cuts fail and are retried.
-const IN_ALL: usize = 262_144;
+const MAX_ENTRIES: usize = 262_144;
 /// Older entries are dropped. An incoming replica asks for a digest soon after computing its own.
-const KEPT: Duration = Duration::from_secs(30);
+const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The record hashes that one write added to and removed from the digest. Both are `None` if the key
 /// already had a newer record.
@@ -37,13 +37,13 @@ struct Change {
 }
 
 /// The undo log of one replica, ordered by position.
-struct Ring {
+struct AreaLog {
     /// Every write above this position is in `changes`.
     since: Position,
     changes: VecDeque<Change>,
 }
 
-impl Ring {
+impl AreaLog {
     fn note(&mut self, floor: Position, deltas: Vec<(Position, Delta)>) {
         if self.since < floor {
             self.since = floor;
@@ -59,7 +59,7 @@ impl Ring {
             self.changes.insert(place, Change { at, delta, written });
         }
         while let Some(oldest) = self.changes.front()
-            && (self.changes.len() > PER_AREA || written - oldest.written > KEPT)
+            && (self.changes.len() > MAX_ENTRIES_PER_AREA || written - oldest.written > MAX_AGE)
         {
             self.since = self.since.max(oldest.at);
             self.changes.pop_front();
@@ -82,37 +82,37 @@ pub(super) struct Noted {
 /// The undo logs of all live replicas.
 #[derive(Default)]
 pub(super) struct Undo {
-    rings: Mutex<Rings>,
+    logs: Mutex<AreaLogs>,
 }
 
 #[derive(Default)]
-struct Rings {
-    by_area: HashMap<AreaId, Ring>,
+struct AreaLogs {
+    by_area: HashMap<AreaId, AreaLog>,
     /// The total number of entries in all logs.
     count: usize,
 }
 
 impl Undo {
-    fn rings(&self) -> std::sync::MutexGuard<'_, Rings> {
-        self.rings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn logs(&self) -> std::sync::MutexGuard<'_, AreaLogs> {
+        self.logs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs a transaction's writes to one replica. Call it before the commit, so that a reader that sees
     /// a write also finds its entry. Other readers skip the entry, which is above their watermark.
     pub fn note(&self, noted: Noted) {
-        let mut rings = self.rings();
-        if rings.count > IN_ALL {
-            *rings = Rings::default();
+        let mut logs = self.logs();
+        if logs.count > MAX_ENTRIES {
+            *logs = AreaLogs::default();
         }
-        let Rings { by_area, count } = &mut *rings;
-        let fresh = || Ring {
+        let AreaLogs { by_area, count } = &mut *logs;
+        let fresh = || AreaLog {
             since: noted.start,
             changes: VecDeque::new(),
         };
-        let ring = by_area.entry(noted.area).or_insert_with(fresh);
-        *count -= ring.changes.len();
-        ring.note(noted.floor, noted.deltas);
-        *count += ring.changes.len();
+        let log = by_area.entry(noted.area).or_insert_with(fresh);
+        *count -= log.changes.len();
+        log.note(noted.floor, noted.deltas);
+        *count += log.changes.len();
     }
 
     /// Turns `sum` from the digest at `held` into the digest at `cut`, by undoing the writes between
@@ -130,12 +130,12 @@ impl Undo {
         if cut == held {
             return Ok(());
         }
-        let rings = self.rings();
-        let ring = rings.by_area.get(&area).ok_or(held)?;
-        if cut < ring.since {
-            return Err(ring.since);
+        let logs = self.logs();
+        let log = logs.by_area.get(&area).ok_or(held)?;
+        if cut < log.since {
+            return Err(log.since);
         }
-        for change in ring
+        for change in log
             .changes
             .iter()
             .filter(|change| cut < change.at && change.at <= held)
@@ -149,11 +149,11 @@ impl Undo {
 
     /// Drops the log of a replica that is no longer live.
     pub fn forget(&self, area: AreaId) {
-        let mut rings = self.rings();
-        let kept = rings
+        let mut logs = self.logs();
+        let kept = logs
             .by_area
             .remove(&area)
-            .map_or(0, |ring| ring.changes.len());
-        rings.count -= kept;
+            .map_or(0, |log| log.changes.len());
+        logs.count -= kept;
     }
 }

@@ -29,7 +29,7 @@ use super::{
 };
 
 /// The capacity of the job queue. `MAX_PENDING` limits an owner's writes before they get here.
-const QUEUE: usize = 32_768;
+const QUEUE_CAPACITY: usize = 32_768;
 /// Limits on the jobs and payload bytes of one transaction.
 const MAX_JOBS: usize = 4_096;
 const MAX_BYTES: usize = 16 << 20;
@@ -86,11 +86,11 @@ pub(super) enum Writer {
 }
 
 impl Writer {
-    pub fn start(desk: Desk) -> std::io::Result<Self> {
-        let (jobs, waiting) = std::sync::mpsc::sync_channel(QUEUE);
+    pub fn start(committer: Committer) -> std::io::Result<Self> {
+        let (jobs, waiting) = std::sync::mpsc::sync_channel(QUEUE_CAPACITY);
         let thread = std::thread::Builder::new()
             .name("kv-writer".to_owned())
-            .spawn(move || run(desk, &waiting))?;
+            .spawn(move || run(committer, &waiting))?;
         Ok(Self::Thread {
             jobs: Some(jobs),
             thread: Some(thread),
@@ -140,7 +140,7 @@ impl Writer {
                 }
             }
             Self::InPlace(writer) if writer.is_stalled() => return Err(full()),
-            Self::InPlace(writer) => writer.carry_out(Some(job)),
+            Self::InPlace(writer) => writer.execute(Some(job)),
         }
         answered
             .recv()
@@ -169,7 +169,7 @@ impl Drop for Writer {
 }
 
 fn full() -> StoreError {
-    let source = format!("the write queue is full ({QUEUE} jobs); retry shortly");
+    let source = format!("the write queue is full ({QUEUE_CAPACITY} jobs); retry shortly");
     StoreError::Backend {
         doing: "queue a write",
         source: source.into(),
@@ -177,24 +177,24 @@ fn full() -> StoreError {
 }
 
 /// Marks the store as failed if the writer thread panics, for example on an assertion in redb.
-struct LastWords<'a>(&'a Shared);
+struct PanicGuard<'a>(&'a Shared);
 
-impl Drop for LastWords<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let fault = StoreFault::panicked();
             tracing::error!(error = %fault, "the writer panicked, rejecting all further writes");
-            self.0.break_with(fault);
+            self.0.fail_with(fault);
         }
     }
 }
 
-fn run(mut desk: Desk, waiting: &Receiver<Job>) {
-    let shared = desk.shared.clone();
-    let _last_words = LastWords(&shared);
+fn run(mut committer: Committer, waiting: &Receiver<Job>) {
+    let shared = committer.shared.clone();
+    let _panic_guard = PanicGuard(&shared);
     loop {
         let mut jobs = Vec::new();
-        if !desk.sweeping {
+        if !committer.sweeping {
             match waiting.recv() {
                 Ok(job) => jobs.push(job),
                 Err(_) => return,
@@ -216,7 +216,7 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
         // disk.
         let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
-        let done = desk.carry_out(jobs);
+        let done = committer.execute(jobs);
         *shared.committing_since() = None;
         if let Err(fault) = done {
             while let Ok(job) = waiting.recv() {
@@ -228,14 +228,14 @@ fn run(mut desk: Desk, waiting: &Receiver<Job>) {
 }
 
 /// The writer's state, which runs and commits groups of jobs.
-pub(super) struct Desk {
+pub(super) struct Committer {
     catalog: Catalog,
     pub shared: Arc<Shared>,
     /// Whether rows of dropped replicas or collected tombstones may remain to be deleted.
     pub sweeping: bool,
 }
 
-impl Desk {
+impl Committer {
     pub fn new(catalog: Catalog, shared: Arc<Shared>) -> Self {
         Self {
             catalog,
@@ -248,8 +248,8 @@ impl Desk {
     ///
     /// # Errors
     /// The error that made the store fail.
-    pub fn carry_out(&mut self, mut jobs: Vec<Job>) -> Result<(), StoreFault> {
-        let reigns = take_reigns(&mut jobs);
+    pub fn execute(&mut self, mut jobs: Vec<Job>) -> Result<(), StoreFault> {
+        let reigns = take_term_starts(&mut jobs);
         for (jobs, synced) in [(reigns, false), (jobs, true)] {
             if jobs.is_empty() && !(synced && self.sweeping) {
                 continue;
@@ -268,7 +268,7 @@ impl Desk {
                     // The file's state is unknown after a failed sync, so reject every job until the
                     // process restarts.
                     tracing::error!(error = %fault, "storage failed, rejecting all further writes");
-                    self.shared.break_with(fault.clone());
+                    self.shared.fail_with(fault.clone());
                     for done in unanswered {
                         done(Err(fault.clone().into()));
                     }
@@ -281,7 +281,7 @@ impl Desk {
 }
 
 /// Removes and returns the jobs that start ownership terms, unless an earlier job may touch their slots.
-fn take_reigns(jobs: &mut Vec<Job>) -> Vec<Job> {
+fn take_term_starts(jobs: &mut Vec<Job>) -> Vec<Job> {
     let mut before: HashSet<Slot> = HashSet::new();
     let mut overtakes = true;
     jobs.extract_if(.., |job| match &job.work {
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reign_overtakes_jobs_of_other_slots_alone() {
+    fn starting_an_ownership_term_overtakes_only_the_jobs_of_other_slots() {
         let reign = |slot| Work::Reigns(vec![(Slot(slot), Epoch(7))]);
         let mut jobs: Vec<Job> = [
             merge(Slot(1)),
@@ -403,7 +403,7 @@ mod tests {
         .into_iter()
         .map(job)
         .collect();
-        let taken = take_reigns(&mut jobs);
+        let taken = take_term_starts(&mut jobs);
         let slots = taken.iter().map(|job| match &job.work {
             Work::Reigns(reigns) => reigns[0].0,
             Work::Merge(_) | Work::Other(_) => panic!("no reign"),

@@ -86,7 +86,7 @@ async fn replication_resumes_after_two_replicas_swap_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_leaves_the_wrong_node_even_if_that_node_forwards() {
+async fn a_client_reconnects_after_reaching_the_wrong_node_even_if_that_node_forwards() {
     let (dns, cluster) = (Dns::default(), Cluster::start(3, 3).await);
     dns.misdirect(address(&cluster, 0), address(&cluster, 1));
     let (key, client) = (cluster.key_of(&[0, 1, 2], 0), dns.client(&cluster).await);

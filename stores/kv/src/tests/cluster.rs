@@ -189,7 +189,7 @@ impl Cluster {
     }
 
     /// As [`Self::adopt`], and seals the slot's current ownership term on that node.
-    pub fn adopt_refusing(&self, handle: usize, slot: Slot) {
+    pub fn adopt_sealed(&self, handle: usize, slot: Slot) {
         self.adopt_with(handle, BTreeMap::from([(slot, self.reigns[slot.index()])]));
     }
 

@@ -23,7 +23,7 @@ async fn round_trip(client: &KvClient, key: &[u8], value: String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_stamps_are_served_while_replicas_and_then_the_owner_switch() {
+async fn an_old_client_is_served_while_nodes_switch_to_a_new_generation() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);

@@ -2,9 +2,9 @@
 
 mod addresses;
 pub(crate) mod cluster;
+mod fencing;
 mod generations;
-mod older;
 mod overload;
 mod paths;
-mod stories;
+mod restored_owner;
 mod tls;

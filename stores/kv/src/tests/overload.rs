@@ -67,7 +67,7 @@ async fn batches_queue_behind_a_stalled_disk_and_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_window_rejects_batches_unwritten_and_admits_single_writes() {
+async fn an_overloaded_node_rejects_batches_without_effect_and_accepts_single_writes() {
     let cluster = Cluster::start(3, 3).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     cluster.node(0).node.batch_window.forget_permits(WINDOW);

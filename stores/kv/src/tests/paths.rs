@@ -25,7 +25,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_put_is_read_until_it_is_deleted() {
+async fn a_written_value_is_readable_until_it_is_deleted() {
     let cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     assert_eq!(client.get(b"k").await.unwrap().version, None);
@@ -60,7 +60,7 @@ async fn what_is_put_is_read_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_answers_for_each_write_by_itself() {
+async fn a_batch_returns_a_separate_result_for_each_write() {
     let cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let mut items: Vec<_> = (0..2_500)
@@ -137,7 +137,7 @@ async fn bad_input_gets_a_named_error_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_one_member_down_writes_go_on_and_it_catches_up() {
+async fn writes_continue_with_one_replica_down_and_it_catches_up_on_restart() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -199,7 +199,7 @@ async fn without_a_quorum_nothing_is_acknowledged_and_the_outcome_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_owner_shows_no_record_that_it_alone_holds() {
+async fn a_restarted_owner_replicates_unacknowledged_writes_before_reads_return_them() {
     let mut cluster = Cluster::start(3, 3).await;
     let patient = cluster.client().await;
     let hasty = cluster.client_with(Duration::from_millis(300)).await;
@@ -227,7 +227,7 @@ async fn a_restarted_owner_shows_no_record_that_it_alone_holds() {
 
 /// The old owner learns of the new owner before its clients do.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
+async fn the_old_owner_forwards_a_request_that_arrives_during_a_handover() {
     let mut cluster = Cluster::start_with(3, 3, |_| Settings {
         seal_patience: Some(Duration::from_secs(60)),
         ..Settings::default()
@@ -236,7 +236,7 @@ async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
-    cluster.adopt_refusing(0, slot);
+    cluster.adopt_sealed(0, slot);
     let mut write = tokio::spawn({
         let (client, key) = (client.clone(), key.clone());
         async move { client.put(&key, "v").await }
@@ -259,7 +259,7 @@ async fn a_request_in_a_hand_over_is_passed_on_by_the_old_owner() {
 /// A new owner resends its last records, because it cannot know which replicas hold them. A needless sync
 /// for them would delay its first write.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_that_hold_the_last_write_sync_nothing_at_a_hand_over() {
+async fn up_to_date_replicas_need_no_disk_sync_after_a_handover() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -286,7 +286,7 @@ async fn members_that_hold_the_last_write_sync_nothing_at_a_hand_over() {
 
 /// A read admitted under an older epoch blocks the new one, so it must not wait for a hung replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_that_an_epoch_overtakes_is_asked_about_anew_and_waits_for_no_member_that_hangs() {
+async fn a_read_retries_under_a_new_epoch_without_waiting_for_a_hung_replica() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_secs(4)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -308,7 +308,7 @@ async fn a_read_that_an_epoch_overtakes_is_asked_about_anew_and_waits_for_no_mem
 
 /// The replicas adopt an epoch before the owner does, and reject the owner's older epoch.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_that_every_member_refuses_for_age_goes_on_under_the_new_epoch() {
+async fn a_read_that_replicas_reject_as_stale_succeeds_once_the_owner_has_the_new_epoch() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -329,7 +329,7 @@ async fn a_read_that_every_member_refuses_for_age_goes_on_under_the_new_epoch() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_stamps_on_one_write_the_newer_one_stays() {
+async fn a_write_that_is_restamped_concurrently_keeps_the_newer_epoch() {
     let mut cluster = Cluster::start(3, 3).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
     let slot = cluster.slot(&key);
@@ -361,7 +361,7 @@ async fn of_two_stamps_on_one_write_the_newer_one_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_member_is_not_waited_for() {
+async fn a_slow_replica_does_not_delay_writes() {
     let delay = Duration::from_millis(400);
     let cluster = Cluster::start_with(3, 3, |handle| {
         let replicate_delay = if handle == 2 { delay } else { Duration::ZERO };
@@ -401,7 +401,7 @@ pub(super) fn replicated(cluster: &Cluster, key: &[u8], receiver: &str) -> pb::R
 
 /// A new owner resends records that may be unacknowledged, and its first write queues behind them.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_member_has_already_costs_it_no_sync() {
+async fn a_duplicate_replicated_write_causes_no_disk_sync() {
     let cluster = Cluster::start(3, 3).await;
     let service = ReplicaService(cluster.node(1).node.clone());
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -418,7 +418,7 @@ async fn what_a_member_has_already_costs_it_no_sync() {
 
 /// A replica in a newer ownership term may lack a record of an older one, and must then store it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_reign_does_not_vouch_for_records_of_an_older_one() {
+async fn a_replica_in_a_newer_ownership_term_still_stores_a_missing_older_record() {
     let cluster = Cluster::start(3, 3).await;
     let member = &cluster.node(1).node;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -433,7 +433,7 @@ async fn a_newer_reign_does_not_vouch_for_records_of_an_older_one() {
 /// If two nodes advertise one address, neither may answer for the other, or one replica would count twice
 /// toward a quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_answers_in_the_place_of_another_member() {
+async fn a_replica_rejects_requests_for_another_node_or_from_the_wrong_sender() {
     let cluster = Cluster::start(3, 3).await;
     let service = ReplicaService(cluster.node(1).node.clone());
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -442,8 +442,11 @@ async fn nobody_answers_in_the_place_of_another_member() {
     let replicate = |receiver: &str| replicated(&cluster, &key, receiver);
     let astray = service.replicate(Request::new(replicate("n2"))).await;
     let refused = astray.unwrap().into_inner().results.remove(0).refused;
-    let said = format!("{refused:?}");
-    assert!(said.contains("WrongNode") && said.contains("n1"), "{said}");
+    let error_text = format!("{refused:?}");
+    assert!(
+        error_text.contains("WrongNode") && error_text.contains("n1"),
+        "{error_text}"
+    );
     assert!(!cluster.has(1, &key, b"v"), "it was stored all the same");
 
     let confirm = |receiver: &str| pb::ConfirmReignRequest {
@@ -469,16 +472,16 @@ async fn nobody_answers_in_the_place_of_another_member() {
             ..replicate("n1")
         };
         let answer = service.replicate(Request::new(stray)).await.unwrap();
-        let said = format!("{:?}", answer.into_inner().results[0].refused);
-        assert!(said.contains("WrongSender"), "{sender}: {said}");
+        let error_text = format!("{:?}", answer.into_inner().results[0].refused);
+        assert!(error_text.contains("WrongSender"), "{sender}: {error_text}");
         let stray = pb::ConfirmReignRequest {
             sender: sender.to_owned(),
             sender_endpoint: sender_endpoint.to_owned(),
             ..confirm("n1")
         };
         let answer = service.confirm_reign(Request::new(stray)).await.unwrap();
-        let said = format!("{:?}", answer.into_inner().results[0].refused);
-        assert!(said.contains("WrongSender"), "{sender}: {said}");
+        let error_text = format!("{:?}", answer.into_inner().results[0].refused);
+        assert!(error_text.contains("WrongSender"), "{sender}: {error_text}");
     }
     assert!(!cluster.has(1, &key, b"v"), "it was stored all the same");
 
@@ -538,7 +541,7 @@ async fn a_stale_client_is_served_by_the_owner_and_forwarded_by_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_of_who_hears_of_no_epoch_goes_where_the_nodes_say() {
+async fn a_batch_from_a_stale_client_follows_the_nodes_redirects() {
     let mut cluster = Cluster::start(3, 3).await;
     let stale = cluster.client_with(Duration::from_secs(5)).await;
     let (moved, stays) = (cluster.key_of(&[0, 1, 2], 0), cluster.key_of(&[2, 0, 1], 0));
@@ -586,7 +589,7 @@ async fn a_client_ahead_of_its_node_is_served_when_the_node_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gainer_is_fed_but_not_counted_before_the_joint_step() {
+async fn an_incoming_replica_gets_writes_but_is_not_in_the_quorum_before_the_joint_step() {
     let mut cluster = Cluster::start(4, 3).await;
     let client = cluster.client().await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -621,7 +624,7 @@ async fn a_gainer_is_fed_but_not_counted_before_the_joint_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_in_flight_is_stamped_anew_and_needs_both_lists() {
+async fn a_write_in_flight_at_the_joint_step_needs_quorums_of_both_replica_sets() {
     let mut cluster = Cluster::start(4, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -724,8 +727,8 @@ async fn a_deposed_owner_acknowledges_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
-    let (holes, mut told) = tokio::sync::mpsc::unbounded_channel();
+async fn a_replica_that_missed_writes_detects_the_gap_and_requests_repair() {
+    let (holes, mut repair_requests) = tokio::sync::mpsc::unbounded_channel();
     let cluster = Cluster::start_with(3, 3, |handle| {
         let holes = (handle == 2).then(|| holes.clone());
         let repair = holes.map(|holes| {
@@ -763,7 +766,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
     }
     cluster.publish();
     client.put(&key, "v").await.unwrap();
-    let hole = tokio::time::timeout(Duration::from_secs(10), told.recv())
+    let hole = tokio::time::timeout(Duration::from_secs(10), repair_requests.recv())
         .await
         .unwrap();
     assert_eq!(hole, Some(slot));
@@ -779,7 +782,7 @@ async fn a_member_that_missed_writes_notices_the_hole_and_asks_for_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_with_a_member_that_comes_and_goes_loses_nothing() {
+async fn restarting_a_replica_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3, 3).await;
     // Use a short deadline, because requests for the stopped node's slots fail until it is back.
     let client = cluster.client_with(Duration::from_millis(300)).await;

@@ -100,7 +100,7 @@ fn an_interrupted_compaction_leaves_no_file() {
 }
 
 #[tokio::test]
-async fn the_space_of_a_deleted_replica_comes_back_by_itself() {
+async fn disk_space_of_a_deleted_replica_is_reclaimed_automatically() {
     let Checked { dir, store, .. } = Checked::new();
     let full = disk_bytes(dir.path());
     store.retain(SessionId(1), &[SLOT]).unwrap();

@@ -10,7 +10,7 @@ use super::cluster::{Cluster, until};
 
 /// Without a safety window, the replicas' seals stop an isolated owner before another one takes over.
 #[tokio::test(flavor = "multi_thread")]
-async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
+async fn sealed_replicas_stop_an_old_owner_from_acknowledging_without_a_safety_window() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_millis(1_500)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -19,7 +19,7 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
     // A failover begins: n1 and n2 seal the ownership term, and n0 is unaware of it.
     cluster.next_epoch(&[slot], false);
     for node in 1..3 {
-        cluster.adopt_refusing(node, slot);
+        cluster.adopt_sealed(node, slot);
     }
     let unknown = client.put(&key, "late").await.unwrap_err();
     assert!(unknown.is_unknown(), "{unknown}");
@@ -45,7 +45,7 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
 /// The owner's safety window expires while a write is being replicated. The write reaches a quorum, but
 /// another node may own the slot by then.
 #[tokio::test(flavor = "multi_thread")]
-async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
+async fn a_replicated_write_is_not_acknowledged_after_the_safety_window_expires() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -55,7 +55,7 @@ async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
     client.put(&key, "old").await.unwrap();
     cluster.next_epoch(&[slot], false);
     for node in 1..3 {
-        cluster.adopt_refusing(node, slot);
+        cluster.adopt_sealed(node, slot);
     }
     let write = tokio::spawn({
         let (client, key) = (client.clone(), key.clone());
@@ -79,7 +79,7 @@ async fn f11_a_held_write_is_not_acknowledged_when_the_window_is_over() {
 /// The replicas reach the joint step before the owner, and reject the write's old epoch. Unless the owner
 /// restamps it, the write and the new epoch would wait for each other forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn f14_a_write_refused_for_its_age_blocks_no_barrier() {
+async fn a_write_rejected_for_its_old_epoch_does_not_block_the_new_epoch() {
     let mut cluster = Cluster::start(4, 3).await;
     let client = cluster.client_with(Duration::from_secs(20)).await;
     let key = cluster.key_of(&[0, 1, 2], 0);

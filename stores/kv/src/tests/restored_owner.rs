@@ -8,7 +8,7 @@ use crate::{pb::replica_server::Replica, replica::ReplicaService};
 
 /// Replicas must check this themselves, because they may have been down when the owner restarted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_does_not_vouch_for_a_record_whose_position_another_one_has() {
+async fn a_replica_rejects_a_different_record_at_a_position_it_already_holds() {
     let cluster = Cluster::start(3, 3).await;
     let service = ReplicaService(cluster.node(1).node.clone());
     let key = cluster.key_of(&[0, 1, 2], 0);
@@ -28,9 +28,9 @@ async fn a_member_does_not_vouch_for_a_record_whose_position_another_one_has() {
     for (request, expected) in requests {
         let taken = service.replicate(Request::new(request)).await.unwrap();
         let refused = taken.into_inner().results.remove(0).refused;
-        let said = refused.map_or(String::new(), |refused| format!("{refused:?}"));
-        assert_eq!(said.is_empty(), expected.is_empty(), "{said}");
-        assert!(said.contains(expected), "{said}");
+        let error_text = refused.map_or(String::new(), |refused| format!("{refused:?}"));
+        assert_eq!(error_text.is_empty(), expected.is_empty(), "{error_text}");
+        assert!(error_text.contains(expected), "{error_text}");
     }
     assert!(cluster.has(1, &key, b"v") && !cluster.has(1, &other, b"v"));
 }

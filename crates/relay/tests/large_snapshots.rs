@@ -14,12 +14,12 @@ use annulus_ring::{
     Snapshot, Step, Transition, TransitionId, Weight, Zone, snapshot::FORMAT,
 };
 use prost::Message as _;
-use shop::Shop;
+use test_publisher::TestPublisher;
 
-mod shop;
+mod test_publisher;
 
 const MIB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A ring whose slots are all on its last `rf` members. If `moving`, a transition covers every slot.
 fn ring(members: u16, slot_bits: u8, rf: u8, moving: bool) -> Snapshot {
@@ -77,7 +77,7 @@ fn ring(members: u16, slot_bits: u8, rf: u8, moving: bool) -> Snapshot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c39_snapshots_up_to_the_largest_take_every_way() {
+async fn the_largest_snapshots_reach_clients_directly_and_through_a_relay() {
     // Sizes just below gRPC's default limit, just above it, and the largest possible.
     let rings = [
         ("below 4 MiB", 3 * MIB..4 * MIB, ring(10_000, 17, 7, false)),
@@ -85,9 +85,9 @@ async fn c39_snapshots_up_to_the_largest_take_every_way() {
         ("the largest", 8 * MIB..64 * MIB, ring(10_000, 18, 7, true)),
     ];
     for (what, size, snapshot) in rings {
-        let shop = Shop::open(&snapshot).await;
+        let test_publisher = TestPublisher::open(&snapshot).await;
         let (upstream, bytes) = (
-            shop.endpoint.clone(),
+            test_publisher.endpoint.clone(),
             v1::SnapshotBytes::from(&encode(&snapshot)),
         );
         let len = bytes.encoded_len();
@@ -110,7 +110,7 @@ async fn c39_snapshots_up_to_the_largest_take_every_way() {
                     .cache_dir(dir.path().join(way))
                     .connect_lazy()
                     .unwrap();
-                let held = client.ready(PATIENCE).await;
+                let held = client.ready(TIMEOUT).await;
                 let held = held.unwrap_or_else(|error| panic!("{what}, {way}: {error}"));
                 assert_eq!(held.checksum.0, bytes.checksum[..], "{what}, {way}");
                 assert_eq!(
@@ -123,7 +123,7 @@ async fn c39_snapshots_up_to_the_largest_take_every_way() {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                 };
-                let kept = tokio::time::timeout(PATIENCE, kept).await;
+                let kept = tokio::time::timeout(TIMEOUT, kept).await;
                 kept.unwrap_or_else(|_| panic!("{what}, {way}: not on disk"));
             }
         }

@@ -12,9 +12,9 @@ use tonic::{Status, metadata::MetadataMap, transport::server::TcpIncoming};
 
 /// A source that serves only the newest snapshot, and so sends no deltas.
 #[derive(Debug)]
-struct Shelf(Publisher);
+struct TestSource(Publisher);
 
-impl Source for Shelf {
+impl Source for TestSource {
     fn publisher(&self) -> &Publisher {
         &self.0
     }
@@ -45,33 +45,33 @@ impl Source for Shelf {
 }
 
 /// A running publisher and its endpoint.
-pub struct Shop {
-    shelf: Arc<Shelf>,
+pub struct TestPublisher {
+    source: Arc<TestSource>,
     pub endpoint: String,
 }
 
-impl Shop {
+impl TestPublisher {
     pub async fn open(snapshot: &Snapshot) -> Self {
         let relay = Config::new(Vec::new(), "127.0.0.1:0".parse().unwrap());
         let settings = Settings {
             behind: Duration::from_secs(60),
             ..relay.streams
         };
-        let shelf = Shelf(Publisher::new(settings, CancellationToken::new()));
+        let source = TestSource(Publisher::new(settings, CancellationToken::new()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let shop = Self {
-            shelf: Arc::new(shelf),
+        let test_publisher = Self {
+            source: Arc::new(source),
             endpoint: listener.local_addr().unwrap().to_string(),
         };
-        shop.offer(snapshot);
-        let service = annulus_publish::service(Arc::clone(&shop.shelf));
+        test_publisher.offer(snapshot);
+        let service = annulus_publish::service(Arc::clone(&test_publisher.source));
         let server = tonic::transport::Server::builder().add_service(service);
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
-        shop
+        test_publisher
     }
 
     pub fn publisher(&self) -> &Publisher {
-        &self.shelf.0
+        &self.source.0
     }
 
     /// Publishes a snapshot and returns its checksum, for the next snapshot's `previous_checksum`.

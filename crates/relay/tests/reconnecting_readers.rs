@@ -12,14 +12,14 @@ use annulus_ring::{
     Layout, Member, MemberState, NodeId, Replication, RingName, SlotTable, Snapshot, Weight, Zone,
     snapshot::FORMAT,
 };
-use shop::Shop;
+use test_publisher::TestPublisher;
 use tonic::{Streaming, transport::Channel};
 
-mod shop;
+mod test_publisher;
 
 /// The number of epochs that a relay stores as delta bases.
 const KEPT: u64 = 256;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A ring of 40 members, in which one member's weight changes with each epoch.
 fn ring(epoch: u64, previous_checksum: Checksum) -> Snapshot {
@@ -60,7 +60,7 @@ fn ring(epoch: u64, previous_checksum: Checksum) -> Snapshot {
 /// The next event on a stream, skipping progress events.
 async fn next(stream: &mut Streaming<v1::WatchEvent>) -> Event {
     loop {
-        let event = tokio::time::timeout(PATIENCE, stream.message()).await;
+        let event = tokio::time::timeout(TIMEOUT, stream.message()).await;
         match event.unwrap().unwrap().unwrap().event.unwrap() {
             Event::Progress(_) => {}
             event => return event,
@@ -84,9 +84,9 @@ async fn watch(relay: &Relay, have: Option<(u64, Checksum)>) -> Streaming<v1::Wa
 }
 
 #[tokio::test]
-async fn c36_whoever_comes_back_after_ten_times_the_kept_epochs_has_the_newest() {
-    let shop = Shop::open(&ring(10, Checksum::default())).await;
-    let upstream = Endpoint::new(&shop.endpoint).unwrap();
+async fn a_reconnecting_reader_gets_a_delta_if_its_epoch_is_stored_and_otherwise_a_full_snapshot() {
+    let test_publisher = TestPublisher::open(&ring(10, Checksum::default())).await;
+    let upstream = Endpoint::new(&test_publisher.endpoint).unwrap();
     let relay = Config::new(vec![upstream], "127.0.0.1:0".parse().unwrap());
     let relay = Relay::start(relay).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -95,22 +95,22 @@ async fn c36_whoever_comes_back_after_ten_times_the_kept_epochs_has_the_newest()
         client.cache_dir(dir.path()).connect_lazy().unwrap()
     };
     let stopped = client();
-    assert_eq!(stopped.ready(PATIENCE).await.unwrap().epoch, Epoch(10));
+    assert_eq!(stopped.ready(TIMEOUT).await.unwrap().epoch, Epoch(10));
     let kept = async {
         while stopped.status().cached.is_none() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, kept).await.unwrap();
+    tokio::time::timeout(TIMEOUT, kept).await.unwrap();
     drop(stopped);
 
     // This reader waits for each epoch, which ensures that the relay stores every one.
     let mut present = watch(&relay, None).await;
     assert!(matches!(next(&mut present).await, Event::Full(_)));
-    let mut checksums = vec![shop.offer(&ring(10, Checksum::default()))];
+    let mut checksums = vec![test_publisher.offer(&ring(10, Checksum::default()))];
     let newest = 10 + 10 * KEPT;
     for epoch in 11..=newest {
-        checksums.push(shop.offer(&ring(epoch, *checksums.last().unwrap())));
+        checksums.push(test_publisher.offer(&ring(epoch, *checksums.last().unwrap())));
         assert!(
             matches!(next(&mut present).await, Event::Delta(_)),
             "{epoch}"
@@ -142,7 +142,7 @@ async fn c36_whoever_comes_back_after_ten_times_the_kept_epochs_has_the_newest()
     }
     let again = client();
     assert_eq!(again.held().unwrap().epoch, Epoch(10), "from its file");
-    let caught_up = again.wait_newer_than(Epoch(10), PATIENCE).await.unwrap();
+    let caught_up = again.wait_newer_than(Epoch(10), TIMEOUT).await.unwrap();
     assert_eq!(caught_up.epoch, Epoch(newest));
     assert_eq!(again.status().refused_count, 0);
 }
