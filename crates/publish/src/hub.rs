@@ -1,7 +1,6 @@
 //! Holds each ring's newest encoded snapshot, and wakes the streams when it changes.
 //!
-//! A stream reads only the newest value, so a slow reader skips epochs and needs no queue (invariant
-//! BOUNDED).
+//! A stream reads only the newest value, so a slow reader skips epochs (invariant BOUNDED).
 
 use std::{
     collections::BTreeMap,

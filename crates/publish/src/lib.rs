@@ -1,5 +1,4 @@
-//! Watch streams. Servers and relays use this crate to send verified ring snapshots, byte for byte, to
-//! any number of readers.
+//! Watch streams, through which servers and relays send verified ring snapshots to their readers.
 //!
 //! ```text
 //!   a server's applied state --\                 frames made once        reader
@@ -133,8 +132,7 @@ pub trait Source: Send + Sync + Sized + 'static {
     /// Other endpoints that readers can be redirected to.
     fn others(&self) -> Vec<String>;
 
-    /// Looks up a ring that is not in the hub, and publishes it if it exists. `metadata` holds the
-    /// caller's deadline.
+    /// Publishes a ring that is not in the hub yet, if it exists. `metadata` has the caller's deadline.
     fn find(
         &self,
         ring: &RingName,
@@ -144,8 +142,7 @@ pub trait Source: Send + Sync + Sized + 'static {
     /// Converts a refusal to the gRPC status that this source's clients expect.
     fn refuse(&self, refusal: Refusal) -> Status;
 
-    /// Runs CPU-heavy work, by default with [`tokio::task::spawn_blocking`]. Simulations override this to
-    /// stay deterministic.
+    /// Runs CPU-heavy work on a blocking thread. Simulations override this to stay deterministic.
     fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         tokio::task::spawn_blocking(work)
     }

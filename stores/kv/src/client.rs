@@ -1,5 +1,4 @@
-//! The key-value client. It routes each key to its owner, and tells callers whether a failed write may
-//! have been applied.
+//! The key-value client, which routes each key to its owner. Results have three classes:
 //!
 //! ```text
 //!   Ok             the request succeeded
@@ -98,8 +97,7 @@ impl From<annulus_client::Error> for Error {
 pub struct Found {
     /// The value, or `None` if the key does not exist.
     pub value: Option<Bytes>,
-    /// The record's version, or `None` if the key has no record. A version without a value is a
-    /// tombstone.
+    /// The record's version, or `None` if there is no record. Set without a value for a tombstone.
     pub version: Option<Position>,
     /// The position up to which the responding replica has every write.
     pub watermark: Option<Position>,

@@ -1,5 +1,4 @@
-//! Size limits of requests. The client checks them before it sends a request, and the node before it
-//! executes one.
+//! Size limits of requests, checked by both the client and the node.
 
 use bytes::Bytes;
 
@@ -11,8 +10,7 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 pub const MAX_BATCH_ITEMS: usize = 1_000;
 /// The maximum total size of the keys and values in one batch, in bytes.
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
-/// The maximum gRPC message size in bytes, on clients and nodes. It fits a full batch with its encoding
-/// overhead.
+/// The maximum gRPC message size in bytes, on clients and nodes. A full encoded batch fits.
 pub const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
 /// A request exceeds a size limit.

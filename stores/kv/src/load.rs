@@ -241,8 +241,7 @@ impl Report {
 }
 
 impl Load {
-    /// Validates the settings and creates a load. Any value is accepted for a key until it is first
-    /// written or read.
+    /// Validates the settings and creates a load. A key may hold any value until its first use.
     ///
     /// # Errors
     /// [`LoadError`].
@@ -290,8 +289,7 @@ impl Load {
         limits: impl Into<Limits>,
         written: &AtomicUsize,
     ) -> Result<Filled, FillError> {
-        // Each call writes to several owners at once. Concurrent calls keep the fast owners busy while a
-        // slow one responds.
+        // Concurrent calls keep the fast owners busy while one call waits for a slow owner.
         const CHUNK: usize = 12_000;
         const CHUNK_BYTES: usize = 16 << 20;
         const CONCURRENCY: usize = 3;

@@ -366,8 +366,7 @@ impl Node {
         Ok(())
     }
 
-    /// Reconnects and fails if the wrong node responded. Such a node rejects every item, so checking the
-    /// first is enough.
+    /// Reconnects and fails if the wrong node responded. Such a node rejects every item alike.
     fn check_responder(
         &self,
         endpoint: &Endpoint,

@@ -115,8 +115,7 @@ impl Node {
             let Admission {
                 slot, reign, epoch, ..
             } = *admission;
-            // Check locally first. It is cheap, and this node's own confirmation counts toward the
-            // quorum.
+            // Check locally first: it is cheap, and this node counts toward the quorum.
             if let Err(refusal) = self.guard.confirm_reign(slot, reign, epoch).await {
                 if admission.outdated() {
                     continue;

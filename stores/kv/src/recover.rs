@@ -57,8 +57,7 @@ impl Node {
                 .await
                 .map_err(|error| refuse(error.into()))?;
         }
-        // A replica without an acknowledged position was copied from its owner, and counts as
-        // acknowledged.
+        // A replica with no acknowledged position was copied from its owner, so all of it counts.
         let from = acknowledged.unwrap_or(held);
         let records = if self
             .store

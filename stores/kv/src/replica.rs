@@ -83,8 +83,7 @@ impl Node {
         {
             repair(slot);
         }
-        // Held until now, so that the node does not acknowledge a newer epoch while this write is in
-        // flight.
+        // Held until now, so that the node acknowledges no newer epoch during this write.
         drop(admission);
         Ok(())
     }

@@ -167,8 +167,7 @@ impl KvService {
         answer
     }
 
-    /// If `answer` says that the slot is sealed, waits briefly for a newer epoch. Returns whether one
-    /// came.
+    /// If the slot was sealed, waits briefly for a newer epoch. Returns whether one arrived.
     async fn wait_for_handover<T>(&self, meta: &RequestMeta, answer: &Result<T, Refused>) -> bool {
         let epoch = match answer {
             Err(refused) if refused.cause == Cause::Sealed => refused.epoch,

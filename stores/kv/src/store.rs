@@ -579,8 +579,7 @@ fn builder() -> redb::Builder {
     builder
 }
 
-/// Opens or creates the file and verifies every page, so that silent disk corruption is never served as
-/// data.
+/// Opens or creates the file and verifies every page, so that corrupt data is never served.
 fn open_verified(path: &Path) -> Result<Database, OpenError> {
     let shown = path.display().to_string();
     let open = || -> Result<Database, redb::Error> {

@@ -106,8 +106,7 @@ struct Time {
 
 impl Default for Counters {
     fn default() -> Self {
-        // Records 1 us to 10 min with two significant digits. These constants are valid, so it cannot
-        // fail.
+        // 1 us to 10 min with two significant digits. These bounds are valid, so this cannot fail.
         let histogram = || {
             let made = Histogram::new_with_bounds(1, 600_000_000, 2).expect("bounds make sense");
             Mutex::new(made)

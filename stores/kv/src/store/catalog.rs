@@ -46,8 +46,7 @@ pub(super) struct Area {
     pub fork: Option<Position>,
     /// Every write up to here is known to be acknowledged.
     pub acknowledged: Option<Position>,
-    /// The bytes and keys in the replica. `None` if an older version, which did not count them, created
-    /// it.
+    /// The bytes and keys in the replica. `None` if the version that created it did not count them.
     pub size: Option<Held>,
     /// The collection floor: tombstones up to here are hidden, and deleted in the background.
     pub collected: Option<Position>,
@@ -55,8 +54,7 @@ pub(super) struct Area {
     pub unswept: bool,
     /// The newest tombstone stored since the file was opened.
     pub newest_tombstone: Option<Position>,
-    /// Runs of consecutive positions received above the watermark: first position to last sequence
-    /// number.
+    /// Runs of positions received above the watermark, as first position to last sequence number.
     above: BTreeMap<Position, u64>,
 }
 

@@ -1,5 +1,4 @@
-//! The writer for simulations. It runs jobs in a tokio task instead of a thread, after the simulated
-//! disk's delay.
+//! The writer for simulations, which runs jobs in a tokio task after the simulated disk's delay.
 
 use std::{
     collections::VecDeque,

@@ -213,8 +213,7 @@ impl<'txn> Batch<'txn> {
         Ok(())
     }
 
-    /// Stores and indexes a record, unless the key has a newer one. If `live`, returns the change to the
-    /// replica's digest.
+    /// Stores and indexes a record unless its key has a newer one. If `live`, returns the digest change.
     fn store(&mut self, id: AreaId, record: &Record, live: bool) -> Result<Delta, Fault> {
         let Some(delta) = self.store_row(id, record, live)? else {
             return Ok(Delta::default());

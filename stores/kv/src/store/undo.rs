@@ -115,8 +115,7 @@ impl Undo {
         *count += log.changes.len();
     }
 
-    /// Turns `sum` from the digest at `held` into the digest at `cut`, by undoing the writes between
-    /// them.
+    /// Turns `sum` from the digest at `held` into the one at `cut`, by undoing the later writes.
     ///
     /// # Errors
     /// The oldest available cut, if `cut` is older. `sum` is then unchanged.

@@ -158,8 +158,7 @@ impl Drop for Writer {
             return;
         };
         *jobs = None;
-        // A job's callback may drop the store's last handle on the writer thread, which cannot join
-        // itself.
+        // A callback may drop the last handle on the writer thread, which cannot join itself.
         if let Some(thread) = thread.take()
             && thread.thread().id() != std::thread::current().id()
         {
@@ -212,8 +211,7 @@ fn run(mut committer: Committer, waiting: &Receiver<Job>) {
                 Err(TryRecvError::Disconnected) => break,
             }
         }
-        // Only merges count toward stall detection. Other work, such as a split, is slow on a healthy
-        // disk.
+        // Only merges count as a disk stall. Other work, such as a split, is always slow.
         let timed = jobs.iter().all(|job| matches!(job.work, Work::Merge(_)));
         *shared.committing_since() = timed.then(tokio::time::Instant::now);
         let done = committer.execute(jobs);

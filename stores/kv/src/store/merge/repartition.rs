@@ -7,8 +7,7 @@ use super::{Batch, Fault};
 use crate::store::catalog::{AreaId, Role};
 
 impl Batch<'_> {
-    /// Stores records in staging. They get no version index, because keys from different old slots may
-    /// share a version.
+    /// Stages records without a version index, because keys from different slots may share a version.
     pub fn stage(&mut self, session: SessionId, records: &[(Slot, Record)]) -> Result<(), Fault> {
         let areas = records
             .iter()
