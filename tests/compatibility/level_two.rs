@@ -1,4 +1,4 @@
-//! The current code opens the directories and the backup of features that need level 2.
+//! The current code opens recorded directories and a backup that use the features of feature level 2.
 
 use std::{
     fs::{self, File},

@@ -99,7 +99,7 @@ async fn init_does_not_pretend_to_lower_the_level_of_an_existing_cluster() {
         .refused(&["FeatureLevelDiffers"]);
 }
 
-/// Waits until an agent has stored the newest level in its directory.
+/// Waits until an agent has stored the newest feature level in its directory.
 async fn wait_until_marked(data_dir: &Path) {
     let mark = format!("\"format\":{}", FeatureLevel::NEWEST);
     until_true(SOON, "the agent to mark its directory", || {

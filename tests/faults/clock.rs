@@ -1,7 +1,6 @@
-//! The wall clock of a machine is stepped. It is shown to people and decides nothing.
+//! Steps the servers' wall clocks. Wall-clock time is only displayed, and must not affect any decision.
 //!
-//! A time namespace has no wall clock of its own, and the machine's is everybody's: so one process at
-//! a time is lied to, by Debian's `faketime`.
+//! Time namespaces do not cover the wall clock, so the test fakes it per process with `libfaketime`.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,13 +11,13 @@ use annulus_tests::{cluster::RingPlan, history::Shelf, wait::by_night};
 
 use crate::scene::{GUEST, RING, Scene, lasts};
 
-/// Steps in seconds: far ahead, far back, a little.
+/// Clock offsets in seconds, for a normal run and a nightly run.
 const STEPS: (&[i64], &[i64]) = (
     &[90_000, -90_000],
     &[90_000, -90_000, 3, -3, 40_000_000, -40_000_000],
 );
 
-/// Debian's library, for whichever processor.
+/// Finds `libfaketime` in Debian's directory for any architecture.
 fn library() -> Option<PathBuf> {
     let places = std::fs::read_dir("/usr/lib").ok()?.flatten();
     let mut found = places.map(|place| place.path().join("faketime/libfaketimeMT.so.1"));
@@ -33,7 +32,7 @@ fn step(file: &Path, seconds: i64) {
 #[ignore = "needs root and faketime"]
 async fn smoke_a_stepped_wall_clock_decides_nothing() {
     let library = library().expect("this test needs faketime");
-    // Copies that a transition leaves are kept for an hour: of nobody's wall clock.
+    // The grace period is one hour. A clock step must not make the retained replicas expire early.
     let ring = RingPlan {
         grace: "1h",
         ..RingPlan::small(RING)
@@ -66,7 +65,7 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
     let mut stamps = vec![calm.created_at_ms];
     for seconds in by_night(STEPS.0, STEPS.1) {
         step(&file, *seconds);
-        // Longer than it takes to be down, and than a tick of the time that counts.
+        // Wait for longer than the down time and than one tick of ring time.
         lasts(Duration::from_secs(15)).await;
         let made = scene.changes_for(Duration::from_secs(1)).await;
         assert!(made.0 > 0, "{made:?}");
@@ -81,12 +80,12 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
         );
         let show = scene.cluster.show(RING).await;
         assert_eq!(show["retained_copies"], kept, "given up at {seconds:+} s");
-        // Whatever is made now is stamped by that clock.
+        // A new ring's first snapshot gets its timestamp from the stepped clock.
         let name = format!("at{}", stamps.len());
         scene.cluster.create_ring(RingPlan::small(&name)).await;
         let mut shelf = Shelf::at(&scene.cluster.endpoints[0], &name);
         while let Err(unknown) = shelf.epochs().await {
-            // A change is answered when it is committed; each server applies it in its own time.
+            // The ring is committed, but this server may not have applied it yet.
             assert!(unknown.contains(&name), "{unknown}");
             scene.catches_up(0).await;
         }
@@ -96,7 +95,7 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
             "stepped by {seconds:+} s: nothing moved, stamps {stamps:?}"
         ));
     }
-    // What people are shown never runs backwards.
+    // Snapshot timestamps never decrease, even after the clock is set back.
     assert!(stamps.is_sorted(), "{stamps:?}");
     let stepped = stamps.last().expect("a stamp") - calm.created_at_ms;
     assert!(

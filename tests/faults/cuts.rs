@@ -1,4 +1,4 @@
-//! Cables that break, one way or both, while both ends are well.
+//! One-way and two-way network partitions between healthy processes.
 
 use std::time::{Duration, Instant};
 
@@ -13,18 +13,19 @@ use annulus_tests::{
     wait::{by_night, until},
 };
 
-/// How long each cable stays cut in C31.
+/// How long each partition between servers lasts, in a normal run and a nightly run.
 const CUT: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(600));
-/// Longer than it takes to be down.
+/// How long a one-way partition of a node lasts. Both values exceed the down time.
 const DEAF: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(180));
-/// Elections, and connections that must be given up, come first.
+/// The time allowed for elections and connection timeouts after a partition begins.
 const SETTLES: Duration = Duration::from_secs(30);
-/// How long a server goes on without its leader before it sends readers away (5 s), and the reader's
-/// way to another one; the rest is for a busy machine.
+/// The time allowed for a watcher to switch servers. A server disconnects its watchers after 5 s without
+/// a leader; the rest is margin for a busy machine.
 const MOVES_ON: Duration = Duration::from_secs(20);
 
-/// First a data node hears no server, though all that it says arrives; then it hears one of its peers no
-/// more. A change that needs it waits, and goes on.
+/// A data node first receives nothing from the servers, and then nothing from one peer, while its own
+/// packets still arrive. Writes continue, and a join that needs the node finishes after the partition
+/// heals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn smoke_cut_one_way() {
@@ -73,7 +74,7 @@ async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
     for (way, weight) in ways {
         let at = scene.cluster.leader().await;
         let (leader, other) = (Scene::server(at), Scene::server((at + 1) % 3));
-        // Who has both its links knows every term.
+        // The third server can reach both others, so it sees every Raft term.
         let term = async || wide(&scene.local((at + 2) % 3).await["term"]);
         let before = term().await;
         network(&scene, way, &leader, &other);
@@ -81,7 +82,8 @@ async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
         let settled = term().await;
         let elections = settled - before;
         assert!(elections <= 2, "{elections} elections before it settled");
-        // Small changes say what fails; one that moves data has epochs, which must arrive.
+        // Setting changes measure the failure rate. The weight change publishes epochs, which watchers
+        // must receive.
         let epoch = scene.timeline.snapshot().epoch;
         let change = scene.weighs("n4", weight).await;
         let (made, failed) = scene.changes_for(by_night(CUT.0, CUT.1)).await;
@@ -101,7 +103,7 @@ async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
         scene.cluster.leader().await;
     }
 
-    // 3: alone for long, and back: nobody is unseated.
+    // A follower that returns from a long isolation causes at most one election.
     let leader = scene.cluster.leader().await;
     let alone = (leader + 1) % 3;
     let others = [leader, (leader + 2) % 3].map(Scene::server);
@@ -120,7 +122,7 @@ async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
     let terms = wide(&scene.local(leader).await["term"]) - term;
     assert!(terms <= 1, "{terms} more terms when it came back");
 
-    // 4: the same address, another process.
+    // Replication resumes to a server that restarts at the same address.
     scene.cluster.servers[alone].kill().await;
     scene.cluster.servers[alone].start();
     let began = Instant::now();
@@ -132,7 +134,7 @@ async fn c31_one_broken_link_between_servers_costs_an_election_at_most() {
     scene.judge().await;
 }
 
-/// The leader, cut from the other servers and from nobody else.
+/// Partitions the leader from the other servers, but not from nodes or clients.
 fn lonely(scene: &Scene, leader: usize) {
     for other in [1, 2].map(|more| Scene::server((leader + more) % 3)) {
         scene
@@ -157,7 +159,7 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
     let old = [scene.cluster.endpoints[leader].clone()];
     let mut others = scene.cluster.endpoints.clone();
     others.remove(leader);
-    // Linked to it, and no member: what becomes of its words is nobody's loss.
+    // A fake agent connected to the leader. It is not a member, so its reports cannot affect the ring.
     let claim = Claim {
         ring: RING.to_owned(),
         node: "teller".to_owned(),
@@ -170,7 +172,7 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
     teller.says(Report::default()).await;
     lonely(&scene, leader);
 
-    // 2: the majority moves on.
+    // The majority elects a new leader and accepts a change.
     let join = ["node", "join", RING, GUEST, "--detach", "-o", "json"];
     let change = until(SOON, "the majority to take a change", || async {
         let ran = scene.cluster.annulus_at(&others, &join).await;
@@ -182,7 +184,7 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
     })
     .await;
 
-    // 3: from here on every strong answer would be an old one.
+    // The old leader's state is now stale, so it must refuse linearizable reads and mark local ones.
     let began = Instant::now();
     let mut asked = 0;
     let lonely_for = by_night(Duration::from_secs(15), Duration::from_secs(60));
@@ -206,7 +208,7 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
     let drain = ["node", "drain", RING, "n4", "--detach", "--timeout", "3s"];
     let ran: Ran = scene.cluster.annulus_at(&old, &drain).await;
     assert!(matches!(ran.code, 4 | 5), "acknowledged alone: {ran:#?}");
-    // A new reader is told how old this is, or sent away.
+    // A new watcher must learn that the server is behind, or get an error.
     let reader = Client::builder(RING).endpoints(&old).connect_lazy();
     let reader = reader.expect("the settings make sense");
     let known = scene.timeline.snapshot().epoch;
@@ -222,7 +224,7 @@ async fn c30_a_leader_cut_from_its_majority_answers_nothing_old_unmarked() {
     })
     .await;
 
-    // After: nothing of its side survives.
+    // After the partition heals, the drain that was sent to the old leader must not have taken effect.
     heal(&scene, leader);
     scene.cluster.change_is(RING, change, "done").await;
     scene.catches_up(leader).await;
@@ -275,7 +277,7 @@ async fn c37_a_watch_at_a_server_that_lost_its_majority_moves_on_or_shows_its_ag
         cut.elapsed()
     ));
 
-    // 4: who reaches nobody else either routes on, and knows how old that is.
+    // A watcher that can reach only the isolated server keeps routing, and reports its snapshot's age.
     for more in [1, 2] {
         let other = Scene::server((leader + more) % 3);
         scene.cluster.network().cut_both(TEST, &other);
@@ -310,7 +312,7 @@ async fn c37_a_watch_at_a_server_that_lost_its_majority_moves_on_or_shows_its_ag
     scene.judge().await;
 }
 
-/// A client of all servers whose stream is at this one.
+/// Returns a client that knows all servers and is currently watching through `endpoint`.
 pub async fn attached(scene: &Scene, endpoint: &str) -> Client {
     until(SOON, format!("a watch at {endpoint}"), || async {
         let client = scene.cluster.client(RING).await;

@@ -1,4 +1,4 @@
-//! C29: a disk that is full, and then is not.
+//! A server's or node's disk fills up, and space is freed later.
 
 use std::{
     fs::{File, remove_file},
@@ -17,7 +17,7 @@ use crate::scene::{RING, Scene, owned};
 
 const FILLER: &str = "filler";
 
-/// Takes all room there is.
+/// Fills the disk with one large file.
 fn fill(disk: &Path) {
     let mut filler = File::create(disk.join(FILLER)).expect("room for a name");
     let piece = vec![1; 4 << 10];
@@ -34,15 +34,15 @@ fn free(disk: &Path) {
     remove_file(disk.join(FILLER)).expect("it was filled");
 }
 
-/// What every process says whose disk takes no more.
+/// The error that every process must log when its disk is full.
 const REASON: &str = "No space left on device";
 
-/// Server `at` meets a full disk: the others go on, it says why it does not, and catches up by itself
-/// once there is room.
+/// Fills the disk of server `at`. The server must log the cause and exit while the others continue, and
+/// must catch up once space is freed.
 async fn server_is_full(scene: &mut Scene, at: usize) {
     let disk = scene.cluster.network().disk(&Scene::server(at));
     fill(&disk);
-    // The log store reuses its free segments first, so it takes many entries to need more room.
+    // The log store reuses its free segments first, so it takes many entries to need more space.
     until(CHANGE, "the full disk to be met", || async {
         entries::write(&scene.cluster.endpoints[(at + 1) % 3], RING, 200).await;
         let server = &scene.cluster.servers[at];
@@ -63,7 +63,7 @@ async fn server_is_full(scene: &mut Scene, at: usize) {
     assert!(made > 0, "the others stand still");
     scene.goes_on(100, "with a full server").await;
 
-    // 3: a supervisor starts it while there is no room; whatever it does, nothing is damaged.
+    // Restarting the server while the disk is still full must not damage its data.
     for _ in 0..3 {
         scene.cluster.servers[at].start_if_ended();
         scene.changes_for(Duration::from_secs(1)).await;

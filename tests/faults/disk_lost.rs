@@ -1,4 +1,4 @@
-//! Bytes that are not what was written, and directories that are gone.
+//! Corrupted, read-only and deleted data directories.
 
 use std::{
     fs::OpenOptions,
@@ -51,7 +51,7 @@ fn flip(dir: &Path, count: u64) {
     while flipped < count {
         let at = fastrand::u64(..length);
         open.read_exact_at(&mut byte, at).expect("it is that long");
-        // What was never written is nobody's data.
+        // Skip zero bytes, which are mostly space that was never written.
         if byte[0] != 0 {
             open.write_all_at(&[byte[0] ^ 1 << fastrand::u32(..8)], at)
                 .expect("it can be written");
@@ -60,7 +60,8 @@ fn flip(dir: &Path, count: u64) {
     }
 }
 
-/// Starts it. Whether it refuses its directory, by name; otherwise it listens.
+/// Starts the process and waits until it listens or exits. Returns `true` if it exited, in which case its
+/// error must name the data directory.
 async fn starts_or_refuses(process: &mut Process) -> bool {
     let before = process.log().matches("listening on").count();
     process.start();
@@ -76,22 +77,22 @@ async fn starts_or_refuses(process: &mut Process) -> bool {
         let why = why.unwrap_or_else(|| panic!("no word on it: {}", process.tail()));
         assert!(why.contains("/data"), "it does not name the place: {why}");
         println!("{why}");
-        // An engine that met nonsense may have panicked before it was refused.
+        // The storage engine may have panicked on the corrupt data. Keep that out of the final log check.
         process.forget_log();
     }
     refused
 }
 
-/// What happens to a directory while its process is down.
+/// Damage done to a data directory while its process is down.
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    /// So many bits are others.
+    /// This many bits of the largest file are flipped.
     Flipped(u64),
     /// The largest file lost its second half.
     Truncated,
-    /// The largest file is gone.
+    /// The largest file is deleted.
     Removed,
-    /// Nothing can be written.
+    /// The disk is mounted read-only.
     ReadOnly,
 }
 
@@ -114,7 +115,8 @@ impl Damage {
     }
 }
 
-/// Either it does not start, and names the place, or what it serves is right, which the load judges.
+/// Damages a process's directory. The process must either refuse to start, naming the directory, or serve
+/// correct data, which the load checks. `in_order` selects a clean shutdown instead of SIGKILL.
 async fn is_damaged(scene: &mut Scene, name: &str, damage: Damage, in_order: bool) {
     let folder = scene.folder(name);
     let process = scene.process(name);
@@ -135,7 +137,7 @@ async fn is_damaged(scene: &mut Scene, name: &str, damage: Damage, in_order: boo
     ));
     scene.goes_on(100, "beside it").await;
     if refused {
-        // It did nothing since: the copy of before is what it knows.
+        // The process has done nothing since the backup was taken, so restoring it loses nothing.
         scene.cluster.network().writable(name, true);
         std::fs::remove_dir_all(&folder).expect("a directory of the test");
         copy_dir(&whole, &folder);
@@ -172,7 +174,7 @@ async fn smoke_c27_a_damaged_directory_is_refused_by_name_or_harmless() {
 #[ignore = "needs root"]
 async fn smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named() {
     let mut scene = Scene::start().await;
-    // A server without its past could vote twice: it takes part in nothing any more.
+    // A server that has lost its Raft state could vote twice, so it must not rejoin.
     let gone = (scene.cluster.leader().await + 1) % 3;
     let folder = scene.folder(&Scene::server(gone));
     scene.cluster.servers[gone].kill().await;
@@ -192,7 +194,7 @@ async fn smoke_a_wiped_directory_is_nobody_and_the_way_back_is_named() {
     })
     .await;
 
-    // A data node without its data is not the member that the ring knows.
+    // A data node with an empty directory must not be accepted as the existing member.
     let folder = scene.folder("n4");
     scene.node("n4").kill().await;
     std::fs::remove_dir_all(&folder).expect("a directory of the test");

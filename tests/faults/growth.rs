@@ -1,5 +1,5 @@
-//! C28: small changes for ever, while a data node is down, a reader reads nothing and a join stands
-//! still. Disk and restart time level off.
+//! Disk use and restart time level off under a constant stream of small changes, even while a node is
+//! down, a watcher reads nothing and a join is stalled.
 
 use std::{
     path::Path,
@@ -19,13 +19,13 @@ use tonic::transport::Endpoint;
 
 use crate::scene::{GUEST, NODES, RING};
 
-/// Entries between two looks, and how many looks.
+/// The number of log entries between two measurements. `LOOKS` is the number of measurements.
 const A_LOOK: usize = 8_000;
 const LOOKS: (usize, usize) = (4, 28);
-/// Epochs between two looks: more in all than a ring keeps, which docs/reference/limits.md says too.
+/// The number of epochs between two measurements. The total exceeds the `KEPT` epochs that a ring stores.
 const EPOCHS: usize = 350;
 const KEPT: usize = 1_000;
-/// Kept for whoever asks again, says docs/reference/limits.md.
+/// The number of responses that servers store for retried requests (see docs/reference/limits.md).
 const ANSWERS: usize = 100_000;
 const CONFIG: &str = "[log]\nsnapshot_every = 2000\n";
 
@@ -35,7 +35,7 @@ fn bytes(dir: &Path) -> u64 {
         .flatten();
     let size = |entry: std::fs::DirEntry| match entry.path() {
         path if path.is_dir() => bytes(&path),
-        // It may be replaced while this looks.
+        // The file may be deleted during the scan.
         path => path.metadata().map_or(0, |data| data.len()),
     };
     entries.map(size).sum()
@@ -52,7 +52,7 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;
     let timeline = Timeline::watch(&cluster, RING, 1).await;
 
-    // 2: a reader that never reads, a join that is held in copying, and a node that is down.
+    // Set up a watcher that never reads, a join that is stuck in the copy step, and a node that is down.
     let address = format!("http://{}", cluster.endpoints[0]);
     let channel = Endpoint::from_shared(address)
         .expect("an address")
@@ -83,7 +83,7 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
     let down = NodeId::new("n4").expect("a name");
     let mut disks = Vec::new();
     let mut restarts = Vec::new();
-    // Half-way to the plateau there is nothing to compare.
+    // Take the long series only in a run that has time to reach the plateau.
     let looks = if night_percent() < 50 {
         LOOKS.0
     } else {
@@ -118,7 +118,7 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
                 cluster.servers[follower].tail()
             );
         }
-        // What the restart costs, and not how long it waits for a processor that other tests have.
+        // Measure CPU time, because wall-clock time depends on the other tests that are running.
         restarts.push(cluster.servers[follower].cpu_time());
         let disk = (1..=3).map(|id| bytes(&cluster.dir().join(format!("s{id}"))));
         disks.push(disk.max().expect("three servers"));
@@ -129,14 +129,14 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
             restarts[look - 1]
         );
     }
-    // The log keeps 10,000 entries, and the state as many answers as may be asked for again: the plateau
-    // begins when it has them all, which only long nights see.
+    // The log keeps 10,000 entries and the state keeps `ANSWERS` responses. The plateau starts once both
+    // are full, which only long nightly runs reach.
     let full = (ANSWERS / A_LOOK + 1).min(disks.len() / 2 - 1);
     let (early, last) = (disks[full], disks[disks.len() - 1]);
     assert!(last <= early * 3 / 2, "{disks:?}");
     let (early, last) = (restarts[full], restarts[restarts.len() - 1]);
     assert!(last <= early * 2 + Duration::from_secs(2), "{restarts:?}");
-    // 2: old epochs are given up, whoever has not seen them.
+    // Old epochs are deleted even though the watcher and the dead node have not received them.
     let running = timeline.snapshot().transition.is_some();
     assert!(running, "the join did not last as long as this");
     for endpoint in &cluster.endpoints {

@@ -1,4 +1,4 @@
-//! C40: connections that are open and carry nothing.
+//! Watchers recover from half-open connections, which stay open but deliver nothing.
 
 use std::{
     net::IpAddr,
@@ -18,12 +18,13 @@ use crate::{
     scene::{GUEST, RING, Scene, lasts},
 };
 
-/// How long nothing comes through, by day and by night.
+/// How long the watch is idle before the proxy stalls it, in a normal run and a nightly run.
 const MUTE: (Duration, Duration) = (Duration::from_secs(6), Duration::from_secs(7_200));
-/// A ping after 5 s and 5 s for its answer, or 15 s of silence; then another server.
+/// The time allowed to detect a dead stream and reconnect. Detection takes a 5 s ping interval plus a 5 s
+/// ping timeout, or 15 s without a message.
 const NOTICED: Duration = Duration::from_secs(40);
 
-/// Something changes, and the client knows it in time.
+/// Joins or drains the spare node, and waits until the client receives a newer epoch.
 async fn hears_of_a_change(scene: &Scene, client: &Client, kind: &str, what: &str) {
     let before = client.held().expect("it is ready").epoch;
     let began = Instant::now();
@@ -48,11 +49,11 @@ async fn hears_of_a_change(scene: &Scene, client: &Client, kind: &str, what: &st
 async fn c40_a_half_open_watch_is_noticed() {
     let mut scene = Scene::start().await;
     scene.guest().await;
-    // A follower's: the change itself must not wait for the cable.
+    // Watch through a follower, so that the partition cannot delay the change itself.
     let server = (scene.cluster.leader().await + 1) % 3;
     let endpoint = scene.cluster.endpoints[server].clone();
 
-    // 3: idle behind a middlebox that forgets; there is no other way.
+    // An idle client whose only endpoint is a middlebox that then loses its connection state.
     let here = IpAddr::V4(scene.cluster.network().test_address());
     let middlebox = Proxy::start(here, endpoint.clone(), FAST).await;
     let behind = Client::builder(RING)
@@ -63,7 +64,7 @@ async fn c40_a_half_open_watch_is_noticed() {
     lasts(by_night(MUTE.0, MUTE.1)).await;
     middlebox.forget();
 
-    // 1: the cable is pulled.
+    // A client whose server becomes unreachable without closing the connection.
     let watcher = attached(&scene, &endpoint).await;
     scene
         .cluster
@@ -82,7 +83,8 @@ async fn c40_a_half_open_watch_is_noticed() {
     })
     .await;
 
-    // 2: the machine is gone and back before anybody hears a word of the old one.
+    // A client whose server reboots during a partition, so that the connection's reset is never
+    // delivered.
     let watcher = attached(&scene, &endpoint).await;
     scene
         .cluster

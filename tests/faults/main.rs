@@ -1,9 +1,9 @@
-//! Real processes, each on a machine of its own (`annulus_tests::network`), under every fault that a
-//! machine can have, and under a load that is judged: nothing acknowledged is lost, nothing deleted
-//! comes back, no range has two owners.
+//! Host and network faults on real processes, each in its own namespaces (`annulus_tests::network`). A
+//! checked load verifies that no acknowledged write is lost, no deleted key returns and no slot has two
+//! owners.
 //!
-//! Needs root, for network namespaces; run them with `-- --ignored`. `smoke_`
-//! is what a push must survive; a case of the design's list has its number in front.
+//! Network namespaces need root. Run these tests with `-- --ignored`. The `smoke_` tests must pass on
+//! every push.
 
 mod clock;
 mod cuts;

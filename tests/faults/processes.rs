@@ -1,4 +1,4 @@
-//! Processes that end, or stand still, without a word.
+//! Processes that are killed or frozen without warning.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use annulus_tests::{cluster::CHANGE, wait::by_night};
 
 use crate::scene::{Scene, lasts, owned};
 
-/// Longer than a link may be silent (15 s), and than every budget; by night than a hold-down too.
+/// Longer than the 15 s stream timeout and every request deadline. The nightly value also exceeds a
+/// hold-down.
 const FROZEN: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(150));
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,7 +33,7 @@ async fn smoke_killed_without_a_word() {
     scene.judge().await;
 }
 
-/// A leader, and an owner that goes on as if nothing had happened when others own its ranges.
+/// Freezes the leader and an owner. The owner resumes unaware that its slots have failed over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn smoke_frozen_for_longer_than_any_window() {

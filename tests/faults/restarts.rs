@@ -1,4 +1,4 @@
-//! The control plane and the data nodes go one after the other while ownership moves.
+//! Servers and data nodes restart one after another during a transition.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,10 @@ use annulus_tests::cluster::{CHANGE, RingPlan};
 
 use crate::scene::{GUEST, NODES, RING, Scene};
 
-/// Long enough for a kill inside each step.
+/// Makes each transition step last long enough to kill the leader during it.
 const PACED: &str = "[limits]\nepoch_interval_ms = 1000\n";
-/// Bytes a second that a joiner copies from each source, so that restarts interrupt the copy.
+/// The joining node's copy rate in bytes per second per source, low enough that restarts interrupt the
+/// copy.
 const SLOWLY: u64 = 2_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,7 +32,8 @@ async fn smoke_the_leader_is_killed_at_each_step_of_a_transition() {
                 last = Some(step);
                 let leader = scene.cluster.leader().await;
                 scene.cluster.servers[leader].kill().await;
-                // Started at once, it would often lead again.
+                // Wait for a new leader first, because a server that restarts at once often wins the
+                // election again.
                 scene.cluster.leader().await;
                 scene.cluster.servers[leader].start();
                 killed_at.insert(step);

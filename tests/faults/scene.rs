@@ -1,4 +1,5 @@
-//! What every fault happens to: three servers, four data nodes, a load, and eyes on every epoch.
+//! The cluster that the fault tests share: three servers and four data nodes under load, each in its own
+//! namespaces.
 
 use std::{
     path::PathBuf,
@@ -19,14 +20,14 @@ use annulus_tests::{
 use serde_json::Value;
 
 pub const RING: &str = "faults";
-/// Of three zones; one more joins where something shall move.
+/// The initial members and their zones. Tests that need a transition join the spare node as well.
 pub const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
 pub const GUEST: &str = "n5";
-/// Room on each machine's disk; nothing here needs a quarter of it.
+/// The size of each host's disk. No test needs a quarter of it.
 const DISK_BYTES: u64 = 96 << 20;
-/// Between two epochs of hand-overs that follow each other less time passes.
+/// Longer than the gap between the epochs of consecutive handovers.
 const STILL: Duration = Duration::from_secs(2);
-/// A rebuilt member, and the hand-overs after it, on a busy machine.
+/// Timeout for rebuilding a member and for the handovers that follow, on a busy machine.
 const WELL: Duration = Duration::from_secs(240);
 
 /// A running cluster and all that looks at it.
@@ -38,12 +39,12 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// A cluster under load, with each process in its own namespaces.
+    /// Starts a cluster under load, with each process in its own namespaces.
     pub async fn start() -> Self {
         Self::set_up("", RingPlan::small(RING)).await
     }
 
-    /// [`Self::start`] with this configuration of the servers, and this ring.
+    /// Like [`start`], with this server configuration and ring.
     pub async fn set_up(config: &str, ring: RingPlan<'_>) -> Self {
         let began = Instant::now();
         let setup = Setup {
@@ -90,28 +91,28 @@ impl Scene {
         }
     }
 
-    /// Its directory.
+    /// Returns the data directory of a server or node.
     pub fn folder(&self, name: &str) -> PathBuf {
         self.cluster.network().disk(name).join("data")
     }
 
-    /// The machine of a server, by its index.
+    /// Returns the host name of the server at index `at`.
     pub fn server(at: usize) -> String {
         format!("s{}", at + 1)
     }
 
-    /// `count` more writes are acknowledged.
+    /// Waits until `count` more writes are acknowledged.
     pub async fn goes_on(&self, count: usize, what: &str) {
         self.load.acknowledges(CHANGE, count, what, |_| true).await;
         self.note(&format!("{count} more writes acknowledged {what}"));
     }
 
-    /// A node that may join is there.
+    /// Starts the spare node and waits until it has registered.
     pub async fn guest(&mut self) {
         self.guest_that_copies(None).await;
     }
 
-    /// [`Self::guest`], which copies no more than so many bytes a second from each source.
+    /// Like [`Self::guest`], with a limit on the node's copy rate in bytes per second from each source.
     pub async fn guest_that_copies(&mut self, throttle: Option<u64>) {
         self.cluster.add_node(&NodePlan {
             ring: RING,
@@ -123,7 +124,7 @@ impl Scene {
         self.cluster.registered(RING, &[GUEST]).await;
     }
 
-    /// Asks for another weight of a member; the change's number.
+    /// Requests a new weight for a member and returns the change ID.
     pub async fn weighs(&self, node: &str, weight: &str) -> u64 {
         let args = [
             "node", "weight", RING, node, weight, "--detach", "-o", "json",
@@ -138,7 +139,8 @@ impl Scene {
         .await
     }
 
-    /// Everybody is back: a leader, every member up and complete, and the newest epoch everywhere.
+    /// Waits until there is a leader, every member is back with complete replicas, and all have adopted
+    /// the newest epoch.
     pub async fn is_well(&self) {
         self.cluster.leader().await;
         self.note("everybody is there again");
@@ -160,7 +162,7 @@ impl Scene {
         let show = self.cluster.show(RING).await;
         let nodes = show["nodes"].as_array().cloned().unwrap_or_default();
         let members = nodes.iter().filter(|node| node["member"] == true);
-        // Who was down is watched for a while more, and serves meanwhile.
+        // A member that was down serves again while it is still in its hold-down (`recovering`).
         let ill = |node: &&Value| node["word"] != "up" && node["word"] != "recovering";
         let ill: Vec<&Value> = members.filter(ill).collect();
         let ended = show["transition"].is_null() && show["wave"].is_null();
@@ -179,7 +181,7 @@ impl Scene {
         println!("{:5.1} s  {line}", self.began.elapsed().as_secs_f64());
     }
 
-    /// The control plane as one server knows it.
+    /// Returns the cluster status from one server's local state.
     pub async fn local(&self, at: usize) -> Value {
         let endpoint = [self.cluster.endpoints[at].clone()];
         let args = ["cluster", "status", "--local", "-o", "json"];
@@ -198,13 +200,13 @@ impl Scene {
         .await
     }
 
-    /// One small change after the other for so long, at least one; how many were made, and how many
-    /// were not within 2 s.
+    /// Commits small changes one after another for `time`, and at least one. Returns how many succeeded
+    /// and how many failed within their 2 s timeout.
     pub async fn changes_for(&self, time: Duration) -> (u32, u32) {
         let began = Instant::now();
         let (mut made, mut failed) = (0, 0);
         while made + failed == 0 || began.elapsed() < time {
-            // A setting that never comes to matter here.
+            // This setting has no effect on the test.
             let after = format!("{}h", 1_000 + made % 2);
             let args = [
                 "ring",
@@ -225,7 +227,7 @@ impl Scene {
         (made, failed)
     }
 
-    /// What is committed from now on arrives at this server.
+    /// Commits a change and waits until server `at` has applied it.
     pub async fn catches_up(&self, at: usize) {
         let wanted = self.newest_entry().await;
         until(
@@ -242,7 +244,7 @@ impl Scene {
         wide(&self.local(leader).await["last_log_index"])
     }
 
-    /// [`Self::catches_up`], with a supervisor that starts it again whenever it ends.
+    /// Like [`Self::catches_up`], but restarts the server whenever it exits, as a supervisor would.
     pub async fn server_recovers(&mut self, at: usize) {
         let wanted = self.newest_entry().await;
         let (binary, endpoint) = (
@@ -268,7 +270,7 @@ impl Scene {
         .await;
     }
 
-    /// A data node is linked again, with a supervisor that starts it whenever it ends.
+    /// Waits until a data node has a control stream again, restarting the node whenever it exits.
     pub async fn node_recovers(&mut self, name: &str) {
         let (binary, endpoints) = (
             self.cluster.binary().to_owned(),
@@ -293,12 +295,12 @@ impl Scene {
         .await;
     }
 
-    /// The end of every scene: all promises hold, as seen by clients.
+    /// Stops the load and checks every invariant that clients can observe.
     pub async fn judge(self) {
         self.judge_with(&[]).await;
     }
 
-    /// [`Self::judge`] where these servers, by index, are gone for good.
+    /// Like [`Self::judge`], but skips the permanently failed servers at the indexes in `gone`.
     pub async fn judge_with(mut self, gone: &[usize]) {
         self.goes_on(50, "in the end").await;
         let outcome = self.load.stop().await;
@@ -327,7 +329,7 @@ fn has_entry(status: &Value, wanted: u64) -> Result<(), String> {
     }
 }
 
-/// How many ranges a node owns.
+/// Returns the number of slots that a node owns.
 pub fn owned(snapshot: &Snapshot, node: &str) -> usize {
     let handle = snapshot
         .members
@@ -340,7 +342,7 @@ pub fn owned(snapshot: &Snapshot, node: &str) -> usize {
         .count()
 }
 
-/// Time that a fault lasts, with the load under way; it is what is measured, not waited for.
+/// Lets a fault persist for `time` while the load runs. The duration itself is what the test exercises.
 pub async fn lasts(time: Duration) {
     let end = tokio::time::Instant::now() + time;
     until(time + SOON, "the fault to last", || async {

@@ -1,4 +1,5 @@
-//! C26: a log snapshot that takes longer than any single timeout, over a link that is bad.
+//! Transfers a Raft log snapshot over a slow, lossy link, so that it takes longer than any single
+//! timeout.
 
 use std::{
     net::Ipv4Addr,
@@ -14,19 +15,20 @@ use annulus_tests::{
 
 use crate::scene::{GUEST, RING};
 
-/// 5 Mbit/s, 200 ms there and back, and some loss.
+/// 5 Mbit/s with a 200 ms round trip and 2% loss.
 const LINK: Link = Link {
     bytes_per_s: 625_000,
     delay: Duration::from_millis(100),
     loses_one_in: 50,
 };
-/// Beyond what the log keeps: a server that lacks so many gets the log snapshot.
+/// More entries than the log retains, so a server that misses them needs the log snapshot.
 const ENTRIES: usize = 16_000;
 /// The election timeout must cover two round trips, and one with a lost packet takes 400 ms.
 const CONFIG: &str = "[log]\nsnapshot_every = 1000\n[raft]\nelection_timeout_ms = 1000\n";
 /// Only catches a hang. Installing the snapshot is CPU-bound, so the link's rate does not bound it.
 const TRANSFER: Duration = Duration::from_secs(600);
-/// Plans are kept in the state, with every list that they would change: 15 MB of them a ring at most.
+/// The number of plans per ring. Plans store each changed replica set, which inflates the state by up to
+/// 15 MB per ring.
 const PLANS: (usize, usize) = (6, 30);
 const RINGS: (usize, usize) = (1, 4);
 
@@ -38,7 +40,7 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
         ..Setup::default()
     };
     let mut cluster = Cluster::set_up(crate::BINARY, 3, setup);
-    // Everybody reaches the third server over the slow link, and its log too.
+    // All traffic to the third server, including Raft replication, goes through the slow link.
     let link = Proxy::start(
         Ipv4Addr::LOCALHOST.into(),
         cluster.endpoints[2].clone(),
@@ -93,23 +95,24 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
 
     let (began, before) = (Instant::now(), link.carried());
     cluster.servers[2].start();
-    // 4: the link forgets what it carried, half-way.
+    // Stall the connection halfway through the transfer.
     let half = before + size / 2;
     carries(&link, half).await;
     link.forget();
-    // 5: the receiver dies when the last bytes are there.
+    // Kill the receiver as the last bytes of the second attempt arrive.
     carries(&link, half + size).await;
     cluster.servers[2].kill().await;
     cluster.servers[2].start();
     let direct = [direct];
     until(TRANSFER, "the state to arrive", || async {
-        // 3: all the while others change the ring.
+        // Changes must keep committing during the transfer.
         entries::write(&near[0], &rings[0], 2).await;
         let newest = wide(&status(&cluster, &near[0]).await["last_log_index"]);
         let ran = cluster
             .annulus_at(&direct, &["cluster", "status", "--local", "-o", "json"])
             .await;
-        // Half, then a whole that was interrupted, then at most another whole: no loop.
+        // Allow half a transfer, one interrupted transfer and one complete transfer. More would indicate
+        // a retry loop.
         let carried = link.carried() - before;
         assert!(carried < size * 3 + (4 << 20), "{carried} bytes for {size}");
         if ran.code != 0 {

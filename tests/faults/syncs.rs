@@ -1,5 +1,5 @@
-//! A sync that fails once. What it should have made durable is gone, whatever the next one answers:
-//! the process must end, and never try again.
+//! An `fdatasync` fails once. The unsynced data may be lost even if a retry succeeds, so the process must
+//! exit instead of retrying.
 
 use std::process::Command;
 
@@ -7,10 +7,10 @@ use annulus_tests::{cluster::CHANGE, wait::by_night};
 
 use crate::scene::Scene;
 
-/// Which sync of a thread fails.
+/// Which `fdatasync` call of each thread fails, in a normal run and a nightly run.
 const NTH: (&[u32], &[u32]) = (&[30], &[30, 1, 2, 3, 10, 100, 300, 1_000]);
 
-/// A command that runs another one, whose n-th `fdatasync` fails in each thread.
+/// Returns a wrapper command that makes the `nth` `fdatasync` of each thread fail.
 fn failing(nth: u32) -> Vec<String> {
     let inject = format!("inject=fdatasync:error=EIO:when={nth}");
     let words = "strace -D -f -qq -o /dev/null --seccomp-bpf -e trace=fdatasync -e";
@@ -40,7 +40,7 @@ async fn smoke_a_failed_sync_ends_the_process_and_loses_nothing() {
         node.run_by(&words);
         node.start();
 
-        // The load writes at the node; changes are what a server writes.
+        // The load makes the node sync. The server syncs only when it commits changes.
         let mut changes = 0;
         while scene.cluster.servers[leader].is_running() {
             changes += scene.changes_for(std::time::Duration::from_secs(1)).await.0;

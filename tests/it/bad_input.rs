@@ -1,4 +1,4 @@
-//! What bad input gets: a named error before anything is proposed, nothing changed, nothing lost.
+//! Invalid input gets a specific error before anything is proposed, and changes nothing.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn names_that_are_empty_too_long_or_not_printable_are_refused_by_both_ends
             assert!(matches!(ran.code, 2 | 3), "{bad:?}: {ran:#?}");
             assert!(!ran.stderr.is_empty(), "{bad:?}: {ran:#?}");
         }
-        // The server does not rely on the command line.
+        // The server validates names too, without relying on the CLI.
         let at = format!("http://{}", cluster.endpoints[0]);
         let mut admin = AdminClient::connect(at).await.expect("a server listens");
         let request = v1::CreateRingRequest {
@@ -83,7 +83,7 @@ async fn settings_beyond_their_limits_are_refused_by_name() {
             matches!(ran.code, 2 | 3) && ran.stderr.contains(word),
             "{ran:#?}"
         );
-        // Advice only where it helps.
+        // The error suggests `--accept` only if that flag would help.
         let accepts = ran.stderr.contains("--accept takes");
         assert_eq!(accepts, word == "--accept", "{ran:#?}");
     }
@@ -209,8 +209,7 @@ async fn a_second_process_under_a_live_id_is_refused_and_the_first_goes_on() {
     cluster
         .founded_ring(RingPlan::small("second"), &NODES)
         .await;
-    // The same data elsewhere: a copied disk, or a virtual machine started twice. It is copied from
-    // a node that is down, then both are started.
+    // Simulate a cloned disk or virtual machine: copy a stopped node's directory, then start both copies.
     let first = cluster.nodes.get_mut("n4").expect("it was added");
     first.process.stop().await;
     let plan = annulus_tests::cluster::NodePlan {
@@ -274,7 +273,7 @@ async fn a_second_change_is_queued_behind_the_first_visible_and_carried_out() {
         "{status}"
     );
     cluster.change_is("queue", second, "queued").await;
-    // Not twice.
+    // Joining a node whose join is already queued is rejected.
     cluster
         .annulus(&["node", "join", "queue", "n5"])
         .await
@@ -284,7 +283,7 @@ async fn a_second_change_is_queued_behind_the_first_visible_and_carried_out() {
     cluster.change_is("queue", second, "done").await;
 }
 
-/// Waits until a node's log has a line with all of `words`.
+/// Waits until a line of the node's log contains all of `words`.
 async fn says(cluster: &Cluster, node: &str, words: &[&str]) {
     let process = &cluster.nodes[node].process;
     until(SOON, format!("{node} to say {words:?}"), || async {

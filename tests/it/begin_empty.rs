@@ -1,4 +1,4 @@
-//! Ranges of which every holder is gone for good: given up by name, they begin anew.
+//! Slots that have lost all their replicas restart empty once the operator confirms the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ async fn read(kv: &KvClient, key: &str) -> Option<String> {
     Some(String::from_utf8(value.to_vec()).expect("it was text"))
 }
 
-/// Ranges that nobody but the dead holds.
+/// Returns the slots whose replicas are all on the dead nodes.
 fn ruins(snapshot: &Snapshot) -> BTreeSet<Slot> {
     let is_dead = |handle| {
         let member = snapshot.member_by_handle(handle).expect("a member");
@@ -58,7 +58,8 @@ fn ruins(snapshot: &Snapshot) -> BTreeSet<Slot> {
         .collect()
 }
 
-/// Removes a dead member, with what the refusals ask to be quoted. The change, and the quotes.
+/// Removes a dead member, adding each confirmation flag that the rejections ask for. Returns the change
+/// ID and the slot list passed with each flag.
 async fn remove(cluster: &Cluster, node: &str) -> (u64, BTreeMap<&'static str, String>) {
     let mut quotes = BTreeMap::new();
     loop {
@@ -93,7 +94,7 @@ async fn ranges_without_survivors_begin_anew_and_the_dead_bring_nothing_back() {
         write(&kv, &key(number), "before").await;
     }
 
-    // Nothing moves any more, so what is lost is known from here on.
+    // No slots move after this point, so the set of lost slots is fixed.
     cluster.adopted(RING).await;
     for node in DEAD {
         let process = &mut cluster.nodes.get_mut(node).expect("it was added").process;
@@ -117,7 +118,7 @@ async fn ranges_without_survivors_begin_anew_and_the_dead_bring_nothing_back() {
     println!("{} ranges, {} of {KEYS} keys", ruins.len(), lost.len());
     assert!(lost.len() >= 2, "too few to tell anything");
 
-    // The refusal lists exactly these.
+    // Each rejection asks to confirm exactly the slots that have no surviving replica.
     let mut changes = Vec::new();
     for node in DEAD {
         let (change, quotes) = remove(&cluster, node).await;
@@ -136,7 +137,8 @@ async fn ranges_without_survivors_begin_anew_and_the_dead_bring_nothing_back() {
     }
     cluster.adopted(RING).await;
 
-    // What they held is gone and said to be, the rest is there, and writes are taken everywhere.
+    // Keys in the lost slots read as missing, the other keys are intact, and lost slots take writes
+    // again.
     let expect = async |rewritten: &str| {
         for number in 0..KEYS {
             let key = key(number);
@@ -151,7 +153,7 @@ async fn ranges_without_survivors_begin_anew_and_the_dead_bring_nothing_back() {
     expect("").await;
     write(&kv, &lost[0], "after").await;
 
-    // The dead wake up with their old disks.
+    // Restart the removed nodes on their old disks. Their data must not reappear.
     for node in DEAD {
         let process = &mut cluster.nodes.get_mut(node).expect("it was added").process;
         process.start();

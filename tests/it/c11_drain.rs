@@ -1,10 +1,11 @@
-//! C11: a drain that can never finish is refused at once, by name, and possible after a join.
+//! A drain that could never finish is rejected at once with the reason, and succeeds after another node
+//! joins.
 
 use std::time::Duration;
 
 use annulus_tests::cluster::{Cluster, RingPlan};
 
-/// A refusal needs no waiting.
+/// The rejection must arrive within this time.
 const PROMPTLY: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

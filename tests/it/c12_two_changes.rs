@@ -1,5 +1,5 @@
-//! C12: two topology changes at once, in four rings of one control plane, whose leader is killed
-//! in the middle of each of them.
+//! Requests two membership changes at once in each of four rings, and kills the leader while each ring is
+//! in a transition.
 
 use std::{
     collections::BTreeSet,
@@ -18,12 +18,12 @@ use annulus_tests::{
 };
 use serde_json::Value;
 
-/// An answer needs no waiting.
+/// A change request must be answered within this time, without waiting for the other change.
 const PROMPTLY: Duration = Duration::from_secs(10);
-/// Slow enough that copies take some seconds, and the kill finds them under way.
+/// A copy rate, in bytes per second, that makes copies last long enough for the kill to interrupt them.
 const THROTTLE: u64 = 30_000;
 const VALUE_BYTES: usize = 1_000;
-/// One is enough where no ring is done before the last one moves.
+/// The limit on leader kills. One is enough unless a ring finishes before the last ring starts moving.
 const MOST_KILLS: usize = 3;
 
 const THREE: &[(&str, &str)] = &[("a", "z1"), ("b", "z2"), ("c", "z3")];
@@ -42,7 +42,7 @@ struct Scene {
     founders: &'static [(&'static str, &'static str)],
     joiners: &'static [(&'static str, &'static str)],
     changes: [(&'static str, &'static str); 2],
-    /// How many of the two may be accepted.
+    /// How many of the two changes must be accepted.
     accepted: usize,
 }
 
@@ -157,7 +157,8 @@ async fn c12_two_changes_at_once_are_both_answered_and_what_is_accepted_ends_tho
     cluster.nobody_panicked();
 }
 
-/// Kills the leader while these rings move. Gives those that were done before it was dead.
+/// Kills the leader while these rings are in a transition. Returns the rings whose transition ended
+/// before the kill.
 async fn kill_the_leader_under<'a>(
     cluster: &mut Cluster,
     rings: Vec<(&'a str, &'a Timeline)>,
@@ -181,7 +182,7 @@ async fn kill_the_leader_under<'a>(
             let of_the_dead = |one: &&Arc<Snapshot>| u128::from(one.created_at_ms) <= killed_ms;
             let last = meaning.snapshots().take_while(of_the_dead).last();
             let moved = last.is_some_and(|one| one.transition.is_some());
-            // Until another leader made an epoch, some of the dead one may still arrive.
+            // The dead leader's last epochs may still arrive until the new leader has published one.
             match !moved || !meaning.snapshots().all(|one| of_the_dead(&one)) {
                 true => Ok(moved),
                 false => Err("no epoch of another leader".to_owned()),
@@ -196,7 +197,7 @@ async fn kill_the_leader_under<'a>(
     spared
 }
 
-/// Nodes of all rings share the cluster's map, so they are named by ring there.
+/// Starts a node under the key `RING/NAME`, because the rings reuse node names.
 fn add(cluster: &mut Cluster, plan: &NodePlan<'_>) {
     let mut node = cluster.plan(plan);
     node.process.start();
@@ -205,7 +206,7 @@ fn add(cluster: &mut Cluster, plan: &NodePlan<'_>) {
         .insert(format!("{}/{}", plan.ring, plan.name), node);
 }
 
-/// Asks for both changes at the same time; gives the numbers of those accepted.
+/// Requests both changes concurrently and returns the IDs of the accepted ones.
 async fn ask_for_both(cluster: &Cluster, scene: &Scene) -> Vec<u64> {
     let ask = async |(kind, node): (&str, &str)| {
         cluster
@@ -228,7 +229,7 @@ async fn ask_for_both(cluster: &Cluster, scene: &Scene) -> Vec<u64> {
     for ran in answers.iter().filter(|ran| ran.code != 0) {
         assert_eq!(ran.code, 3, "neither accepted nor refused: {ran:#?}");
     }
-    // Accepted and not begun is queued, and visible.
+    // Every accepted change is listed, even if it is still queued.
     let show = cluster.show(scene.ring).await;
     let listed = |change: &u64| {
         let id = Value::from(change.to_string());
@@ -240,7 +241,8 @@ async fn ask_for_both(cluster: &Cluster, scene: &Scene) -> Vec<u64> {
     accepted
 }
 
-/// Every epoch satisfies rf and zones, and plans nothing onto a node that leaves.
+/// Asserts that every replica set has rf members in distinct zones, and that no draining node gains a
+/// replica.
 fn keeps_its_rules(snapshot: &Snapshot) {
     let zone = |handle: &Handle| -> Zone {
         snapshot

@@ -1,4 +1,4 @@
-//! C15: removing a dead node, and the dead waking up.
+//! Forced removal of dead nodes, including a node that restarts during its removal.
 
 use annulus_ring::Snapshot;
 use annulus_tests::{
@@ -65,7 +65,7 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     load.acknowledges(CHANGE, 200, "before anybody dies", |_| true)
         .await;
 
-    // 1, 2: a plain drain points to the way for the dead; a living node is not taken for dead.
+    // A live node cannot be removed as dead. Draining a dead node is rejected with a hint to remove it.
     let alive = cluster
         .annulus(&["node", "remove", RING, "n3", "--dead", "--detach"])
         .await;
@@ -74,7 +74,7 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     let drain = cluster.annulus(&["node", "drain", RING, "n3"]).await;
     let _ = drain.refused(&["n3 is down", "node remove", "--dead"]);
 
-    // 3, 4: rebuilt from survivors while the dead wakes up, and is not believed.
+    // The replicas are rebuilt from the survivors, even though the dead node restarts meanwhile.
     let remove = [
         "node", "remove", RING, "n3", "--dead", "--detach", "-o", "json",
     ];
@@ -107,7 +107,8 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     println!("load: {}", outcome.figures());
     outcome.read_everything_back().await;
 
-    // 5: two that share ranges: only with the ranges quoted that may have lost writes.
+    // Removing one of two dead nodes that share slots requires `--lost` with the slots that may have lost
+    // writes.
     for node in ["n1", "n2"] {
         let process = &mut cluster.nodes.get_mut(node).expect("it was added").process;
         process.kill().await;
@@ -130,7 +131,7 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     let second = ["node", "remove", RING, "n2", "--dead", "--lost", &slots];
     let second = [&second[..], &stopped].concat();
     let second = cluster.annulus(&second).await;
-    // Whether the other's ranges are still in doubt depends on how far the first is.
+    // Whether n2's removal still needs `--lost` depends on the progress of n1's removal.
     let second = if second.code == 0 {
         second.json()
     } else {
@@ -147,7 +148,7 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     let whole = timeline.newest(&cluster).await;
     lists_are_whole(&whole, &["n1", "n2", "n3"]);
 
-    // 6: repair works as before, with the records of the removed in the roster.
+    // The ring takes writes as before, although the roster still has records of the removed nodes.
     let load = ["kv", "load", RING, "--count", "200", "-o", "json"];
     assert_eq!(cluster.annulus(&load).await.json()["keys"], "200");
     timeline.rose();
@@ -156,8 +157,8 @@ async fn c15_a_dead_node_is_removed_and_its_ranges_are_rebuilt_from_the_others()
     cluster.kill_servers().await;
 }
 
-/// Two drained nodes keep their copies for a day: one dies, of the other an operator gives them up. What
-/// either still holds is told before and after it is removed (C50, step 4).
+/// Two drained nodes have a one-day grace period. One dies, and the operator discards the other's
+/// retained replicas. `why-kept` reports the retained data both before and after a node is removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn c15_c50_a_drained_node_leaves_when_it_is_dead_or_its_copies_are_given_up() {

@@ -1,5 +1,5 @@
-//! C17: two processes, one node id. The same disk twice is the sharp form; an empty one is the
-//! usual accident. A copy that takes the place of its original is older than what that acknowledged.
+//! Two processes use one node ID, the second with a cloned or an empty directory. A clone that replaces
+//! the original lacks the writes that the original acknowledged after the copy.
 
 use std::path::PathBuf;
 
@@ -28,7 +28,7 @@ fn owns(snapshot: &Snapshot, member: &Member) -> bool {
     slots.any(|slot| table.list(slot).first() == Some(&member.handle))
 }
 
-/// Waits until the log of a process has so many lines with all of `words`.
+/// Waits until at least `times` lines of a node's log contain all of `words`.
 async fn says(cluster: &Cluster, node: &str, words: &[&str], times: usize) {
     let process = &cluster.nodes[node].process;
     until(CHANGE, format!("{node} to say {words:?}"), || async {
@@ -42,7 +42,7 @@ async fn says(cluster: &Cluster, node: &str, words: &[&str], times: usize) {
     .await;
 }
 
-/// Starts n4 a second time, at another address and with this directory.
+/// Starts a second process as n4, with another address and this directory.
 fn start_again(cluster: &mut Cluster, data_dir: PathBuf) {
     let mut second = cluster.plan(&NodePlan {
         ring: RING,
@@ -63,7 +63,7 @@ fn start_again(cluster: &mut Cluster, data_dir: PathBuf) {
 async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_not_the_node() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;
-    // A disk copied while its node stands still, and both started.
+    // Copy the directory while the node is stopped, then restart the original.
     let first = cluster.nodes.get_mut(TWICE).expect("it was added");
     first.process.stop().await;
     let copied = first.data_dir.with_extension("copy");
@@ -81,7 +81,8 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
     let load = Load::start(cluster.client(RING).await, plan);
     let before = timeline.snapshot();
 
-    // 1, 2: refused again and again, naming both addresses; nothing flaps, no epoch is made of it.
+    // Each attempt of the clone is rejected with both addresses, and n4's address and slots do not
+    // change.
     start_again(&mut cluster, copied);
     let (here, there) = (cluster.node_endpoint(TWICE), cluster.node_endpoint(AGAIN));
     let words = ["second process", here.as_str(), there.as_str()];
@@ -97,8 +98,8 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
         }
     }
 
-    // 3: the first is gone, and the copy takes its place. It lacks what was acknowledged since it was
-    // made, so it serves nothing as an owner: others take over, and bring it up to date.
+    // Kill the original, so that the clone replaces it. The clone lacks recent acknowledged writes, so
+    // its slots fail over and the new owners repair its replicas.
     for (node, goes_on) in [(TWICE, false), (AGAIN, true)] {
         let process = &mut cluster.nodes.get_mut(node).expect("added").process;
         process.kill().await;
@@ -119,7 +120,7 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
     let process = &mut cluster.nodes.get_mut(AGAIN).expect("added").process;
     process.kill().await;
 
-    // 4: a fresh install is not believed to hold what the ring thinks that n4 holds.
+    // A process with an empty directory is not accepted as the existing n4.
     let empty = cluster.dir().join("fresh");
     let again = cluster.nodes.remove(AGAIN).expect("it was added");
     drop(again);
@@ -128,7 +129,7 @@ async fn c17_a_second_process_is_refused_by_both_addresses_and_an_empty_one_is_n
     let now = member(&timeline.snapshot()).map(|one| (one.incarnation, one.endpoint.to_string()));
     assert_eq!(now, Some((Incarnation(1), there)), "it was believed");
 
-    // The way back: the lost life is removed, and the id joins anew with a copy of everything.
+    // To recover, remove the old incarnation and join the node again under the same ID.
     until(CHANGE, "n4 to be down", || async {
         let remove = [
             "node", "remove", RING, TWICE, "--dead", "--detach", "-o", "json",

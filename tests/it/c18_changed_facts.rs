@@ -1,6 +1,6 @@
-//! C18: a node restarts with changed facts, as an active member, while joining and while draining.
-//! There is no token count on a ring of slots. Who may greet with which zone or weight after an
-//! operator's change is a table: `membership/scenarios/zone.txt`.
+//! A node restarts with another address, zone or weight while it is active, joining or draining.
+//! `membership/scenarios/zone.txt` covers which zone and weight a handshake may report after an operator
+//! has changed them.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use annulus_tests::{
 };
 
 const RING: &str = "facts";
-/// So long a step lasts: it is seen, and a pause comes in time.
+/// The minimum duration of a step, long enough for the test to observe it and pause the ring.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(600);
 const ZONE: &str = "z1";
 const WEIGHT: u32 = 100;
@@ -25,7 +25,7 @@ fn member<'a>(snapshot: &'a Snapshot, node: &str) -> &'a Member {
     snapshot.member(&id).expect("a member")
 }
 
-/// Lists without their order, which a hand-over may change.
+/// Returns each slot's replica set in sorted order, because a handover may reorder it.
 fn lists(snapshot: &Snapshot) -> Vec<Vec<u16>> {
     let slots = &snapshot.layout.slots;
     let sorted = |slot| {
@@ -43,7 +43,7 @@ async fn restart_with(cluster: &mut Cluster, node: &str, flag: &str, value: &str
     process.start();
 }
 
-/// Restarts `node` with each fact changed, one at a time.
+/// Restarts `node` with another zone, weight and address in turn. Only the new address is accepted.
 async fn facts_change(cluster: &mut Cluster, timeline: &Timeline, load: &Load, node: &str) {
     let before = timeline.snapshot();
     let refusals = [("--zone", "z3", ZONE), ("--weight", "7", "100")];

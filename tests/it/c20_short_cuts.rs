@@ -1,5 +1,5 @@
-//! C20: no short cut to active, and no traffic before it. NO-EARLY-READ at a gainer's own door is
-//! also asked all along the main job.
+//! A joining node cannot skip a step, and gets no reads before it is active. The tests in
+//! `join_and_drain` also check NO-EARLY-READ by reading directly from the incoming replica.
 
 use std::time::Duration;
 
@@ -119,8 +119,8 @@ async fn c20_a_node_that_only_claims_to_have_copied_never_becomes_active() {
         report(at, each.collect())
     };
 
-    // Verified before copied, copied before staged, more than was ever written, a range that it
-    // does not get, another session: none of it moves the transition.
+    // None of these reports may advance the transition: a digest before the copy, a copy before staging,
+    // an impossible watermark, a slot that the node does not gain, and another session.
     liar.says(all(&prepared, &|it| it.digest = Some(digest.clone())))
         .await;
     liar.says(all(&prepared, &|it| it.copied = position(9)))
@@ -141,7 +141,8 @@ async fn c20_a_node_that_only_claims_to_have_copied_never_becomes_active() {
     .await;
     still_waits(&cluster, 1, prepared.epoch.0).await;
 
-    // It stages, copies and adopts in words only: no digest of its own equals the source's.
+    // Claims of staging and copying do advance it, but verification needs a digest that matches the
+    // source's.
     liar.says(all(&prepared, &|it| it.staged = true)).await;
     let copying = timeline.at_step(CHANGE, Step::Copying).await;
     liar.says(all(&copying, &|it| {
@@ -157,7 +158,7 @@ async fn c20_a_node_that_only_claims_to_have_copied_never_becomes_active() {
         .await;
     still_waits(&cluster, 4, catching_up.epoch.0).await;
 
-    // And it can be given up: the lists are as before (ABORT-CLEAN).
+    // The stuck join can be aborted, which leaves the replica sets unchanged (ABORT-CLEAN).
     let _ = cluster
         .annulus(&["node", "abort", "lies", &change.to_string()])
         .await
@@ -175,7 +176,8 @@ async fn c20_a_node_that_only_claims_to_have_copied_never_becomes_active() {
     );
 }
 
-/// Status names the liar as what the change waits for, and no step was entered.
+/// Waits until the status names the fake agent as the blocker, and asserts that the step has not
+/// advanced.
 async fn still_waits(cluster: &Cluster, step: u64, epoch: u64) {
     until(SOON, "status to name the liar", || async {
         let show = cluster.show("lies").await;
@@ -206,8 +208,8 @@ async fn c20_illegal_moves_are_refused_and_change_nothing() {
             .within(Duration::from_secs(5));
         assert_eq!(cluster.epoch("moves").await, epoch, "{args:?}");
     };
-    // Registered is not a member: it cannot leave; a member cannot join; nothing runs, so nothing
-    // can be settled or withdrawn; founding happens once.
+    // A non-member cannot drain and a member cannot join. With no running change there is nothing to
+    // settle or abort. A ring is created and bootstrapped only once.
     refused(&["node", "drain", "moves", "n4"], &["n4", "not a member"]).await;
     refused(
         &["node", "drain", "moves", "nobody"],

@@ -1,6 +1,5 @@
-//! C21: what was acknowledged is on disk. All three servers get SIGKILL at a moment of chance, again
-//! and again, while changes are made. (SIGKILL spares what the system has in memory: the power
-//! cuts are simulated in the control plane's own tests.)
+//! Acknowledged changes survive when all three servers repeatedly get SIGKILL at a random moment. SIGKILL
+//! spares the OS page cache, so the control plane's own tests simulate power cuts.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +18,7 @@ use annulus_tests::{
 };
 use serde_json::Value;
 
-/// A control plane has 256 at most, and a long night would like more.
+/// Stop creating rings at this count, because a long nightly run would exceed the limit of 256.
 const RINGS: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +34,7 @@ async fn c21_no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_m
     let mut epoch = cluster.epoch("base").await;
     for round in 0..rounds {
         let operator = Operator::start(&cluster, &acked, round);
-        // A moment of chance: after so many acknowledgements of this round.
+        // Kill the servers after a random number of acknowledgements in this round.
         let wanted = acked.count() + fastrand::usize(1..6);
         until(SOON, "the operator to be answered", || async {
             let count = acked.count();
@@ -92,7 +91,7 @@ async fn c21_no_acknowledged_change_is_lost_when_all_servers_are_killed_at_any_m
     cluster.nobody_panicked();
 }
 
-/// Never two leaders in one term, as far as any server says.
+/// Records the leader and Raft term that each server reports, and asserts that no term has two leaders.
 async fn note_leaders(cluster: &Cluster, leaders: &mut BTreeMap<u64, u64>) {
     for endpoint in &cluster.endpoints {
         let at = std::slice::from_ref(endpoint);
@@ -110,11 +109,11 @@ async fn note_leaders(cluster: &Cluster, leaders: &mut BTreeMap<u64, u64>) {
     }
 }
 
-/// What the control plane has said yes to.
+/// The requests that the control plane has acknowledged.
 #[derive(Default)]
 struct Acked {
     rings: Mutex<Vec<String>>,
-    /// By number: "join", "weight", or "abort" once that was acknowledged.
+    /// Maps each change ID to "join" or "weight", or to "abort" once its abort was acknowledged.
     changes: Mutex<BTreeMap<u64, &'static str>>,
     count: std::sync::atomic::AtomicUsize,
 }
@@ -147,8 +146,7 @@ impl Acked {
     }
 }
 
-/// Makes one change after the other until it is stopped; an answer that does not come is no
-/// acknowledgement.
+/// A task that submits changes until it is stopped, and records only those that succeed.
 struct Operator {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<()>,
@@ -172,7 +170,7 @@ impl Operator {
                 };
                 let rings = acked.rings().len();
                 if number % 3 == 0 && rings >= RINGS {
-                    // Another one each time: the same weight would be no change.
+                    // Use a new weight each time, because the current weight would create no change.
                     let weight = (100 + acked.count() % 900).to_string();
                     let args = ["node", "weight", "base", "n1", &weight, "--detach"];
                     let ran = run(&args).await;

@@ -1,4 +1,4 @@
-//! C25: one of three servers starts alone, and a leader is killed again and again.
+//! One of three servers starts without a quorum, and a leader is killed repeatedly.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use annulus_tests::{
     wait::{by_night, until},
 };
 
-/// How long it stays alone.
+/// How long the server runs without a quorum, in a normal run and a nightly run.
 const ALONE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(600));
-/// Share of one processor that a lonely server may use, in percent.
+/// The share of one CPU that a server without a quorum may use, in percent.
 const IDLE_PERCENT: f64 = 10.0;
-/// Lines a minute that it may write.
+/// The log rate that a server without a quorum must stay below.
 const LINES_PER_MINUTE: f64 = 60.0;
-/// No answer takes longer.
+/// Every command must finish within this time.
 const BOUNDED: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,7 +37,7 @@ async fn c25_a_server_alone_is_idle_and_says_so_and_the_second_one_makes_a_leade
     })
     .await;
 
-    // 1: near-idle, and quiet. The time alone is what is measured, not waited for.
+    // Measure the server's CPU use and log rate over a fixed period without a quorum.
     let (start, cpu) = (Instant::now(), cluster.servers[0].cpu_time());
     let lines = cluster.servers[0].log().lines().count();
     let alone = by_night(ALONE.0, ALONE.1);
@@ -62,7 +62,7 @@ async fn c25_a_server_alone_is_idle_and_says_so_and_the_second_one_makes_a_leade
         "{per_minute:.0} lines a minute"
     );
 
-    // 2: what it knows it shows as stale; what it cannot do it says in bounded time.
+    // Local reads succeed and are marked stale. Requests that need a quorum fail in bounded time.
     let bounded = |ran: Ran| ran.within(BOUNDED);
     let local = bounded(cluster.annulus_at(&at, &["status", "--local"]).await).done();
     assert!(local.stdout.contains("STALE"), "{local:#?}");
@@ -72,8 +72,8 @@ async fn c25_a_server_alone_is_idle_and_says_so_and_the_second_one_makes_a_leade
             .await,
     )
     .done();
-    // Which epochs it knows to be committed was not yet on its disk when it was killed, so alone
-    // it may show an older one: a local answer says so and promises no more.
+    // The server may not have persisted its commit index before the kill, so a local read may show an
+    // older epoch. Accept any epoch.
     assert!(local.stdout.contains("ring alone  epoch "), "{local:#?}");
     let status = bounded(
         cluster
@@ -90,7 +90,7 @@ async fn c25_a_server_alone_is_idle_and_says_so_and_the_second_one_makes_a_leade
         "neither unavailable nor unknown"
     );
 
-    // 3: the second one makes a majority.
+    // A second server restores the quorum.
     cluster.servers[1].start();
     let start = Instant::now();
     cluster.leader().await;

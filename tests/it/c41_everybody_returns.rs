@@ -1,4 +1,4 @@
-//! C41: two thousand clients lose every server at once, and come back without a second outage.
+//! Two thousand clients lose every server at once, and reconnect without causing a second outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +12,7 @@ use annulus_tests::{
 const RING: &str = "crowd";
 const CLIENTS: usize = 2_000;
 
-/// All of them hold at least this epoch.
+/// Waits until every client has at least this epoch.
 async fn all_at(clients: &[Client], epoch: u64) {
     until(
         SOON * 2,
@@ -28,7 +28,7 @@ async fn all_at(clients: &[Client], epoch: u64) {
     .await;
 }
 
-/// Who watches at each server, by their own word.
+/// Returns the number of watchers that each server reports, by server address.
 async fn spread(cluster: &Cluster) -> BTreeMap<String, u64> {
     let told = cluster
         .annulus(&["watchers", RING, "-o", "json"])
@@ -42,7 +42,7 @@ async fn spread(cluster: &Cluster) -> BTreeMap<String, u64> {
     servers.iter().map(server).collect()
 }
 
-/// Where, once each has a stream.
+/// Waits until every client has a watch stream, and returns the number of watchers on each server.
 async fn everybody_is_back(cluster: &Cluster) -> BTreeMap<String, u64> {
     let spread = until(SOON, "everybody to be back", || async {
         let spread = spread(cluster).await;
@@ -83,7 +83,7 @@ async fn c41_two_thousand_clients_come_back_without_a_second_outage() {
     let epoch = cluster.epoch(RING).await;
     all_at(&clients, epoch).await;
 
-    // 1 and 3: all servers go, and are away for longer than the first pauses.
+    // Kill all servers, and keep them down for longer than the clients' first backoff intervals.
     cluster.kill_servers().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(clients.iter().all(|client| client.lookup(b"key").is_ok()));
@@ -96,7 +96,7 @@ async fn c41_two_thousand_clients_come_back_without_a_second_outage() {
         .done();
     let epoch = cluster.epoch(RING).await;
     all_at(&clients, epoch).await;
-    // The crowd has the servers' two cores as well, so that one election may come of it: not a row.
+    // The clients share two cores with the servers, so allow one election, but not a series.
     let terms = term(&cluster).await - before;
     println!("{terms} elections");
     assert!(terms <= 1, "{terms} elections while everybody came back");
@@ -106,7 +106,7 @@ async fn c41_two_thousand_clients_come_back_without_a_second_outage() {
         "{back:?}"
     );
 
-    // 2: the leader alone restarts. Whoever watched there goes to both of the others.
+    // When only the leader stops, its watchers spread over both other servers.
     let leader = cluster.leader().await;
     assert!(cluster.servers[leader].stop().await.success());
     let without = everybody_is_back(&cluster).await;
@@ -125,7 +125,7 @@ async fn c41_two_thousand_clients_come_back_without_a_second_outage() {
     let epoch = cluster.epoch(RING).await;
     all_at(&clients, epoch).await;
 
-    // 5: everybody meets a newer epoch at once, in many requests each: one refresh a client.
+    // Each client is asked to refresh many times at once, and must coalesce these into one refresh.
     for client in &clients {
         let held = client.held().expect("it was waited for").epoch;
         (0..50).for_each(|_| client.refresh(Epoch(held.0)));

@@ -1,6 +1,6 @@
-//! C51: the source or the target of a copy dies in the middle. Slots stay where they are, so "the
-//! same tokens" (step 2) is the same target. In step 5 the source stays the range's owner, which
-//! alone holds every acknowledged write: another replica passes on what is asked of it.
+//! The source or the target of a copy fails partway through. The source is always the slot's owner,
+//! because only the owner holds every acknowledged write. If the target cannot reach the owner, another
+//! replica forwards its requests.
 
 use annulus_kv::KvClient;
 use annulus_ring::{NodeId, Snapshot};
@@ -16,10 +16,10 @@ use futures::{StreamExt, stream};
 
 pub(crate) const RING: &str = "midcopy";
 pub(crate) const GUEST: &str = "n4";
-/// Bytes a second from each source: the copy takes some seconds.
+/// A copy rate, in bytes per second from each source, that makes the copy take several seconds.
 const THROTTLE: u64 = 20_000;
 const FILLED: usize = 300;
-/// Room on each machine's disk, where each process has one of its own.
+/// The size of each host's disk, in the test that uses namespaces.
 const DISK_BYTES: u64 = 96 << 20;
 
 /// A ring with some data, and a guest that copies slowly.
@@ -78,7 +78,7 @@ impl Scene {
         }
     }
 
-    /// Joins the guest and waits until it has some copies, and not all. Gives the change's number.
+    /// Starts the join and waits until some slots, but not all, are copied. Returns the change ID.
     pub(crate) async fn half_copied(&self) -> u64 {
         let change = self.cluster.change("join", RING, GUEST).await;
         until(CHANGE, "some copies", || async {
@@ -109,7 +109,7 @@ impl Scene {
         .await;
     }
 
-    /// The guest serves nothing before the switch.
+    /// Whether the joining node is in any slot's read set, which it must not be before the switch.
     pub(crate) async fn guest_serves(&self) -> bool {
         let snapshot = self.timeline.newest(&self.cluster).await;
         serves(&snapshot, GUEST)
@@ -139,8 +139,8 @@ fn serves(snapshot: &Snapshot, node: &str) -> bool {
     slots.any(|slot| snapshot.sets(slot).read_set().contains(&member.handle))
 }
 
-/// Step 1: the owner of some of the ranges is gone for good. Another complete member becomes
-/// owner, and so the source; the dead one leaves by the operator's word.
+/// The owner of some moving slots dies permanently. Another complete replica becomes their owner and copy
+/// source, and the operator then removes the dead node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn c51_a_source_that_dies_for_good_is_replaced_and_the_join_ends() {
@@ -182,8 +182,8 @@ async fn c51_a_source_that_dies_for_good_is_replaced_and_the_join_ends() {
     scene.end().await;
 }
 
-/// Steps 2 and 4: the target comes back with its disk and goes on; and once more after the leader
-/// died with it, so that what it reported last and what it was answered are lost.
+/// The target restarts with its disk intact and resumes the copy. The leader dies at the same time, so
+/// the target's last report and directive are lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn c51_a_target_that_restarts_goes_on_also_under_another_leader() {
@@ -213,8 +213,8 @@ async fn c51_a_target_that_restarts_goes_on_also_under_another_leader() {
     scene.end().await;
 }
 
-/// Steps 2 and 3: the target's disk is lost. It is not taken for holding what it had copied; the
-/// change stands still by name, is withdrawn, and the empty node joins in a life of its own.
+/// The target loses its disk, so its earlier copy progress must not count. The status names it as the
+/// cause of the stall. After an abort, the empty node joins as a new incarnation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn c51_a_target_that_lost_its_disk_is_not_believed_and_its_join_is_withdrawn() {
@@ -267,7 +267,7 @@ async fn c51_a_target_that_lost_its_disk_is_not_believed_and_its_join_is_withdra
     scene.end().await;
 }
 
-/// Step 5: the target reaches everybody but one of the owners, and the other way round.
+/// The target and one owner are partitioned from each other, and all other links work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn c51_an_owner_that_the_target_cannot_reach_is_asked_through_another_member() {
@@ -277,7 +277,7 @@ async fn c51_an_owner_that_the_target_cannot_reach_is_asked_through_another_memb
     };
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
     let scene = Scene::set_up(&nodes, THROTTLE, setup).await;
-    // n4 takes ranges over from n1, which is in its zone: their owners are the others.
+    // n4 takes over replicas from n1 in its own zone. The owners that it copies from include n2.
     scene.cluster.network().cut_both(GUEST, "n2");
     let join = scene.cluster.change("join", RING, GUEST).await;
     scene.waits_for(&["n4 cannot reach n2"]).await;

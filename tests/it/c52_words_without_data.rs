@@ -1,9 +1,8 @@
-//! C52, (e) and (f): a gainer that has every record except one proof. It copies nothing into any
-//! store; it pulls from the owners and says what the test wants. Faults in the data itself, (a) to
-//! (d), are found by the real agent: `agent/tests/moving/c52_missing_data.rs`.
+//! The leader verifies a slot only if the incoming replica reports the right digest. The test's fake
+//! agent pulls from the owners but stores nothing. `agent/tests/moving/` covers a real agent whose copied
+//! data is faulty.
 //!
-//! Only the last report has a proof of its own for every range, so each report before it shows
-//! that one thing is missed.
+//! Only the last report has a valid digest for every slot, so each earlier report isolates one defect.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +20,7 @@ use annulus_tests::{
 const RING: &str = "words";
 const NODES: [(&str, &str); 3] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
 
-/// What one range's owner has, as a gainer learns it.
+/// The cut and digest that an incoming replica gets from a slot's owner.
 #[derive(Clone, Debug)]
 struct Proof {
     cut: v1::Position,
@@ -48,7 +47,7 @@ impl Gainer {
         }
     }
 
-    /// Pulls a range from its owner and asks for the digest, as an honest gainer would.
+    /// Pulls a slot from its owner and requests the digest, as a real incoming replica would.
     async fn proof(&self, snapshot: &Snapshot, slot: u32) -> Proof {
         let owner = snapshot.sets(Slot(slot)).owner().expect("an owner");
         let owner = snapshot.member_by_handle(owner).expect("a member");
@@ -92,7 +91,7 @@ impl Gainer {
         Proof { cut, digest }
     }
 
-    /// Says that every range is staged and copied, with `change` to what it says of each.
+    /// Reports every slot as staged and copied, after applying `change` to each slot's report.
     async fn says(
         &mut self,
         proofs: &BTreeMap<u32, Proof>,
@@ -120,7 +119,7 @@ impl Gainer {
     }
 }
 
-/// Nothing was entered, and status says for how many ranges of whom it waits.
+/// Waits until the status reports `ranges` unverified slots, and asserts that the step has not advanced.
 async fn still_waits(cluster: &Cluster, ranges: usize) {
     until(SOON, format!("{ranges} ranges to be named"), || async {
         let show = cluster.show(RING).await;
@@ -141,7 +140,7 @@ async fn c52_success_without_the_right_digest_is_no_success() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     cluster.founded_ring(RingPlan::small(RING), &NODES).await;
     let kv = KvClient::new(cluster.client(RING).await);
-    // Enough for every slot to have one.
+    // Write enough keys that every slot has at least one.
     for number in 0..400 {
         let key = format!("key {number}");
         let _ = kv.put(key.as_bytes(), "value").await.expect("a write");
@@ -176,13 +175,13 @@ async fn c52_success_without_the_right_digest_is_no_success() {
     let catching_up = timeline.at_step(CHANGE, Step::CatchingUp).await;
     gainer.epoch = catching_up.epoch.0;
 
-    // (f) Success without any digest.
+    // A report of success without any digest verifies nothing.
     let all = gainer.gained.len();
     gainer.says(&proofs, |_, _| {}).await;
     still_waits(&cluster, all).await;
 
-    // (e) The digest of another range, of another cut, of another session, of another try; each of
-    // one range alone, and all the others are as they should be.
+    // One slot gets the digest of another slot, cut, session or attempt. All other slots are reported
+    // correctly.
     let [first, second, ..] = gainer.gained[..] else {
         panic!("two ranges move")
     };
@@ -232,7 +231,7 @@ async fn c52_success_without_the_right_digest_is_no_success() {
         assert!(!read.contains(&handle), "slot {slot} is routed to it");
     }
 
-    // What was missing, and nothing else, held it up.
+    // With a valid digest for that slot too, the transition advances.
     let honest_again = |slot: u32, report: &mut v1::SlotReport| {
         honest(slot, report);
         if slot == first {

@@ -1,18 +1,17 @@
-//! C53: catch-up under a write load that does not let up. Writes reach a gainer as they are made,
-//! past the throttle, so what a fast writer can outrun is the copy alone: the join then stays where
-//! it is, and says for what it waits. What is outrun once it is whole, and a range that always fails
-//! (step 2), are in `agent/tests/moving/c53_write_load.rs`.
+//! A join under a sustained write load. Replicated writes bypass the throttle, so writers can outpace
+//! only the bulk copy. The join then stays in its copy step and reports what it waits for.
+//! `agent/tests/moving/` covers a replica that falls behind after its copy, and a slot whose copy always
+//! fails.
 
 use annulus_ring::Step;
 use annulus_tests::{cluster::CHANGE, timeline::Meaning};
 
 use crate::c51_dead_in_mid_copy::{GUEST, RING, Scene};
 
-/// Bytes a second from each source: much less than is written meanwhile.
+/// A copy rate, in bytes per second from each source, that is far below the write rate.
 const TRICKLE: u64 = 500;
 const EASED: u64 = 1_000_000;
 
-/// Steps 1, 3 and 4.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c53_a_copy_that_is_outrun_waits_by_name_and_ends_by_itself_when_it_is_eased() {
     let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
@@ -34,7 +33,7 @@ async fn c53_a_copy_that_is_outrun_waits_by_name_and_ends_by_itself_when_it_is_e
         );
     }
 
-    // The throttle is lifted; nobody asks for anything again.
+    // Raise the throttle. The join must finish without another request from the operator.
     let process = &mut scene.cluster.nodes.get_mut(GUEST).expect("added").process;
     process.kill().await;
     process.set_option("--throttle", &EASED.to_string());

@@ -1,5 +1,5 @@
-//! C55: the command line against a sick cluster: every command ends in bounded time, works through
-//! whatever lives while there is a majority, and otherwise says who does not answer.
+//! The CLI against a degraded cluster. Every command ends in bounded time. It succeeds through any live
+//! server while there is a quorum, and otherwise names the unresponsive servers.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use annulus_tests::{
     wait::until,
 };
 
-/// `--timeout` of the commands, and what they may take in all.
+/// The `--timeout` of each command. `BOUNDED` limits a command's total running time.
 const TIMEOUT: &str = "5s";
 const BOUNDED: Duration = Duration::from_secs(24);
 
@@ -61,7 +61,7 @@ async fn c55_with_a_majority_every_command_works_through_whatever_lives() {
             .await
             .ended_with(4, &[&stand_in.endpoint]);
     }
-    // A follower alone takes reads and writes: it passes them on.
+    // A follower serves as the only endpoint, because it forwards reads and writes to the leader.
     let leader = cluster.leader().await;
     let follower = [good[(leader + 1) % 3].clone()];
     for args in READS {
@@ -90,7 +90,7 @@ async fn c55_a_leader_that_stands_still_makes_no_command_hang() {
     let cluster = cluster().await;
     let leader = cluster.leader().await;
     let follower = [cluster.endpoints[(leader + 1) % 3].clone()];
-    // It holds every connection and answers nothing: what is passed on to it hangs there.
+    // A frozen leader keeps its connections open, so forwarded requests get no response.
     cluster.servers[leader].pause();
     let ran = ask(
         &cluster,
@@ -130,7 +130,7 @@ async fn c55_without_a_majority_every_command_ends_and_names_who_does_not_answer
     );
     for args in READS {
         let ran = ask(&cluster, &all, args).await;
-        // A lookup needs no leader: it shows the newest snapshot that anybody has.
+        // A lookup needs no leader: it uses the newest snapshot that a reachable server has.
         if args[0] == "lookup" {
             assert!(matches!(ran.code, 0 | 4), "{ran:#?}");
         } else {
@@ -147,13 +147,14 @@ async fn c55_without_a_majority_every_command_ends_and_names_who_does_not_answer
     }
     for (kind, node) in [("join", "n4"), ("drain", "n1")] {
         let ran = ask(&cluster, &all, &["node", kind, "sick", node, "--detach"]).await;
-        // Nobody leads since a while, so nothing was proposed: that is known.
+        // There has been no leader for a while, so the request was never proposed and its outcome is
+        // known.
         let _ = ran.ended_with(4, &["no quorum: 1 of 3", "next:"]);
     }
     let create = ["ring", "create", "late", "--slot-bits", "2"];
     let ran = ask(&cluster, &all, &create).await;
     let _ = ran.ended_with(4, &["no quorum: 1 of 3", silent[0], "next:"]);
-    // Nobody at all.
+    // With no server running, the command still fails in bounded time with a hint.
     cluster.servers[0].kill().await;
     ask(&cluster, &all, &["status"])
         .await

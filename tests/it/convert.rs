@@ -1,5 +1,4 @@
-//! Twice as many ranges under load: everybody stops for a moment, nothing is lost, and whoever slept
-//! through it or starts again goes on under the new names.
+//! Doubles a ring's slot count under load. Writes pause briefly and none is lost.
 
 use std::time::Duration;
 
@@ -65,7 +64,7 @@ async fn ranges_are_doubled_under_load_and_no_write_is_lost() {
         .await;
     }
 
-    // The halves move like any range.
+    // The split slots move like any others.
     let join = cluster.change("join", RING, "n4").await;
     cluster.change_is(RING, join, "done").await;
     load.acknowledges(CHANGE, 100, "after a join", |_| true)

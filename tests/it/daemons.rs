@@ -1,4 +1,4 @@
-//! What every daemon owes its host: health probes, harmless logging, signals and settings.
+//! Operational behavior that all daemons share: health probes, non-blocking logs, signals and settings.
 
 use std::{
     io::{Read, Write},
@@ -73,7 +73,7 @@ impl Daemon {
     }
 }
 
-/// Waits until both protocols report this readiness, and liveness.
+/// Waits until the HTTP and gRPC probes both report the daemon as live, with readiness equal to `ready`.
 async fn probes(grpc: &str, http: &str, ready: bool) {
     for (path, service, up) in [("/readyz", "", ready), ("/livez", "liveness", true)] {
         let expected = if up {
@@ -192,7 +192,7 @@ async fn a_closed_or_blocked_log_stops_neither_work_nor_exit() {
             .spawn()
             .expect("started");
         daemon.is_live(false).await;
-        // Waiting closes standard input.
+        // `wait` closes the child's standard input, which makes it shut down.
         let status = tokio::time::timeout(SOON, child.wait()).await;
         assert!(
             status.expect(command).expect("a status").success(),

@@ -1,5 +1,5 @@
-//! The owner of ranges is killed, or frozen: another member takes over, every acknowledged write
-//! is there, and nothing that the deposed owner left behind comes back.
+//! An owner is killed or frozen. Another replica takes over with every acknowledged write, and the old
+//! owner's divergent records never reappear.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use annulus_tests::{
 use serde_json::Value;
 
 const RING: &str = "failover";
-/// Down is said after ten seconds of silence; the rest is for a busy machine.
+/// Timeout for a failover. A node is marked down after 10 s; the rest is margin for a busy machine.
 const FAILED_OVER: Duration = Duration::from_secs(90);
 
 struct Scene {
@@ -61,12 +61,12 @@ impl Scene {
         }
     }
 
-    /// Until `node` owns nothing; writes go on in what it owned.
+    /// Waits until `node` owns no slots and its former slots take writes again.
     async fn fails_over(&self, node: &str) {
         self.loses_slots(node, &self.timeline.snapshot()).await;
     }
 
-    /// [`Self::fails_over`] for slots that may already have moved since `before`.
+    /// Like [`fails_over`], for slots that may already have moved since `before`.
     async fn loses_slots(&self, node: &str, before: &Snapshot) {
         let orphans = owned(before, node);
         assert!(!orphans.is_empty(), "{node} owns nothing to take over");
@@ -94,7 +94,7 @@ impl Scene {
         }
     }
 
-    /// Every newest acknowledged write is at w members, and at every member once all have caught up.
+    /// Runs the final checks, and asserts that w replicas hold each key's newest acknowledged write.
     async fn end(mut self) -> Outcome {
         let outcome = self.load.stop().await;
         println!("load: {}", outcome.figures());
@@ -111,7 +111,7 @@ impl Scene {
         outcome
     }
 
-    /// Everybody holds every newest acknowledged write.
+    /// Waits until every replica holds a sample of the writes that followed the first `acks`.
     async fn everybody_caught_up(&self, acks: usize) {
         let snapshot = self.timeline.snapshot();
         let probe = Probe::of(&snapshot);
@@ -153,7 +153,7 @@ async fn a_killed_owner_is_followed_by_another_and_comes_back_as_a_member() {
     assert!(outcome.acks.len() > 600, "{}", outcome.figures());
 }
 
-/// It is frozen with writes in flight, deposed without knowing, and goes on where it was.
+/// The owner is frozen with writes in flight, and resumes unaware that its slots have failed over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_frozen_owner_wakes_up_deposed_and_is_believed_by_nobody() {

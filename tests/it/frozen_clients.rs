@@ -1,6 +1,6 @@
-//! Clients frozen at every older epoch: through a whole join and a whole drain each epoch keeps a
-//! client that never refreshes and goes on reading and writing by its ring. What it is answered is
-//! right or a refusal; never an old value, and never an acknowledgement that does not hold.
+//! Clients that never refresh their snapshot, one for each epoch of a join and a drain. Each request of
+//! such a frozen client must get a correct response or a rejection, never a stale value or an
+//! acknowledgement of a write that is then lost.
 //!
 //! ```text
 //!   epoch 7    8    9    10   ...            each frozen client, again and again:
@@ -38,16 +38,16 @@ use futures::future::join_all;
 use tonic::transport::{Channel, Endpoint};
 
 const RING: &str = "frozen";
-/// So long an epoch lasts at least: its client gets to work under it.
+/// The minimum duration of an epoch, so that its frozen client sends some requests while it is current.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(300);
-/// Keys of each frozen client.
+/// The number of keys per frozen client.
 const KEYS: usize = 4;
-/// Between two rounds of one client; there are many.
+/// The pause between a client's rounds, which limits the total load of the many clients.
 const ROUND: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(20);
 const VALUE_BYTES: usize = 40;
 
-/// What all frozen clients came to.
+/// The response counts and shared history of all frozen clients.
 #[derive(Debug, Default)]
 pub struct Tally {
     served: AtomicU64,
@@ -63,7 +63,7 @@ impl Tally {
     }
 }
 
-/// One client that holds the ring of one epoch for ever.
+/// A client that routes by one epoch's snapshot forever.
 pub struct Frozen {
     snapshot: Arc<Snapshot>,
     nodes: BTreeMap<NodeId, Node<Channel>>,
@@ -130,8 +130,8 @@ impl Frozen {
         }
     }
 
-    /// The owner by this client's ring, and what is sent along: one time in two the node may pass
-    /// the request on, else it must answer itself.
+    /// Returns the slot's owner in the frozen snapshot, and the request stamp. The hop count alternates,
+    /// so that the node may forward the request only in every other round.
     fn owner(&self, slot: Slot) -> Option<(Node<Channel>, pb::Stamp)> {
         let owner = self.snapshot.sets(slot).owner()?;
         let member = self.snapshot.member_by_handle(owner)?;
@@ -156,7 +156,7 @@ impl Frozen {
             timeout_ms: 2_000,
         };
         let begin = self.tally.ledger.seen.now();
-        // A node that is gone answers nothing, which is no wrong answer.
+        // A node that has stopped gives no response, which counts as a rejection.
         let answer = node.get(request).await.ok();
         match answer.and_then(|answer| answer.into_inner().result) {
             Some(pb::get_response::Result::Found(found)) => {
@@ -215,7 +215,7 @@ impl Frozen {
     }
 }
 
-/// New keys, on moving ranges where something moves.
+/// Returns new keys, from moving slots if a transition is running.
 fn keys_of(current: &KvClient, frozen: &Arc<Snapshot>) -> Vec<Key> {
     let (epoch, routes) = (
         frozen.epoch,
@@ -234,7 +234,7 @@ fn keys_of(current: &KvClient, frozen: &Arc<Snapshot>) -> Vec<Key> {
     all.filter(|key| aims(key.slot)).take(KEYS).collect()
 }
 
-/// Freezes a client at each epoch that it sees, until it is stopped.
+/// Starts a frozen client for each observed epoch, until `stop` is set.
 async fn freeze_all(
     cluster: &Cluster,
     tally: Arc<Tally>,
@@ -274,7 +274,7 @@ async fn freeze_all(
 /// Lets each client act once more, reads its keys back, and checks every answer.
 pub async fn check(mut frozen: Vec<Frozen>, tally: &Tally) {
     for one in &mut frozen {
-        // Twice: passed on, and not.
+        // Run two rounds: one in which nodes may forward requests, and one in which they may not.
         one.round().await;
         one.round().await;
     }
@@ -293,7 +293,7 @@ pub async fn check(mut frozen: Vec<Frozen>, tally: &Tally) {
     insist("frozen", &tally.ledger.seen.so_far());
     let clients = frozen.len();
     println!("{clients} frozen clients: {tally:?}");
-    // Each kind of answer was seen.
+    // The test must have exercised every kind of response.
     for count in [
         &tally.served,
         &tally.refused,
@@ -324,7 +324,7 @@ async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
 
     let first = timeline.snapshot();
     cluster.change_to_its_end("join", RING, "n4").await;
-    // n1 owned ranges: they are handed over, and its clients go on asking it.
+    // n1 hands over the slots that it owns, but frozen clients keep sending their requests to it.
     cluster.change_to_its_end("drain", RING, "n1").await;
     timeline
         .until(CHANGE, "nothing moves", |snapshot| {
@@ -334,7 +334,7 @@ async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
     stop.store(true, Ordering::Release);
     let mut frozen = freezer.await.expect("it does not panic");
 
-    // After it: also a client of each epoch that was too short to be seen.
+    // Add a frozen client for each epoch that was too short to be observed.
     let current = frozen[0].current.clone();
     for snapshot in Meaning::read(&cluster.endpoints[0], RING).await.snapshots() {
         let known = |one: &Frozen| one.snapshot.epoch == snapshot.epoch;
@@ -342,7 +342,7 @@ async fn a_client_frozen_at_any_epoch_is_answered_right_or_not_at_all() {
             frozen.push(Frozen::new(Arc::clone(snapshot), current.clone(), &tally));
         }
     }
-    // A whole join and a whole drain.
+    // A join and a drain have seven steps each, and each step is an epoch.
     assert!(frozen.len() > 14, "{} epochs", frozen.len());
     check(frozen, &tally).await;
     let outcome = load.stop().await;

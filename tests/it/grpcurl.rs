@@ -56,7 +56,7 @@ async fn the_guide_runs_through_grpcurl_alone() {
     let watch = format!("until ({watch}) | grep -E 'full|checksum'; do sleep 1; done");
     check(follower, &watch, 0, &["\"full\"", "checksum"]).await;
 
-    // A proposal, a forwarded call, a local read and a stream.
+    // Check the error details of a proposal, a forwarded call, a local read and a stream.
     for (method, request, expected) in [
         (
             "Admin/JoinNode",

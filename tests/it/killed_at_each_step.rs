@@ -1,6 +1,6 @@
-//! Every party of a change is killed, and frozen for longer than it takes to be down, at every step,
-//! under load: nothing acknowledged is lost, nothing deleted comes back, and whatever waits says for
-//! whom.
+//! Kills or freezes each participant of a change at each transition step, under load. No acknowledged
+//! write may be lost, no deleted key may return, and a stalled change must name the node that it waits
+//! for.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 const RING: &str = "killed";
 const GUEST: &str = "n5";
-/// With all six, a conversion takes a chain of transitions.
+/// With all six nodes, a layout conversion takes a chain of transitions.
 const NODES: [(&str, &str); 6] = [
     ("n1", "z1"),
     ("n2", "z2"),
@@ -30,9 +30,10 @@ const NODES: [(&str, &str); 6] = [
     ("n7", "z3"),
 ];
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
-/// Longer than suspect, down and every budget.
+/// How long a process stays frozen: longer than the suspect time, the down time and every request
+/// deadline.
 const FROZEN: Duration = Duration::from_secs(30);
-/// A frozen node is failed over, heard again and waited for.
+/// Timeout for a change in which a frozen node fails over, reconnects and waits out its hold-down.
 const RECOVERED: Duration = Duration::from_secs(180);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +47,7 @@ enum Party {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Harm {
     Kill,
-    /// Killed and started again at once.
+    /// Kill the process and restart it at once.
     Restart,
     Freeze,
 }
@@ -67,7 +68,8 @@ impl Scene {
         Self::with_layout(Strategy::Slots, &NODES[..4]).await
     }
 
-    /// A jump ring is a cache with one replica. The others are durable.
+    /// Starts a ring with this layout. A jump ring is a cache with one replica, and the others are
+    /// durable.
     async fn with_layout(layout: Strategy, nodes: &[(&str, &str)]) -> Self {
         let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
         let is_cache = layout == Strategy::Jump;
@@ -116,7 +118,8 @@ impl Scene {
         }
     }
 
-    /// A change of the other kind each time; at `step` the party comes to harm.
+    /// Joins the spare node, or drains it if it is a member, and injects the fault into `party` at
+    /// `step`.
     async fn round(&mut self, step: Step, party: Party, harm: Harm) {
         let guest = GUEST.to_owned();
         let wish = if self.is_member {
@@ -127,7 +130,7 @@ impl Scene {
         self.disrupt(wish, step, party, harm).await;
         self.is_member = !self.is_member;
         if !self.is_member {
-            // Gone for good; the next round's guest begins with an empty directory.
+            // The drained node is removed, so it needs an empty directory to join in the next round.
             self.guest_anew().await;
         }
     }
@@ -142,7 +145,7 @@ impl Scene {
         assert_eq!(dump.json()["strategy"], to.name());
     }
 
-    /// Runs a change to its end, and harms the party at `step` of its first transition.
+    /// Runs a change to completion, and injects the fault into `party` at `step` of its first transition.
     async fn disrupt(&mut self, wish: Wish, step: Step, party: Party, harm: Harm) {
         println!("{wish}, step {step}: {harm:?} {party:?}");
         self.guest_is_up().await;
@@ -223,7 +226,8 @@ impl Scene {
         }
     }
 
-    /// For as long as the node is frozen: what does not go on says that it waits for this node.
+    /// Keeps the node frozen, and asserts that the transition either advances or reports that it waits
+    /// for the node.
     async fn goes_on_or_names(&self, name: &str) {
         let until = tokio::time::Instant::now() + FROZEN;
         let mut last = (self.timeline.snapshot().epoch, tokio::time::Instant::now());
@@ -233,7 +237,7 @@ impl Scene {
             if snapshot.epoch != last.0 {
                 last = (snapshot.epoch, tokio::time::Instant::now());
             }
-            // A step without news for longer than any pause between epochs.
+            // No new epoch for this long means that the transition has stalled.
             let stands_still = last.1.elapsed() > Duration::from_secs(8);
             if snapshot.transition.is_some() && stands_still {
                 let show = self.cluster.show(RING).await;
@@ -269,7 +273,7 @@ impl Scene {
             .await;
     }
 
-    /// A guest that was frozen is down until its hold-down is over, and no change names who is down.
+    /// Waits for the spare node's hold-down to end, because a change cannot name a node that is down.
     async fn guest_is_up(&self) {
         until(CHANGE, format!("{GUEST} to be up"), || async {
             let show = self.cluster.show(RING).await;
@@ -323,7 +327,7 @@ impl Scene {
     }
 }
 
-/// A node that plays this part in some moving range.
+/// Returns a node that has this role for some moving slot.
 fn party_of(snapshot: &Snapshot, party: Party) -> String {
     let running = snapshot.transition.as_ref().expect("a step is seen");
     let plays = |slot| -> Option<Handle> {
@@ -348,7 +352,8 @@ fn steps() -> impl Iterator<Item = Step> {
         .take_while(|step| *step <= Step::Switched)
 }
 
-/// By day every step once and every party in turn; in a whole night all of them.
+/// A normal run kills one participant per step, in rotation. A full nightly run kills each one at every
+/// step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn whoever_is_killed_at_whichever_step_nothing_is_lost() {

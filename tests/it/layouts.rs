@@ -105,7 +105,7 @@ impl Scenario {
         Shelf::at(&self.cluster.endpoints[0], RING).all().await
     }
 
-    /// Where a client routes each key, in the format of `walk.py`.
+    /// Returns the replicas to which a client routes each key, in the format of `walk.py`.
     fn routes(&self) -> Vec<String> {
         let route = |number| {
             let key = format!("key-{number}");
@@ -124,7 +124,8 @@ impl Scenario {
         (0..KEYS).map(route).collect()
     }
 
-    /// The script gets the tokens, zones and slot count, and never sees the slot table.
+    /// Compares the client's routes with those of `walk.py`, which gets only the tokens, zones and slot
+    /// count.
     async fn assert_script_agrees(&self) {
         let routes = self.routes();
         let dump = self.dump().await;
@@ -221,7 +222,7 @@ async fn join_and_drain(bits: u8) {
         let mut epochs = scenario.history().await;
         epochs.retain(|snapshot| snapshot.epoch > before.epoch);
         assert!(epochs.iter().any(|snapshot| snapshot.transition.is_some()));
-        // A delta carries a changed member whole, with its tokens.
+        // Other members must not change, because a delta resends a changed member with all its tokens.
         for other in before
             .members
             .iter()

@@ -1,6 +1,4 @@
-//! Real processes on loopback: clusters that are loaded, killed, paused and asked nonsense.
-//!
-//! Test names are sentences; a case of the design's list has its number in front.
+//! Tests of real processes, mostly on loopback, grouped by topic like the manual.
 
 mod availability;
 mod bad_input;

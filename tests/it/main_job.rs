@@ -1,8 +1,8 @@
-//! The main job, on real processes: a join and a drain under load, the leader killed in the middle
-//! of copying, and no acknowledged write lost on the way.
+//! A join and a drain under load lose no acknowledged write, although the leader is killed during the
+//! copy.
 //!
-//! Copying is throttled, and the servers publish at most one epoch in two seconds, so
-//! that each step lasts long enough for many writes to fall into it.
+//! The copy is throttled and the servers publish at most one epoch every two seconds, so that many writes
+//! occur in each step.
 
 mod prober;
 mod rotation;
@@ -25,17 +25,17 @@ use rotation::Rotation;
 use crate::security::traffic::Lookups;
 
 const RING: &str = "main";
-/// Acknowledged writes on moving ranges that each step must see.
+/// The minimum number of acknowledged writes to moving slots in each step.
 const WRITES_PER_STEP: usize = 200;
-/// The same over TLS, where a CA change reconnects every process in the middle of a step.
+/// The lower minimum with TLS, where a CA change reconnects every process during a step.
 const WRITES_PER_ROTATING_STEP: usize = 50;
-/// Least time between two epochs.
+/// The minimum time between two epochs.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Bytes a second that a gainer copies: so slowly that copying takes seconds.
+/// An incoming replica's copy rate in bytes per second, low enough that the copy takes seconds.
 const THROTTLE: u64 = 16_000;
-/// Acknowledged writes that are looked for in every member's own copy after a switch.
+/// How many acknowledged writes are checked in each replica right after a switch.
 const PROBED_AT_SWITCH: usize = 400;
-/// The same at the end.
+/// How many acknowledged writes are checked in each replica at the end of the test.
 const PROBED_AT_END: usize = 1_500;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +78,7 @@ struct Story {
 }
 
 impl Story {
-    /// Six nodes in three zones, one more that waits, and a load that has written every key.
+    /// Starts six members in three zones and one spare node, and waits for about one write per key.
     async fn begin(setup: Setup) -> Self {
         let rotation = setup.tls.map(|_| Rotation::default());
         let mut cluster = Cluster::start_with(super::BINARY, setup.paced(EPOCH_INTERVAL)).await;
@@ -134,7 +134,8 @@ impl Story {
         }
     }
 
-    /// The running change from step 2 to step 7; `gainer` must serve nothing before the switch.
+    /// Follows the running transition from step 2 to step 7. `gainer` must serve no reads before the
+    /// switch.
     async fn walks(&mut self, gainer: &str, kill: Kill) {
         self.timeline.at_step(CHANGE, Step::Writing).await;
         self.probers
@@ -148,8 +149,7 @@ impl Story {
 
         let acks_before = self.load.ack_count();
         let switched = self.timeline.at_step(CHANGE, Step::Switched).await;
-        // Everything that was acknowledged up to now, the youngest first: that is where a switch
-        // that came too early would show.
+        // Probe the most recent acknowledged writes first, because a premature switch would lose those.
         let mut acks = self.load.acks_from(0);
         acks.retain(|ack| moves(&switched, ack.slot));
         let mut acks = newest(&acks);
@@ -201,7 +201,7 @@ impl Story {
         .await;
         let leader = self.cluster.leader().await;
         self.cluster.servers[leader].kill().await;
-        // The survivors' own word, after the leader is dead: the kill fell inside copying.
+        // Confirm from a surviving server that the leader died during the copy step.
         let survivor = (leader + 1) % self.cluster.endpoints.len();
         let mut shelf = Shelf::at(&self.cluster.endpoints[survivor], RING);
         let (_, newest) = *shelf
@@ -251,7 +251,8 @@ impl Story {
             .await;
     }
 
-    /// A drained node ends with nothing: its last copy is given up under a permit.
+    /// Waits until a drained node is removed, which happens after it has deleted its last retained
+    /// replica.
     async fn is_gone(&self, node: &str) {
         until(
             Duration::from_secs(60),

@@ -26,7 +26,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(crate::shipped::root().join(path)).expect(path)
 }
 
-/// The first group of every match.
+/// Returns the first capture group of every match.
 fn captures(pattern: &str, text: &str) -> BTreeSet<String> {
     let pattern = Regex::new(pattern).expect("a valid pattern");
     let matches = pattern.captures_iter(text);

@@ -1,5 +1,5 @@
-//! A node that starts on an earlier copy of its directory serves nothing old, and is repaired. A node
-//! that merely restarts is never taken for one.
+//! A node that starts on an earlier copy of its directory serves no stale data, and is repaired. An
+//! ordinary restart is never mistaken for such a restore.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -91,7 +91,7 @@ impl Ring {
         .await;
     }
 
-    /// The first answer for each key must be `value`.
+    /// Asserts that the first successful read of each key returns `value`.
     async fn reads(&self, value: &'static str) {
         for key in &self.keys {
             let found = until(CHANGE, "a read", || async {
@@ -101,7 +101,7 @@ impl Ring {
         }
     }
 
-    /// Waits until `name` holds what the owners do, in every slot that it replicates.
+    /// Waits until node `name` holds the same version of every key as the key's owner.
     async fn holds_everything(&self, name: &str) {
         let node = NodeId::new(name).expect("a name");
         let probe = Probe::of(self.kv.ring().current().expect("a ring").snapshot());
@@ -192,7 +192,7 @@ async fn a_copy_from_before_a_drain_rebuilds_the_replicas_that_it_lacks() {
     ring.cluster.change_to_its_end("drain", RING, "n4").await;
     ring.put("new").await;
     ring.holds_everything("n2").await;
-    // One witness answers late.
+    // Freeze n3, so that one of the peers that can detect the old directory responds late.
     ring.node("n3").process.pause();
     ring.restore("n1", &backup).await;
     ring.logs("n1", ALARM).await;
@@ -246,7 +246,8 @@ async fn an_old_owner_with_uncollected_tombstones_spoils_no_replica() {
     ring.holds_everything("n2").await;
     ring.holds_everything("n3").await;
 
-    // Without a witness, n1 stays an unproven owner for longer than the grace period.
+    // With both peers frozen, n1 cannot confirm that its directory is current for longer than the grace
+    // period.
     for name in ["n2", "n3"] {
         ring.node(name).process.pause();
     }

@@ -1,4 +1,4 @@
-//! All servers gone: who has a ring, in memory or in a file, routes by it.
+//! While all servers are down, clients keep routing by the snapshot in their memory or cache file.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 const RING: &str = "alone";
 const PROGRAMS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long a program runs before it is ended and begun again.
+/// How long a restarting client runs between two restarts.
 const RUN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -27,8 +27,8 @@ fn program(endpoints: &[String], dir: PathBuf) -> Client {
     client.connect_lazy().expect("the settings make sense")
 }
 
-/// Looks keys up until then. Every other program goes on with its ring, the others begin anew again and
-/// again, with nothing but their files.
+/// Looks up keys until the deadline. Odd-numbered clients keep running, and even-numbered ones restart
+/// repeatedly from their cache file alone.
 async fn route(number: usize, endpoints: Vec<String>, dir: PathBuf, until: Instant) -> Seen {
     let mut seen = Seen::default();
     let mut client = program(&endpoints, dir.clone());
@@ -61,7 +61,7 @@ async fn while_all_servers_are_gone_no_lookup_fails() {
     for dir in &dirs {
         let client = program(&cluster.endpoints, dir.clone());
         until(SOON, "a file of the newest epoch", || async {
-            // Another one that knows no server has what is in the file, and nothing else.
+            // A second client with no reachable server shows what the cache file contains.
             let reader = program(&[annulus_tests::ports::free_endpoint()], dir.clone());
             let held = reader.ready(PAUSE * 10).await.ok().and(reader.held());
             match held {
@@ -89,7 +89,7 @@ async fn while_all_servers_are_gone_no_lookup_fails() {
     assert_eq!(all.failed, 0, "{all:?}");
     assert!(all.lookups > 1_000 && all.restarts > 10, "{all:?}");
 
-    // They are back, and everybody learns what is new.
+    // Once the servers are back, a client that started during the outage receives new epochs.
     let dir = cluster.dir().join("program-0");
     let client = program(&cluster.endpoints, dir);
     cluster.start_servers();

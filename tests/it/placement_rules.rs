@@ -1,5 +1,5 @@
-//! Cases of placement as an operator meets them, through the command line: C03, C06 and C10. The
-//! geometry itself is tested where it lives, in `ring`.
+//! Weights, zones and 64-bit numbers in the JSON output, through the CLI. The `ring` crate tests the
+//! placement algorithms themselves.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use annulus_proto::v1::{self, admin_client::AdminClient};
 use annulus_tests::cluster::{Cluster, NodePlan, RingPlan};
 use serde_json::Value;
 
-/// Zones by node, of the nodes of a dump.
+/// Returns the (node, zone) of each member in a `ring dump`.
 fn zones(dump: &Value) -> Vec<(String, String)> {
     let members = dump["members"].as_array().expect("members").iter();
     let text = |value: &Value| value.as_str().expect("text").to_owned();
@@ -16,7 +16,7 @@ fn zones(dump: &Value) -> Vec<(String, String)> {
         .collect()
 }
 
-/// For each range the zones of its list.
+/// Returns the zones of each slot's replicas.
 fn spread(dump: &Value) -> Vec<Vec<String>> {
     let zones = zones(dump);
     let zone = |node: &Value| {
@@ -52,7 +52,7 @@ async fn c03_weight_zero_owns_nothing_and_other_bad_weights_are_refused_by_name(
     cluster
         .registered("weights", &["zero-1", "zero-2", "zero-3"])
         .await;
-    // All weights 0: nobody could own anything.
+    // A ring cannot be bootstrapped if every weight is 0.
     let all_zero = [
         "ring", "found", "weights", "zero-1", "zero-2", "zero-3", "--accept",
     ];
@@ -60,7 +60,7 @@ async fn c03_weight_zero_owns_nothing_and_other_bad_weights_are_refused_by_name(
         .annulus(&all_zero)
         .await
         .refused(&["every weight is 0"]);
-    // What is no weight does not even start.
+    // A node with an invalid weight does not start.
     for bad in ["-1", "NaN", "inf", "1000001", "4294967296"] {
         let weight = format!("--weight={bad}");
         let args = [
@@ -101,7 +101,7 @@ async fn c03_weight_zero_owns_nothing_and_other_bad_weights_are_refused_by_name(
         .annulus(&other)
         .await
         .refused(&["zero-2 registered with weight 0", "7"]);
-    // Past the command line, which checks too.
+    // The server validates weights too, without relying on the CLI.
     let at = format!("http://{}", cluster.endpoints[0]);
     let mut admin = AdminClient::connect(at).await.expect("a server listens");
     let request = v1::JoinNodeRequest {
@@ -197,7 +197,7 @@ async fn c06_one_zone_only_works_when_accepted_and_status_says_that_the_spread_i
     let status = cluster.annulus(&["status"]).await.done().stdout;
     assert!(status.contains("zone spread is not met"), "{status}");
 
-    // Zone names are compared byte by byte, and an empty one is none.
+    // Zone names are case-sensitive and must not be empty.
     cluster.add_nodes("flat", &[("d", "Z1")]).await;
     let wrong = ["node", "join", "flat", "d", "--zone", "z1"];
     cluster
@@ -274,7 +274,7 @@ async fn c10_a_dump_survives_a_reader_that_knows_only_doubles() {
     );
 }
 
-/// What is left of a value after a reader that keeps every number as a double.
+/// Returns a value as a JSON parser would see it that stores every number as a 64-bit float.
 fn through_doubles(value: &Value) -> Value {
     match value {
         Value::Number(number) if !number.is_f64() => {

@@ -1,4 +1,4 @@
-//! A plan from the command line to its end, on real processes: what it foretold is what came.
+//! Makes and commits a plan through the CLI, and compares the result with the plan's prediction.
 
 use annulus_tests::cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, wide};
 use annulus_tests::wait::until;
@@ -12,7 +12,7 @@ async fn asked(cluster: &Cluster, words: &[&str]) -> Value {
     cluster.annulus(&words).await.done().json()
 }
 
-/// By range, as `ring dump` or an export shows them.
+/// Returns the slot number and replica set of each slot in a `ring dump` or a plan export.
 fn lists(document: &Value, ranges: &str, list: &str) -> Vec<(u64, Value)> {
     let ranges = document[ranges].as_array().expect("ranges").iter();
     ranges
@@ -51,12 +51,12 @@ async fn what_a_plan_foretold_is_what_came() {
         (&plan["plan"], &plan["state"]),
         (&"1".into(), &"open".into())
     );
-    // Nodes tell what they hold now and then.
+    // Nodes report their data sizes only periodically, so wait for the reports.
     let shown = until(SOON, "the plan to know what nodes hold", || async {
         let words = ["plan", "show", RING, "1", "--throttle", "1000000"];
         let plan = asked(&cluster, &words).await;
         let nodes = plan["outlook"]["nodes"].as_array().cloned();
-        // Each of the three holds all; any of them may be copied from.
+        // Each of the three members holds every key, and any of them may be a copy source.
         let holds_all = |node: &Value| node["before"]["held"]["keys"] == "2000";
         let holders = nodes.unwrap_or_default();
         if holders.iter().filter(|node| holds_all(node)).count() == NODES.len() {
@@ -77,7 +77,8 @@ async fn what_a_plan_foretold_is_what_came() {
     let planned = lists(&export.json(), "lists", "after");
     let commit = cluster.annulus(&["plan", "commit", RING, "1"]).await;
     let _ = commit.done().within(CHANGE);
-    // Owners may be evened out since; who holds what is as planned.
+    // Primary rebalancing may have changed the owners since the commit, so compare replica sets without
+    // order.
     let dump = asked(&cluster, &["ring", "dump", RING]).await;
     let came = lists(&dump, "ranges", "replicas");
     let set = |list: &Value| {

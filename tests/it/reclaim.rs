@@ -34,7 +34,7 @@ async fn shrinks_to(cluster: &Cluster, node: &str, bytes: u64) {
     .await;
 }
 
-/// Puts `value`, or deletes.
+/// Writes `value` to every key, or deletes the keys if it is `None`.
 pub async fn write(kv: &KvClient, keys: &[Bytes], value: Option<&Bytes>) {
     let options = WriteOptions {
         deadline: Some(CHANGE),
@@ -65,7 +65,7 @@ pub fn keys(prefix: &str, count: usize) -> Vec<Bytes> {
         .collect()
 }
 
-/// A key reads with a version for as long as it has a tombstone.
+/// Waits until the keys' tombstones are collected. Until then, a read of a deleted key returns a version.
 async fn collected(kv: &KvClient, keys: &[Bytes]) {
     for key in keys {
         until(
@@ -127,7 +127,7 @@ async fn a_node_that_gives_up_most_of_its_data_returns_the_space() {
     cluster.registered(RING, &["n4"]).await;
     cluster.change_to_its_end("join", RING, "n4").await;
     shrinks_to(&cluster, "n1", 12 * MB).await;
-    // n1 must now serve its tenth from the new file.
+    // With n2 dead, n1 must serve its remaining tenth of the data from its compacted file.
     cluster
         .nodes
         .get_mut("n2")

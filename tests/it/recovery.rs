@@ -1,5 +1,5 @@
-//! All three servers are killed and started again, round after round, while data nodes and clients
-//! go on: OUTAGE-CALM while they are gone, DURABLE-ACK when they are back.
+//! Repeatedly kills and restarts all three servers while nodes and clients keep running. Checks
+//! OUTAGE-CALM during each outage, and DURABLE-ACK after it.
 
 use std::{
     sync::{
@@ -18,7 +18,7 @@ use annulus_tests::{
 };
 
 const RING: &str = "outage";
-/// Least time between two epochs: after one is adopted everywhere there is time for the kill.
+/// The minimum time between two epochs, which leaves time to kill the servers after all nodes adopt one.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(800);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +43,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         .await;
 
     for round in 0..by_night(5, 50) {
-        // A change is on its way when they die, in every round another one.
+        // The servers die during a change, which alternates between a join and a drain.
         let kind = if round % 2 == 0 { "join" } else { "drain" };
         let change = cluster.change(kind, RING, "n4").await;
         let begun = |snapshot: &annulus_ring::Snapshot| snapshot.transition.is_some();
@@ -89,7 +89,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
         }
         cluster.change_is(RING, change, "done").await;
         if kind == "drain" {
-            // It may be joined again once its last copy is given up, with an empty directory.
+            // The drained node can join again, with an empty directory, once it has been removed.
             let gone = |snapshot: &annulus_ring::Snapshot| {
                 snapshot
                     .members
@@ -120,7 +120,7 @@ async fn killing_all_servers_loses_nothing_acknowledged_and_lookups_go_on_throug
     cluster.nobody_panicked();
 }
 
-/// A client that looks up without a pause; none may fail.
+/// A client that looks up keys continuously, and panics if a lookup fails.
 struct Lookups {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicU64>,
@@ -145,7 +145,7 @@ impl Lookups {
                 assert_eq!(route.handles().len(), 3);
                 drop(route);
                 counted.fetch_add(1, Ordering::Release);
-                // The machine is small; this is about never failing, not about how fast.
+                // Pause briefly to spare the CPU. This test checks availability, not lookup speed.
                 std::thread::park_timeout(Duration::from_micros(200));
             }
         });

@@ -1,4 +1,4 @@
-//! `annulus redis serve`: Redis servers that are there already, behind a cache ring by commands alone.
+//! `annulus redis serve`: puts existing Redis servers behind a cache ring, using only the CLI.
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +19,14 @@ use tokio::process::{Child, Command};
 const RING: &str = "cache";
 const KEYS: usize = 200;
 
-/// A redis-server in memory, and the agent beside it.
+/// A `redis-server` without persistence, and its agent.
 struct Beside {
     address: String,
     agent: Process,
     _server: Child,
 }
 
-/// One command, as a line; its answer, without what goes before a value.
+/// Sends one inline Redis command and returns the reply, without the length header of a bulk string.
 fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(format!("{command}\r\n").as_bytes())?;
@@ -40,7 +40,7 @@ fn ask(address: &str, command: &str) -> Result<String, std::io::Error> {
     }
 }
 
-/// Starts a server and an agent beside it.
+/// Starts a Redis server and its agent.
 async fn start(cluster: &Cluster, node: &str) -> Beside {
     let port = ports::free().to_string();
     let server = Command::new("redis-server")

@@ -1,4 +1,5 @@
-//! Relays: a chain of two brings every epoch as the servers made it, and lives on without them.
+//! A chain of two relays delivers the servers' epochs unchanged, and keeps serving when the servers are
+//! down.
 
 use annulus_client::Client;
 use annulus_tests::{
@@ -74,7 +75,7 @@ async fn a_chain_of_relays_brings_every_epoch_and_outlives_the_servers() {
     );
     assert_eq!(client.status().refused_count, 0);
 
-    // Servers know of everybody: the near relay, the far one, and the program behind both.
+    // The servers count all three watchers: both relays, and the client behind them.
     until(SOON, "three who act by the newest epoch", || async {
         let told = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
         let told = told.json();
@@ -88,7 +89,7 @@ async fn a_chain_of_relays_brings_every_epoch_and_outlives_the_servers() {
     })
     .await;
 
-    // A ring that nobody has: the servers' word comes through both.
+    // The servers' error for an unknown ring passes through both relays.
     let stranger = Client::builder("nowhere")
         .endpoints([&second])
         .connect_lazy();
@@ -103,7 +104,7 @@ async fn a_chain_of_relays_brings_every_epoch_and_outlives_the_servers() {
     })
     .await;
 
-    // The servers go, and a relay that begins anew has what it kept.
+    // With the servers down, a restarted relay serves the snapshot from its cache directory.
     cluster.kill_servers().await;
     far.kill().await;
     far.start();
@@ -137,7 +138,7 @@ async fn operators_see_who_watches_and_how_far_they_are() {
     })
     .await;
 
-    // What is exported routes without anybody.
+    // A client can route by an exported snapshot file without any server.
     let file = cluster.dir().join("exported.snapshot");
     let path = file.display().to_string();
     let _ = cluster

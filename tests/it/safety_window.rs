@@ -1,4 +1,5 @@
-//! An owner that needs nobody else to acknowledge stops by itself, and only then another is owner.
+//! With w = 1, an owner stops serving when its safety window expires, and only then does another node
+//! take over.
 
 use annulus_kv::pb::{
     self, kv_client::KvClient as Node, refused::Cause, write_result::Result as Written,
@@ -13,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 const RING: &str = "window";
 const NODES: [(&str, &str); 4] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
 
-/// A client that refreshes no more.
+/// A client that never refreshes its snapshot.
 struct Frozen {
     node: Node<Channel>,
     stamp: pb::Stamp,
@@ -21,7 +22,7 @@ struct Frozen {
 }
 
 impl Frozen {
-    /// It writes a key of `owner`, there and nowhere else.
+    /// Creates a client that sends writes of one key directly to `owner`, the key's current owner.
     async fn at(cluster: &Cluster, owner: &str) -> Self {
         let client = cluster.client(RING).await;
         let lookup = client.current().expect("it is ready");
@@ -40,14 +41,14 @@ impl Frozen {
                 ring: RING.to_owned(),
                 generation: snapshot.generation.0,
                 epoch: snapshot.epoch.0,
-                // The node may pass it on to nobody.
+                // The request counts as already forwarded once.
                 hops: 1,
             },
             key: keys.find(owned).expect("it owns a range"),
         }
     }
 
-    /// The cause, where it is not acknowledged.
+    /// Writes the key. Returns the cause of the rejection if the write is not acknowledged.
     async fn write(&self) -> Result<(), Option<Cause>> {
         let request = pb::PutRequest {
             stamp: Some(self.stamp.clone()),
@@ -105,7 +106,8 @@ async fn an_owner_that_was_asleep_for_its_window_acknowledges_nothing() {
 
     let asleep = &cluster.nodes["n1"].process;
     asleep.pause();
-    // Its ranges may lack what it acknowledged alone: they are quoted. Nobody says that it is stopped.
+    // Only n1 may hold some acknowledged writes, so the removal needs `--lost`. Without `--stopped`, it
+    // must wait for n1's safety window to expire.
     let remove = [
         "node", "remove", RING, "n1", "--dead", "--detach", "-o", "json",
     ];
@@ -129,13 +131,13 @@ async fn an_owner_that_was_asleep_for_its_window_acknowledges_nothing() {
         .change_is(RING, wide(&accepted["change_id"]), "done")
         .await;
 
-    // Others own its ranges, and it knows of nothing.
+    // n1 resumes unaware that other nodes now own its slots.
     asleep.resume();
     for _ in 0..50 {
         match client.write().await {
             Ok(()) => panic!("acknowledged beside the new owner"),
             Err(Some(Cause::Unavailable(why))) if why.message.contains("safety window") => {}
-            // It has heard that its life is over.
+            // n1 has learned of its removal.
             Err(Some(Cause::NotMember(_) | Cause::Stale(_))) => {}
             Err(other) => panic!("{other:?}"),
         }
@@ -144,7 +146,7 @@ async fn an_owner_that_was_asleep_for_its_window_acknowledges_nothing() {
     cluster.nobody_panicked();
 }
 
-/// Renewals go on: the window is nobody's who is linked.
+/// Heartbeats renew the safety window, so it never expires for a connected node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_linked_owner_serves_for_longer_than_its_window() {
     let cluster = founded().await;

@@ -1,4 +1,5 @@
-//! TLS, roles, revocation and limits on real processes. `main_job` rotates the CA during a rebalance.
+//! TLS, roles, revocation and limits on real processes. `nodes::join_and_drain` rotates the CA during a
+//! rebalance.
 
 mod c58_expiry;
 mod c60_limits;

@@ -53,7 +53,7 @@ pub fn shell_blocks(page: &str) -> String {
         .collect()
 }
 
-/// The command with every value accepted, for lines that have placeholders.
+/// Makes every argument accept any value, so that lines with placeholders parse.
 fn lenient(command: Command) -> Command {
     command
         .mut_args(|arg| {
@@ -87,7 +87,8 @@ fn assert_all_parse(lines: &[(PathBuf, String)]) {
 
 #[test]
 fn every_hinted_command_parses() {
-    // Comments, unit tests, and line continuations inside strings, and the optional `--endpoints` suffix.
+    // Ignore comments, unit tests, line continuations inside strings, and the optional `--endpoints`
+    // suffix.
     let ignored = regex(r"(?m)^\s*//.*|(?s:#\[cfg\(test\)\]\nmod tests \{.*)|\\\n\s*|\{with\}");
     let hint = regex("`(annulus [^`]*)`");
     let mut hints = Vec::new();

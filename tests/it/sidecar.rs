@@ -113,7 +113,7 @@ async fn state_survives_a_join_and_a_drain_behind_haproxy() {
     reader.join().expect("every request finds its state");
     assert_routes(&cluster, &proxy, &keys).await;
 
-    // The files alone are enough for a restart.
+    // HAProxy can restart from the generated files alone, without the sync process.
     assert!(proxy.sync.stop().await.success());
     proxy.restart().await;
     assert_routes(&cluster, &proxy, &keys[..100]).await;

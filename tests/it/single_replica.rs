@@ -31,7 +31,7 @@ async fn start(mut cluster: Cluster, soak: &str) -> (Cluster, Load) {
     (cluster, load)
 }
 
-/// Returns the number of writes with an unknown outcome.
+/// Stops the load, runs the final checks and returns the number of writes with an unknown outcome.
 async fn finish(mut cluster: Cluster, load: Load) -> u64 {
     load.acknowledges(CHANGE, 100, "after it", |_| true).await;
     let outcome = load.stop().await;

@@ -1,4 +1,5 @@
-//! What a person is told when something is down, wrong or half done: it names who, and it is true.
+//! CLI and log messages about failures and partial results are accurate, and name the server or node
+//! concerned.
 
 use std::{process::Stdio, time::Duration};
 
@@ -14,12 +15,12 @@ use tokio::{
 };
 
 const NODES: [(&str, &str); 3] = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
-/// What all that `dev` does may take on a machine that is busy with other things.
+/// Timeout for the whole `annulus dev` demo on a busy machine.
 const STORY: Duration = Duration::from_secs(400);
-/// What a refusal may take that waits for nothing.
+/// The time limit for a rejection that needs no retries.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
-/// The row of a server in `cluster status -o json`.
+/// Returns a server's entry in `cluster status -o json`.
 async fn row(cluster: &Cluster, id: usize) -> Value {
     let args = ["cluster", "status", "-o", "json", "--timeout", "5s"];
     let ran = cluster.annulus(&args).await;
@@ -32,7 +33,8 @@ async fn row(cluster: &Cluster, id: usize) -> Value {
         .unwrap_or_default()
 }
 
-/// Waits until the leader says of server `id` that something is wrong with it, or that nothing is.
+/// Waits until the leader reports a problem with server `id` (if `wanted`) or none, and returns the
+/// problem's text.
 async fn is_in_trouble(cluster: &Cluster, id: usize, wanted: bool) -> String {
     until(
         SOON,
@@ -53,7 +55,7 @@ async fn is_in_trouble(cluster: &Cluster, id: usize, wanted: bool) -> String {
 async fn a_server_that_is_down_or_stands_still_is_named_by_both_screens() {
     let mut cluster = Cluster::start(crate::BINARY).await;
     let down = (cluster.leader().await + 1) % 3;
-    // A leader of this very moment has not heard it yet.
+    // A newly elected leader may not have had a response from this follower yet.
     until(SOON, "the leader to hear all", || async {
         let row = row(&cluster, down + 1).await;
         let is_well = row["heard_ms_ago"].is_string() && row["trouble"].is_null();
@@ -78,7 +80,7 @@ async fn a_server_that_is_down_or_stands_still_is_named_by_both_screens() {
         (&["status"][..], vec![&*warning]),
         (&["cluster", "status"], vec![&*warning, "DOWN"]),
     ] {
-        // There may be an election on the way.
+        // Retry, because an election may be in progress.
         until(SOON, format!("{args:?} to warn of {name}"), || async {
             let ran = cluster.annulus(args).await;
             let warns = words.iter().all(|word| ran.stdout.contains(word));
@@ -109,7 +111,7 @@ async fn founding_with_a_server_that_is_not_up_names_it_and_changes_nothing() {
     let told = format!("server 3 at {nobody} is unreachable; nothing was changed");
     until(SOON, told.clone(), || async {
         let ran = cluster.annulus(&args).await;
-        // The two others may still be starting.
+        // The other two servers may still be starting.
         if ran.code == 4 && ran.stderr.contains(&format!("unavailable: {told}")) {
             Ok(())
         } else {
@@ -117,7 +119,7 @@ async fn founding_with_a_server_that_is_not_up_names_it_and_changes_nothing() {
         }
     })
     .await;
-    // A cluster that nobody founded is no reason to wait, and no outage either.
+    // Commands against an uninitialized cluster are rejected at once, and are not reported as an outage.
     for args in [
         &["ring", "create", "early"][..],
         &["ring", "list"],
@@ -249,7 +251,7 @@ async fn a_node_that_is_not_heard_is_named_by_founding_joining_and_a_waiting_cha
         answer["notes"].to_string().contains("n4 is not connected"),
         "{answer}"
     );
-    // The number that was asked for, not "none".
+    // The response to an abort carries the ID of the aborted change.
     let change = answer["change_id"].as_str().expect("a number").to_owned();
     let aborted = cluster
         .annulus(&["node", "abort", "deaf", &change, "-o", "json"])
@@ -272,7 +274,7 @@ async fn a_drained_node_is_told_once_that_it_can_be_stopped() {
     cluster.change_to_its_end("join", "leave", "n4").await;
     cluster.change_to_its_end("drain", "leave", "n4").await;
     let node = cluster.nodes.get_mut("n4").expect("it was added");
-    // Started again it is told so again, once: whoever restarts it sees why it does nothing.
+    // The node logs the message once per start, so an operator who restarts it sees why it is idle.
     for times in 1..3 {
         let said = "drained and removed; this process can be stopped";
         until(SOON, format!("n4 to say it {times} times"), || async {

@@ -14,7 +14,7 @@ use tokio::{
 struct Ui {
     process: Process,
     address: String,
-    /// `/TOKEN/`.
+    /// The URL path prefix that carries the access token: `/TOKEN/`.
     base: String,
 }
 

@@ -1,5 +1,5 @@
-//! Changing one's mind under load: a join withdrawn at every step and tried again, a drain that
-//! flips back, a replacement, weights, and a ring that stands still.
+//! Aborts and rollbacks under load: a join aborted at every step, a drain rolled back after the switch, a
+//! replacement, a weight change and a pause.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use annulus_tests::{
 };
 
 const RING: &str = "undo";
-/// How long a step lasts at least: it is seen, and writes fall into it.
+/// The minimum duration of a step, long enough for the test to observe it and for writes to occur in it.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
 
 struct Scene {
@@ -23,7 +23,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Three members and n4, n5 registered; the soak never ends by itself.
+    /// Starts three members and registers n4 and n5. The soak period lasts until the test ends it.
     async fn start() -> Self {
         let mut cluster = Cluster::start_paced(crate::BINARY, EPOCH_INTERVAL).await;
         cluster
@@ -71,7 +71,7 @@ impl Scene {
         }
     }
 
-    /// Withdraws a change, and waits for its end and for nothing to move.
+    /// Aborts a change and waits until no transition is running.
     async fn withdraw(&self, change: u64) {
         let id = change.to_string();
         let _ = self
@@ -97,7 +97,7 @@ impl Scene {
         self.at_rest().await;
     }
 
-    /// Writes go on under what the ring is now.
+    /// Waits for acknowledged writes at the current epoch or later.
     async fn writes_go_on(&self, when: &str) {
         let epoch = self.timeline.snapshot().epoch;
         self.load
@@ -132,7 +132,7 @@ fn lists(snapshot: &Snapshot) -> Vec<Vec<u16>> {
     slots.slots().map(sorted).collect()
 }
 
-/// ABORT-CLEAN at every step, the switch included (F8), on the same two changes again and again.
+/// Checks ABORT-CLEAN by aborting the same join at each step, including after the switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_join_is_withdrawn_at_every_step_and_loses_nothing() {
     let scene = Scene::start().await;
@@ -158,7 +158,7 @@ async fn a_join_is_withdrawn_at_every_step_and_loses_nothing() {
         scene.registered_anew("n4").await;
     }
 
-    // Whoever goes on asking the withdrawn node gets no answer from what it held.
+    // After the abort, n4 must reject reads from a client that still routes to it.
     let change = scene.cluster.change("join", RING, "n4").await;
     let switched = scene.timeline.at_step(CHANGE, Step::Switched).await;
     let n4 = NodeId::new("n4").expect("a name");
@@ -197,7 +197,7 @@ async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_hold
     scene.settle().await;
     cluster.change_is(RING, join, "done").await;
 
-    // A drain goes as far as it can without its end, and comes back.
+    // Abort a drain after its switch, the last step that can be rolled back.
     let before = scene.timeline.newest(cluster).await;
     let before = lists(&before);
     let drain = cluster.change("drain", RING, "n4").await;
@@ -209,7 +209,8 @@ async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_hold
     let state = cluster.state_of(RING, "n4").await;
     assert_eq!(state.as_deref(), Some("active"), "draining -> active");
 
-    // Paused, it stays where it is, and says why; a change is accepted and waits.
+    // A paused ring accepts a change but does not start it, and the status shows the reason for the
+    // pause.
     let _ = cluster
         .annulus(&["ring", "pause", RING, "--reason", "someone looks"])
         .await
@@ -229,7 +230,7 @@ async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_hold
     assert!(status.stdout.contains("someone looks"), "{status:#?}");
     let _ = cluster.annulus(&["ring", "resume", RING]).await.done();
 
-    // The replacement takes the very ranges.
+    // The replacement takes over exactly the slots of the node that it replaces.
     scene.timeline.at_step(CHANGE, Step::Switched).await;
     scene.settle().await;
     cluster.change_is(RING, replace, "done").await;
@@ -254,7 +255,7 @@ async fn a_drain_flips_back_a_node_is_replaced_a_weight_changes_and_a_pause_hold
         .collect::<Vec<_>>();
     assert_eq!(old, new, "n5 holds just what n4 held");
 
-    // Weight 0: a member that owns nothing.
+    // A member with weight 0 holds no replicas.
     let weight = cluster
         .annulus(&["node", "weight", RING, "n5", "0", "--detach", "-o", "json"])
         .await

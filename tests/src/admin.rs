@@ -1,4 +1,5 @@
-//! An operator's requests and lists, told to the judge: EXACTLY-ONCE and DURABLE-ACK are about these.
+//! An admin client that records its requests and status reads, so that the history checker can verify
+//! EXACTLY-ONCE and DURABLE-ACK.
 
 use std::time::Duration;
 
@@ -9,22 +10,22 @@ use bytes::Bytes;
 
 use crate::judge::{Accepted, Listed, Observation, Outcome, Recorder, Request, Span};
 
-/// What one wants of a ring.
+/// An operator's request to change a ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// A registered node becomes a member.
+    /// Make a registered node a member.
     Join(String),
-    /// A member leaves.
+    /// Drain a member and remove it from the ring.
     Drain(String),
-    /// A member leaves, and the second takes its ranges.
+    /// Replace the first node with the second, which takes over its slots.
     Replace(String, String),
-    /// A member's weight.
+    /// Set a member's weight.
     Weigh(String, u32),
     /// Convert the ring to another layout.
     Layout(Strategy),
     /// Change the hash and seed of a durable ring.
     Repartition(HashName, u64),
-    /// Keep the current hash and seed.
+    /// Abort the running repartition and keep the current hash and seed.
     AbortRepartition,
     /// Split every slot in two.
     Double,
@@ -32,16 +33,16 @@ pub enum Wish {
     Replication(u32),
     /// Force the removal of a dead member, confirming no loss.
     Remove(String),
-    /// Set the down time.
+    /// Set how long a member may miss heartbeats before it is marked down.
     DownAfter(Duration),
-    /// Think better of a change.
+    /// Abort the change with this ID.
     Abort(u64),
-    /// End the soak now.
+    /// End the soak period now.
     Settle,
 }
 
 impl std::fmt::Display for Wish {
-    /// As the control plane lists the change.
+    /// Uses the wording of the control plane's change list, so that the checker can match the two.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Join(node) => write!(f, "join {node}"),
@@ -61,22 +62,22 @@ impl std::fmt::Display for Wish {
     }
 }
 
-/// Asks for changes of one ring, and tells the judge what was asked and answered.
+/// Sends admin requests for one ring and records each request and response in a history.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    /// Reaches the control plane.
+    /// The connection to the control plane.
     pub client: AdminClient,
-    /// The ring.
+    /// The ring that requests apply to.
     pub ring: RingName,
-    /// What is judged.
+    /// Records the history for the checker.
     pub seen: Recorder,
 }
 
 impl Admin {
-    /// The ring as it is.
+    /// Reads the ring's status linearizably and records its epoch and changes.
     ///
     /// # Errors
-    /// The control plane's, or that there was none.
+    /// If the control plane rejects the read or is unreachable.
     pub async fn look(&self) -> Result<v1::RingStatus, AdminError> {
         let begin = self.seen.now();
         let status = self.client.ring(&self.ring, Read::Linearizable).await?;
@@ -96,7 +97,7 @@ impl Admin {
         Ok(status)
     }
 
-    /// Asks once, under this id.
+    /// Sends the request once with this request ID and records the outcome.
     pub async fn ask(&self, wish: &Wish, id: Bytes) -> Outcome<Accepted> {
         let begin = self.seen.now();
         let answer = self.call(wish.clone(), id.clone()).await;
@@ -118,11 +119,11 @@ impl Admin {
         outcome
     }
 
-    /// Asks until the outcome is known, and then once more, which must change nothing. Gives the
-    /// change's number.
+    /// Retries the request until it is accepted, then repeats it once more to test idempotency. Returns
+    /// the change ID.
     ///
     /// # Panics
-    /// If it is refused.
+    /// If the request is rejected.
     pub async fn change(&self, wish: &Wish) -> u64 {
         let id = self.client.request_id();
         loop {

@@ -1,4 +1,4 @@
-//! A control plane and data nodes as processes, on loopback or each on a machine of its own.
+//! Runs servers and data nodes as processes, on loopback or in separate network namespaces.
 
 use std::{
     collections::BTreeMap,
@@ -24,22 +24,22 @@ use crate::{
     wait::until,
 };
 
-/// How long an election, a start or a registration may take on a busy machine.
+/// Timeout for an election, a process start or a registration on a busy machine.
 pub const SOON: Duration = Duration::from_secs(60);
-/// How long a whole change may take.
+/// Timeout for a whole membership change.
 pub const CHANGE: Duration = Duration::from_secs(150);
 
-/// Real processes; all end when it is dropped.
+/// A cluster of real processes, which are killed when it is dropped.
 #[derive(Debug)]
 pub struct Cluster {
     binary: PathBuf,
-    /// Where each server listens; server `i` has the number `i + 1`.
+    /// The servers' addresses. The server at index `i` has ID `i + 1`.
     pub endpoints: Vec<String>,
-    /// In the order of their numbers.
+    /// The server processes, in order of ID.
     pub servers: Vec<Process>,
-    /// By name.
+    /// The data nodes, by name.
     pub nodes: BTreeMap<String, Node>,
-    /// Where each has a machine of its own: servers as `s1`, `s2`, .., nodes by name.
+    /// Set if each process has its own namespaces. Hosts are named `s1`, `s2`, .. or after their node.
     network: Option<Network>,
     tls: Option<Mode>,
     pki: OnceLock<Arc<Pki>>,
@@ -47,12 +47,12 @@ pub struct Cluster {
     dir: TempDir,
 }
 
-/// How a cluster is set up, where it is not as usual.
+/// Optional cluster settings.
 #[derive(Debug, Default)]
 pub struct Setup {
-    /// The configuration file of all servers, as text.
+    /// The contents of the configuration file that all servers use.
     pub config: String,
-    /// Machines of their own for all processes; otherwise they share loopback.
+    /// Runs each process in its own namespaces on this network. By default they share loopback.
     pub network: Option<Network>,
     /// The TLS mode of all daemons, on loopback only. The default is plaintext.
     pub tls: Option<Mode>,
@@ -82,46 +82,46 @@ impl Setup {
 /// A data node.
 #[derive(Debug)]
 pub struct Node {
-    /// The process.
+    /// The node's process.
     pub process: Process,
-    /// Where it listens.
+    /// The node's listen address.
     pub endpoint: String,
-    /// Where its data lives.
+    /// The node's data directory, as a path that the test can open.
     pub data_dir: PathBuf,
 }
 
-/// A data node to be started.
+/// The settings of a data node to start.
 #[derive(Clone, Debug, Default)]
 pub struct NodePlan<'a> {
-    /// Which ring.
+    /// The ring that the node registers with.
     pub ring: &'a str,
-    /// Its name.
+    /// The node's name.
     pub name: &'a str,
-    /// Its zone.
+    /// The node's zone.
     pub zone: &'a str,
-    /// Its weight, if not the default.
+    /// The node's weight, if not the default.
     pub weight: Option<u32>,
-    /// Bytes a second that it copies from each source.
+    /// The limit on the node's copy rate, in bytes per second from each source.
     pub throttle: Option<u64>,
-    /// How much later it takes in what is replicated to it.
+    /// An artificial delay before the node applies each replicated write.
     pub replicate_delay_ms: Option<u64>,
 }
 
-/// A ring to be created.
+/// The settings of a ring to create.
 #[derive(Clone, Copy, Debug)]
 pub struct RingPlan<'a> {
-    /// Its name.
+    /// The ring's name.
     pub name: &'a str,
-    /// k.
+    /// The ring has `2^slot_bits` slots.
     pub slot_bits: u8,
-    /// Soak, such as `1s`.
+    /// The soak period, such as `1s`.
     pub soak: &'a str,
-    /// Grace, such as `2s`.
+    /// The grace period, such as `2s`.
     pub grace: &'a str,
 }
 
 impl<'a> RingPlan<'a> {
-    /// A small ring of short times.
+    /// A ring with 32 slots and short soak and grace periods.
     #[must_use]
     pub fn small(name: &'a str) -> Self {
         Self {
@@ -134,23 +134,23 @@ impl<'a> RingPlan<'a> {
 }
 
 impl Cluster {
-    /// Three servers that belong together and have a leader.
+    /// Starts a cluster of three servers and waits for a leader.
     pub async fn start(binary: &str) -> Self {
         Self::start_with(binary, Setup::default()).await
     }
 
-    /// [`Self::start`], set up in another way.
+    /// Like [`Self::start`], with custom settings.
     pub async fn start_with(binary: &str, setup: Setup) -> Self {
         Self::found(Self::set_up(binary, 3, setup)).await
     }
 
-    /// [`Self::start`], with at least this long between two epochs of a ring: every step of a
-    /// transition lasts so long.
+    /// Like [`Self::start`], with a minimum time between two epochs of a ring, so that each transition
+    /// step lasts at least that long.
     pub async fn start_paced(binary: &str, epoch_interval: Duration) -> Self {
         Self::start_with(binary, Setup::default().paced(epoch_interval)).await
     }
 
-    /// Starts servers that are set up, and makes them one control plane.
+    /// Starts the servers that [`Self::set_up`] prepared, runs `cluster init` and waits for a leader.
     pub async fn found(mut cluster: Self) -> Self {
         cluster.start_servers();
         let mut args = vec!["cluster".to_owned(), "init".to_owned()];
@@ -160,8 +160,8 @@ impl Cluster {
                 .map(|(id, at)| format!("{id}={at}")),
         );
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        // The servers may not listen yet: nothing was changed then, and the same is asked again. If
-        // an answer got lost, the next one says that it was done.
+        // Retry, because the servers may not be listening yet. If a successful response was lost, the
+        // retry reports that the cluster is already initialized.
         until(SOON, "the control plane to be founded", || async {
             let ran = cluster.annulus(&args).await;
             let already = ran.code == 3 && ran.stderr.contains("already");
@@ -176,10 +176,10 @@ impl Cluster {
         cluster
     }
 
-    /// Servers that are not started yet.
+    /// Prepares the server processes without starting them.
     ///
     /// # Panics
-    /// If there is no place for their files.
+    /// If the temporary directory cannot be created or written.
     #[must_use]
     pub fn set_up(binary: &str, servers: usize, setup: Setup) -> Self {
         let dir = tempfile::Builder::new()
@@ -214,7 +214,7 @@ impl Cluster {
         cluster
     }
 
-    /// Where the process of this name is to run; its files are in this folder.
+    /// Assigns an address to the process `name`, and a data directory under `folder`.
     fn place(&self, name: &str, folder: &str) -> Place {
         let at = self.dir.path().join(folder);
         match &self.network {
@@ -258,7 +258,7 @@ impl Cluster {
         self.tls.map(|_| self.pki().tls(identity)).into()
     }
 
-    /// Starts all servers that do not run.
+    /// Starts every server that is not running.
     pub fn start_servers(&mut self) {
         for server in &mut self.servers {
             if !server.is_running() {
@@ -267,21 +267,21 @@ impl Cluster {
         }
     }
 
-    /// SIGKILL to all servers at once.
+    /// Sends SIGKILL to all servers at once.
     pub async fn kill_servers(&mut self) {
         futures::future::join_all(self.servers.iter_mut().map(Process::kill)).await;
     }
 
-    /// A directory that goes with the cluster.
+    /// The cluster's temporary directory, which is deleted on drop.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The cables, where each process has a machine of its own.
+    /// The virtual network that connects the processes.
     ///
     /// # Panics
-    /// If all share loopback.
+    /// If the cluster runs on loopback.
     #[must_use]
     pub fn network(&self) -> &Network {
         self.network.as_ref().expect("it was set up with a network")
@@ -303,7 +303,7 @@ impl Cluster {
         command::run(&self.binary, endpoints, args).await
     }
 
-    /// Index into [`Self::servers`] of the leader that a linearizable answer names.
+    /// Waits for a linearizable status read and returns the leader's index in [`Self::servers`].
     pub async fn leader(&self) -> usize {
         until(SOON, "a leader", || async {
             let ran = self
@@ -343,7 +343,7 @@ impl Cluster {
         let _ = self.annulus(&args).await.done();
     }
 
-    /// How a node would be started; nothing is started yet.
+    /// Prepares a data node's process without starting it.
     #[must_use]
     pub fn plan(&self, plan: &NodePlan<'_>) -> Node {
         let NodePlan {
@@ -385,7 +385,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a data node with an empty directory. It is not registered yet when this returns.
+    /// Starts a data node with an empty directory. Does not wait for the node to register.
     pub fn add_node(&mut self, plan: &NodePlan<'_>) {
         let mut node = self.plan(plan);
         node.process.start();
@@ -406,7 +406,7 @@ impl Cluster {
         self.registered(ring, &names).await;
     }
 
-    /// Waits until the leader hears all these nodes.
+    /// Waits until all these nodes have a control stream to the leader.
     pub async fn registered(&self, ring: &str, names: &[&str]) {
         until(
             SOON,
@@ -431,13 +431,13 @@ impl Cluster {
         .await;
     }
 
-    /// A ring founded with these (name, zone), all of whose nodes have adopted it.
+    /// Creates a ring, bootstraps it with these (name, zone) nodes and waits until they have adopted it.
     pub async fn founded_ring(&mut self, plan: RingPlan<'_>, nodes: &[(&str, &str)]) {
         self.create_ring(plan).await;
         self.bootstrap(plan.name, nodes).await;
     }
 
-    /// [`Self::founded_ring`] for a ring that is already created.
+    /// Like [`Self::founded_ring`], for a ring that already exists.
     pub async fn bootstrap(&mut self, ring: &str, nodes: &[(&str, &str)]) {
         self.add_nodes(ring, nodes).await;
         let mut args = vec!["ring", "found", ring];
@@ -446,7 +446,7 @@ impl Cluster {
         self.adopted(ring).await;
     }
 
-    /// Waits until every member acts by the newest epoch.
+    /// Waits until every member has adopted the ring's current epoch.
     pub async fn adopted(&self, ring: &str) {
         until(
             SOON,
@@ -471,7 +471,7 @@ impl Cluster {
         .await;
     }
 
-    /// `annulus ring show RING`, as JSON.
+    /// Returns the JSON output of `annulus ring show RING`, retrying until the command succeeds.
     pub async fn show(&self, ring: &str) -> Value {
         until(SOON, format!("an answer about ring {ring}"), || async {
             let ran = self.annulus(&["ring", "show", ring, "-o", "json"]).await;
@@ -484,13 +484,14 @@ impl Cluster {
         .await
     }
 
-    /// The ring's epoch.
+    /// Returns the ring's current epoch.
     pub async fn epoch(&self, ring: &str) -> u64 {
         let show = self.show(ring).await;
         wide(&show["epoch"])
     }
 
-    /// The member's state, or `registered`, or nothing if the ring does not know it.
+    /// Returns a member's state, `registered` for a node that has not joined, or `None` for an unknown
+    /// node.
     pub async fn state_of(&self, ring: &str, node: &str) -> Option<String> {
         let show = self.show(ring).await;
         let nodes = show["nodes"].as_array()?;
@@ -498,7 +499,7 @@ impl Cluster {
         found["state"].as_str().map(str::to_owned)
     }
 
-    /// Asks for a change without waiting for it, and gives its number.
+    /// Runs `annulus node KIND RING NODE --detach` and returns the change ID.
     pub async fn change(&self, kind: &str, ring: &str, node: &str) -> u64 {
         let ran = self
             .annulus(&["node", kind, ring, node, "--detach", "-o", "json"])
@@ -506,7 +507,7 @@ impl Cluster {
         wide(&ran.json()["change_id"])
     }
 
-    /// Waits until a change is in this state; the end that it must not have fails at once.
+    /// Waits until a change is in the `wanted` state. Panics at once if the change ends in another state.
     pub async fn change_is(&self, ring: &str, change: u64, wanted: &str) {
         until(
             CHANGE,
@@ -531,16 +532,16 @@ impl Cluster {
         .await;
     }
 
-    /// Joins or drains a node and waits for the end.
+    /// Joins or drains a node and waits until the change is done.
     pub async fn change_to_its_end(&self, kind: &str, ring: &str, node: &str) {
         let change = self.change(kind, ring, node).await;
         self.change_is(ring, change, "done").await;
     }
 
-    /// A client of a ring that holds a snapshot.
+    /// Returns a new client that has received its first snapshot of the ring.
     ///
     /// # Panics
-    /// If there is none soon.
+    /// If no snapshot arrives within [`SOON`].
     pub async fn client(&self, ring: &str) -> Client {
         let client = Client::builder(ring)
             .endpoints(&self.endpoints)
@@ -552,10 +553,10 @@ impl Cluster {
         client
     }
 
-    /// An operator of a ring, whose requests and lists are noted in `seen`.
+    /// Returns an admin client for `ring` that records its requests and status reads in `seen`.
     ///
     /// # Panics
-    /// If the ring's name is none.
+    /// If the ring name is invalid.
     #[must_use]
     pub fn admin(&self, ring: &str, seen: &Recorder) -> Admin {
         let endpoints = self.endpoints.iter().map(Endpoint::new);
@@ -569,16 +570,16 @@ impl Cluster {
         }
     }
 
-    /// Where a data node listens.
+    /// Returns a data node's listen address.
     #[must_use]
     pub fn node_endpoint(&self, node: &str) -> String {
         self.nodes[node].endpoint.clone()
     }
 
-    /// What nobody may ever write: every process's log is looked through.
+    /// Searches every process's log for panics and state divergence.
     ///
     /// # Panics
-    /// If some process panicked or diverged.
+    /// If a log reports either.
     pub fn nobody_panicked(&self) {
         for process in self.processes() {
             let log = process.log();
@@ -591,7 +592,7 @@ impl Cluster {
         }
     }
 
-    /// The servers, then the nodes.
+    /// Iterates over the server processes, then the node processes.
     pub fn processes(&self) -> impl Iterator<Item = &Process> {
         self.servers
             .iter()
@@ -613,10 +614,10 @@ impl Drop for Cluster {
     }
 }
 
-/// A 64-bit number of the JSON, where it is a string.
+/// Parses a 64-bit integer, which the JSON output encodes as a string.
 ///
 /// # Panics
-/// If it is none.
+/// If the value is not such a string.
 #[must_use]
 pub fn wide(value: &Value) -> u64 {
     let text = value

@@ -1,4 +1,4 @@
-//! The command line as an operator uses it: run a command, look at exit code, output and time.
+//! Runs the CLI as an operator does, and captures its exit code, output and duration.
 
 use std::{
     path::Path,
@@ -9,47 +9,47 @@ use std::{
 use serde_json::Value;
 use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
 
-/// No command may take longer, whatever is wrong with the cluster.
+/// No command may run longer than this, whatever the state of the cluster.
 const HARD_LIMIT: Duration = Duration::from_secs(90);
 
-/// A command that has ended.
+/// The result of a finished command.
 #[derive(Debug)]
 pub struct Ran {
-    /// As it was given.
+    /// The command line, for failure messages.
     pub line: String,
-    /// Its exit code.
+    /// The exit code, or -1 if a signal ended the command.
     pub code: i32,
-    /// What it printed as data.
+    /// The standard output.
     pub stdout: String,
-    /// What it said.
+    /// The standard error output.
     pub stderr: String,
-    /// How long it took.
+    /// How long the command ran.
     pub took: Duration,
 }
 
 impl Ran {
-    /// It did what was asked.
+    /// Asserts that the command succeeded.
     ///
     /// # Panics
-    /// If its exit code is not 0.
+    /// If the exit code is not 0.
     #[must_use = "its output, or nothing: `let _ =`"]
     pub fn done(self) -> Self {
         assert_eq!(self.code, 0, "{self:#?}");
         self
     }
 
-    /// It was refused (exit code 3) with a message that has all of `words`.
+    /// Asserts that the request was rejected (exit code 3) with a message that contains all of `words`.
     ///
     /// # Panics
-    /// If it was not.
+    /// If the exit code or the message differs.
     pub fn refused(self, words: &[&str]) -> Self {
         self.ended_with(3, words)
     }
 
-    /// It ended with this exit code and a message that has all of `words`, in whatever case.
+    /// Asserts the exit code, and that standard error contains all of `words`, ignoring case.
     ///
     /// # Panics
-    /// If it did not.
+    /// If the exit code or the message differs.
     pub fn ended_with(self, code: i32, words: &[&str]) -> Self {
         assert_eq!(self.code, code, "{self:#?}");
         let said = self.stderr.to_lowercase();
@@ -62,10 +62,10 @@ impl Ran {
         self
     }
 
-    /// It ended within `limit`.
+    /// Asserts that the command finished within `limit`.
     ///
     /// # Panics
-    /// If it did not.
+    /// If it took longer.
     pub fn within(self, limit: Duration) -> Self {
         assert!(
             self.took <= limit,
@@ -74,10 +74,10 @@ impl Ran {
         self
     }
 
-    /// What it printed, as JSON.
+    /// Parses the standard output as JSON.
     ///
     /// # Panics
-    /// If it is none, or the command failed.
+    /// If the command failed or its output is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         assert_eq!(self.code, 0, "{self:#?}");
@@ -88,15 +88,15 @@ impl Ran {
 /// Runs `BINARY ARGS..` against `endpoints`.
 ///
 /// # Panics
-/// If it cannot be started or does not end.
+/// If the command cannot be started or times out.
 pub async fn run(binary: &Path, endpoints: &[String], args: &[&str]) -> Ran {
     run_with_input(binary, endpoints, args, b"").await
 }
 
-/// [`run`] with something on its standard input.
+/// Like [`run`], with `input` on standard input.
 ///
 /// # Panics
-/// If it cannot be started or does not end.
+/// If the command cannot be started or times out.
 pub async fn run_with_input(
     binary: &Path,
     endpoints: &[String],
@@ -125,7 +125,7 @@ pub async fn run_with_input(
         .stdin
         .take()
         .expect("standard input was asked to be a pipe");
-    // A command that reads no input may have ended already; then the pipe is broken, which is fine.
+    // Ignore a broken pipe: a command that reads no input may have exited already.
     let _ = stdin.write_all(input).await;
     drop(stdin);
     let output = match timeout(HARD_LIMIT, child.wait_with_output()).await {

@@ -1,5 +1,4 @@
-//! Many small changes, as fast as the control plane takes them: what fills its log, and its shelf of
-//! epochs.
+//! Commits many small changes as fast as possible, to fill the Raft log and the snapshot store.
 
 use annulus_membership::{Command, Request, RingCommand};
 use annulus_proto::v1::{
@@ -11,15 +10,15 @@ use tonic::{Code, transport::Endpoint};
 
 use crate::{cluster::SOON, wait::until};
 
-/// Calls under way at once.
+/// The number of concurrent requests.
 const AT_ONCE: usize = 64;
-/// Until a member that is down is removed: no test lasts so long.
+/// An auto-remove delay, in milliseconds, that is far longer than any test.
 const HOURS: u64 = 1_000 * 3_600_000;
 
-/// Changes a setting that comes to matter to nobody, so many times.
+/// Appends `count` Raft log entries by repeatedly changing a setting that has no effect on the test.
 ///
 /// # Panics
-/// If one is refused.
+/// If a request is rejected.
 pub async fn write(endpoint: &str, ring: &str, count: usize) {
     let address = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address");
     let admin = AdminClient::new(address.connect_lazy());
@@ -32,7 +31,7 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
                     ring: ring.to_owned(),
                     after_ms: Some(HOURS + number as u64),
                 };
-                // A stall or an election is no refusal, and the request ID makes a retry safe.
+                // Retry after a stall or an election. The request ID makes the retry safe.
                 until(SOON, "an entry to be committed", || async {
                     match admin.clone().set_auto_remove(request.clone()).await {
                         Err(status)
@@ -55,11 +54,11 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
     written.expect("the control plane takes changes");
 }
 
-/// Makes so many epochs: each time a member has another address, as if it had been started elsewhere.
-/// A server passes such a request on to the leader, and so does this; no operator can ask for it, and
-/// whatever operators ask for makes a few epochs a second at most.
+/// Publishes `count` epochs by repeatedly changing a member's address. This uses the internal RPC by
+/// which followers forward proposals, because no admin request can set an address, and admin requests
+/// yield only a few epochs per second.
 ///
-/// Ends at the first that is not taken: on a busy machine another server may lead by then.
+/// Stops at the first failed proposal: on a busy machine the leader may have changed.
 pub async fn publish(leader: (u64, &str), ring: &str, member: &Member, count: usize) {
     let (id, endpoint) = leader;
     let channel = Endpoint::from_shared(format!("http://{endpoint}")).expect("an address");

@@ -1,11 +1,11 @@
-//! Whole directories, as a backup or a cloned machine would copy them.
+//! Copies whole directories, as a backup or a cloned machine would.
 
 use std::path::Path;
 
-/// Copies a directory and everything in it.
+/// Copies a directory recursively.
 ///
 /// # Panics
-/// If something in it cannot be read or written.
+/// If a file cannot be read or written.
 pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory of the test");
     for entry in std::fs::read_dir(from)

@@ -1,4 +1,4 @@
-//! Kept epochs as each server holds them, asked directly and whole.
+//! Reads the epochs that each server stores, and compares them across servers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use crate::judge::{Kept, Meanings, Observation, Recorder, Stamp, insist};
 
-/// One server's shelf.
+/// A client for one server's snapshot store.
 #[derive(Debug)]
 pub struct Shelf {
     admin: AdminClient<Channel>,
@@ -20,10 +20,10 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// The shelf of `ring` at the server that listens here.
+    /// Connects lazily to the server at `endpoint`, to read the snapshots of `ring`.
     ///
     /// # Panics
-    /// If the names make no sense.
+    /// If the endpoint or the ring name is invalid.
     #[must_use]
     pub fn at(endpoint: &str, ring: &str) -> Self {
         let admin = AdminClient::new(crate::dial::channel(endpoint))
@@ -35,10 +35,10 @@ impl Shelf {
         }
     }
 
-    /// Kept epochs with their checksums, from the server's own state.
+    /// Lists the stored epochs and their checksums from the server's local state.
     ///
     /// # Errors
-    /// The server's words.
+    /// If the call fails or a checksum is malformed.
     pub async fn epochs(&mut self) -> Result<BTreeMap<(Generation, Epoch), Checksum>, String> {
         let request = v1::ListEpochsRequest {
             ring: self.ring.to_string(),
@@ -62,10 +62,10 @@ impl Shelf {
             .collect()
     }
 
-    /// A kept snapshot, verified.
+    /// Fetches and verifies a stored snapshot.
     ///
     /// # Errors
-    /// The server's words, or why it was refused here.
+    /// If the call fails or the snapshot does not verify.
     pub async fn snapshot(&mut self, epoch: Epoch) -> Result<Snapshot, String> {
         let request = v1::GetSnapshotRequest {
             ring: self.ring.to_string(),
@@ -89,10 +89,10 @@ impl Shelf {
         verify_and_decode(&bytes, expect).map_err(|error| error.to_string())
     }
 
-    /// All kept snapshots, oldest first.
+    /// Fetches all stored snapshots, oldest first.
     ///
     /// # Panics
-    /// If the server does not give them.
+    /// If a snapshot cannot be fetched.
     pub async fn all(&mut self) -> Vec<Arc<Snapshot>> {
         let epochs = self
             .epochs()
@@ -107,11 +107,11 @@ impl Shelf {
     }
 }
 
-/// Equal checksums of every epoch that the servers keep, and a chain without a gap: EPOCH-UNIQUE,
-/// EPOCH-CHAIN and REPLICAS-EQUAL as seen from outside. Gives how many epochs were compared.
+/// Checks that all servers store the same checksum for each epoch and that the epochs form an unbroken
+/// chain (EPOCH-UNIQUE, EPOCH-CHAIN and REPLICAS-EQUAL). Returns the number of epochs compared.
 ///
 /// # Panics
-/// If two servers differ, or the chain breaks.
+/// If two servers differ, or the chain is broken.
 pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
     use crate::{cluster::SOON, wait::until};
     let shelves = until(
@@ -140,12 +140,12 @@ pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
     shelves[0].len()
 }
 
-/// Notes every epoch that each of these servers keeps, and what each means.
+/// Records every epoch that these servers store, with its members and replica sets.
 ///
 /// # Panics
-/// If one does not tell.
+/// If a server does not respond.
 pub async fn note_kept(endpoints: &[String], ring: &str, seen: &Recorder) {
-    // What comes before it in the snapshots of one server, whose bytes were verified.
+    // Layouts and previous checksums come from the first server's verified snapshots.
     let snapshots = Shelf::at(&endpoints[0], ring).all().await;
     let mut meanings = Meanings::default();
     for snapshot in &snapshots {

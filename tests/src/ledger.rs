@@ -1,10 +1,10 @@
-//! What was asked of keys, and what came of it, told to the judge.
+//! Records the load generator's reads and writes for the history checker.
 //!
-//! Each key has one writer, who numbers its writes 1, 2, 3, ... and makes them one after the other.
-//! A value carries its number, so an answer alone tells which write it is from, whoever reads it.
+//! Each key has one writer, which issues writes 1, 2, 3, ... one at a time. A value contains its write's
+//! number, so any reader can tell which write it came from.
 //!
-//! A key whose last write has an unknown outcome gets no further one: it may still take effect, and
-//! who looks for the newest acknowledged write in every copy would miss it.
+//! A key is retired after a write with an unknown outcome. That write could still take effect later, and
+//! would then hide the newest acknowledged write from a check of the replicas.
 
 use annulus_kv::{Error, Found, Written};
 use annulus_ring::{Epoch, Position, Slot};
@@ -14,35 +14,35 @@ use crate::judge::{Act, Answer, Moment, Observation, Operation, Outcome, Recorde
 /// An acknowledged write.
 #[derive(Clone, Debug)]
 pub struct Ack {
-    /// Which key.
+    /// The key that was written.
     pub key: Vec<u8>,
-    /// Its slot.
+    /// The key's slot.
     pub slot: Slot,
-    /// It was a delete.
+    /// Whether the write was a delete.
     pub delete: bool,
-    /// The position that the owner gave it.
+    /// The position that the owner assigned to the write.
     pub version: Position,
-    /// The epoch by which the owner judged it.
+    /// The owner's epoch when it accepted the write.
     pub epoch: Epoch,
 }
 
-/// One key and its writes.
+/// A key and the state of its writes.
 #[derive(Clone, Debug)]
 pub struct Key {
-    /// Its bytes.
+    /// The key's bytes.
     pub bytes: Vec<u8>,
-    /// Its slot.
+    /// The key's slot when it was created.
     pub slot: Slot,
-    /// Number of the last write issued.
+    /// The number of the last put issued.
     issued: u64,
     /// The last acknowledged write.
     settled: Option<Act>,
-    /// The outcome of a write is unknown.
+    /// Set once a write has had an unknown outcome.
     is_retired: bool,
 }
 
 impl Key {
-    /// A key that was never written.
+    /// Creates a key that has never been written.
     #[must_use]
     pub fn new(bytes: Vec<u8>, slot: Slot) -> Self {
         Self {
@@ -54,19 +54,19 @@ impl Key {
         }
     }
 
-    /// Whether it takes no more writes.
+    /// Whether the key must not be written again, because a write had an unknown outcome.
     #[must_use]
     pub fn is_retired(&self) -> bool {
         self.is_retired
     }
 
-    /// Whether a delete of it was the last that was acknowledged.
+    /// Whether the last acknowledged write was a delete.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.settled == Some(Act::Delete)
     }
 
-    /// The next value, and the act of writing it.
+    /// Returns the next put, as an operation to record and the bytes to write.
     pub fn next_put(&mut self, value_bytes: usize) -> (Act, Vec<u8>) {
         self.issued += 1;
         let value = value(self.issued, value_bytes);
@@ -74,16 +74,16 @@ impl Key {
     }
 }
 
-/// Who notes what clients did.
+/// Records clients' reads and writes in a history.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    /// Where it is noted.
+    /// The history that receives the operations.
     pub seen: Recorder,
 }
 
 impl Ledger {
-    /// A write came out so. `begin` is a moment from before it; `slot` is the key's where nothing
-    /// else can have been meant by that number.
+    /// Records a write's outcome. `begin` was taken before the request was sent. `slot` must be `None` if
+    /// a conversion may have renumbered the slots.
     pub fn wrote(
         &self,
         key: &mut Key,
@@ -100,7 +100,7 @@ impl Ledger {
         self.note(key, slot, act, begin, outcome);
     }
 
-    /// An exact read found this.
+    /// Records the result of a linearizable read.
     pub fn found(&self, key: &Key, begin: Moment, answer: Answer) {
         self.note(key, None, Act::Get, begin, Outcome::Ok(answer));
     }
@@ -125,7 +125,7 @@ impl Ledger {
     }
 }
 
-/// What a client of the reference store was told of a write.
+/// Converts the result of a key-value write into an outcome for the history.
 #[must_use]
 pub fn outcome(written: &Result<Written, Error>) -> Outcome<Answer> {
     match written {
@@ -139,7 +139,7 @@ pub fn outcome(written: &Result<Written, Error>) -> Outcome<Answer> {
     }
 }
 
-/// What it was told of a read.
+/// Converts the result of a key-value read into a response for the history.
 #[must_use]
 pub fn answer(found: &Found) -> Answer {
     Answer {
@@ -157,7 +157,7 @@ fn value(number: u64, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// The number of the write that a value is of; of any other bytes a number that no write has.
+/// Returns the write number that a value contains. Corrupt bytes yield a hash, which matches no write.
 #[must_use]
 pub fn value_of(value: &[u8]) -> Value {
     let number = value.split_at_checked(NUMBER_BYTES);

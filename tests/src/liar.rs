@@ -1,4 +1,4 @@
-//! A data node that is none: it speaks an agent's protocol and says whatever a test wants.
+//! A fake agent without a store. It speaks the agent protocol and sends any report that a test gives it.
 
 use std::{
     sync::{
@@ -18,16 +18,16 @@ use tonic::transport::Endpoint;
 
 use crate::{cluster::SOON, wait::until};
 
-/// A link to the leader without a data node behind it.
+/// A control stream to the leader with no data node behind it.
 #[derive(Debug)]
 pub struct Liar {
     to_leader: mpsc::Sender<v1::FromAgent>,
     heard: watch::Receiver<Heard>,
-    /// The newest renewal that follows a report.
+    /// The sequence number of the heartbeat that follows the latest report.
     said: Arc<AtomicU64>,
-    /// End with it.
+    /// The heartbeat task, which is aborted on drop.
     _renewals: tokio::task::JoinSet<()>,
-    /// The life that it was given.
+    /// The incarnation that the leader assigned.
     pub incarnation: u64,
 }
 
@@ -41,18 +41,18 @@ struct Heard {
     ended: bool,
 }
 
-/// Who it says it is.
+/// The identity that a fake agent presents in its handshake.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Which ring.
+    /// The ring to register with.
     pub ring: String,
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Its zone.
+    /// The node's zone.
     pub zone: String,
-    /// Where it says it listens.
+    /// The advertised address.
     pub endpoint: String,
-    /// Its weight.
+    /// The node's weight.
     pub weight: u32,
 }
 
@@ -76,8 +76,8 @@ impl Claim {
     }
 }
 
-/// Keeps the link, however long the test looks elsewhere. The leader answers the newest renewal alone:
-/// these repeat the one that somebody may wait for.
+/// Sends heartbeats to keep the control stream open. The leader acknowledges only the newest heartbeat,
+/// so each one repeats the sequence number that the test may be waiting for.
 async fn renew(to_leader: mpsc::Sender<v1::FromAgent>, said: Arc<AtomicU64>) {
     let renewal = || {
         let seq = said.load(Ordering::SeqCst);
@@ -93,10 +93,10 @@ async fn renew(to_leader: mpsc::Sender<v1::FromAgent>, said: Arc<AtomicU64>) {
 }
 
 impl Liar {
-    /// Says Hello to whichever server leads, and is welcome there.
+    /// Finds the leader among `servers` and completes the handshake with it.
     ///
     /// # Errors
-    /// The refusal: its name and its words.
+    /// The leader's rejection of the handshake.
     pub async fn welcomed(servers: &[String], claim: &Claim) -> Result<Self, v1::LinkRefused> {
         let hello = claim.hello();
         until(
@@ -180,19 +180,19 @@ impl Liar {
     /// Sends a report and waits until the leader has read it.
     ///
     /// # Panics
-    /// If the link is gone.
+    /// If the control stream closes or the leader does not respond.
     pub async fn says(&mut self, report: v1::Report) {
         let heard = self.is_heard(report, SOON).await;
         assert!(heard, "no answer: {:?}", *self.heard.borrow());
     }
 
-    /// Whether a report is acknowledged within `patience`: a renewal sent after it is answered, as a link
-    /// keeps its order.
+    /// Sends a report and returns whether the leader read it within `patience`. The stream is ordered, so
+    /// the acknowledgement of a later heartbeat proves that it did.
     pub async fn is_heard(&mut self, report: v1::Report, patience: Duration) -> bool {
         if !self.send(from_agent::Message::Report(report)).await {
             return false;
         }
-        // Not before the report is on its way: other renewals repeat this number.
+        // Increment only after the report is queued, because background heartbeats repeat this number.
         let seq = self.said.fetch_add(1, Ordering::SeqCst) + 1;
         if !self
             .send(from_agent::Message::Renew(v1::Renew {
@@ -213,10 +213,10 @@ impl Liar {
         }
     }
 
-    /// The epoch that began the reign of a slot's owner, by the newest view that it was shown.
+    /// Returns a slot's ownership term in the newest view received.
     ///
     /// # Panics
-    /// If it was shown none yet.
+    /// If no view has arrived yet.
     #[must_use]
     pub fn reign(&self, slot: u32) -> u64 {
         let heard = self.heard.borrow();
@@ -224,7 +224,7 @@ impl Liar {
         view.reigns[slot as usize]
     }
 
-    /// Whether the link is open still.
+    /// Sends a message. Returns `false` if the control stream has closed.
     async fn send(&self, message: from_agent::Message) -> bool {
         self.to_leader.send(from_agent(message)).await.is_ok()
     }

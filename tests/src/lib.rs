@@ -1,7 +1,7 @@
-//! The harness: clusters of real processes, a load that is judged, and eyes on every epoch.
+//! The test harness: clusters of real processes, a load generator, and a history checker.
 //!
-//! It never reaches into a process: what it knows it got from a command line, a gRPC call, a log
-//! file or `/proc`, as any operator could. It ends every process it started, also when a test fails.
+//! The harness observes processes only as an operator could: through the CLI, gRPC, log files and
+//! `/proc`. It stops every process that it started, even if a test fails.
 //!
 //! ```text
 //!   a test --> Cluster --> Process x n     servers and data nodes: kill, pause, start again
@@ -12,7 +12,7 @@
 //!   Cluster --> Network --> Machine x n    where each process has a machine of its own (root)
 //! ```
 //!
-//! Waiting is always for a condition ([`wait::until`]); a time is only ever the limit.
+//! Tests wait for conditions ([`wait::until`]) and use durations only as timeouts.
 
 pub mod admin;
 pub mod cluster;

@@ -1,8 +1,8 @@
-//! A steady load through the client library, every answer of which is judged.
+//! A steady load through the client library, with every response recorded for the history checker.
 //!
-//! Writers own their keys, so each knows what a read must answer. Most writes go to keys that are
-//! written again and again, one in ten of these is a delete; the others go to fresh keys, which
-//! nothing ever covers up. While a transition runs most writes are aimed at ranges that move.
+//! Each key has a single writer. Most writes go to a fixed set of keys, and about one in ten of those is
+//! a delete. The rest go to fresh keys that are never overwritten, so a loss stays visible. During a
+//! transition, most writes target the moving slots.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,16 +27,16 @@ use crate::{
     wait::until,
 };
 
-/// How a load is shaped.
+/// The settings of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Writers, each with keys of its own.
+    /// The number of concurrent writers, each with its own keys.
     pub writers: usize,
-    /// Keys per writer that are written again and again.
+    /// The number of keys that each writer overwrites repeatedly.
     pub keys: usize,
-    /// Writes a second to aim at, over all writers.
+    /// The target write rate of all writers together.
     pub writes_per_s: u32,
-    /// Bytes of a value.
+    /// The size of each value.
     pub value_bytes: usize,
 }
 
@@ -51,17 +51,17 @@ impl Default for Plan {
     }
 }
 
-/// One write in so many is a delete (of keys that are written again and again).
+/// One in this many writes to the repeatedly overwritten keys is a delete.
 const DELETE_ONE_IN: u32 = 9;
-/// One write in so many goes to a fresh key.
+/// One in this many writes goes to a fresh key.
 const FRESH_ONE_IN: u32 = 8;
-/// One write in so many is followed by an exact read of one of the writer's keys.
+/// One in this many writes is followed by a linearizable read of one of the writer's keys.
 const READ_ONE_IN: u32 = 8;
-/// How often a writer looks for a key on a moving range before it takes any.
+/// How many keys a writer samples to find one in a moving slot, before it accepts any key.
 const AIM: usize = 4;
-/// How long one operation may take.
+/// The deadline of one operation.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Exact reads under way at once when everything is read at the end.
+/// The number of concurrent reads in the final read-back.
 const READS_AT_ONCE: usize = 64;
 
 /// A running load.
@@ -80,7 +80,7 @@ struct Shared {
     stop: AtomicBool,
     acks: Mutex<Vec<Ack>>,
     ledger: Ledger,
-    /// The ring at the start. A conversion gives keys other slots.
+    /// The snapshot from the start of the load, used to detect a conversion that renumbers slots.
     first: Arc<Snapshot>,
     reads: AtomicU64,
     deletes: AtomicU64,
@@ -89,24 +89,24 @@ struct Shared {
     last_trouble: Mutex<String>,
 }
 
-/// What a load came to.
+/// The results of a stopped load.
 #[derive(Debug)]
 pub struct Outcome {
-    /// Every key, with what it must answer.
+    /// Every key that the writers used.
     pub keys: Vec<Key>,
-    /// Every acknowledgement, in the order in which they came.
+    /// Every acknowledged write, in order of arrival.
     pub acks: Vec<Ack>,
-    /// Deletes among them.
+    /// The number of acknowledged deletes.
     pub deletes: u64,
-    /// Exact reads while the load ran.
+    /// The number of successful linearizable reads while the load ran.
     pub reads: u64,
-    /// Operations that were certainly not done.
+    /// The number of failed reads and rejected writes.
     pub refused: u64,
-    /// Writes that may or may not have been done.
+    /// The number of writes with an unknown outcome.
     pub unknown: u64,
-    /// Acknowledged writes a second.
+    /// The achieved rate of acknowledged writes.
     pub acks_per_s: f64,
-    /// How many were aimed at.
+    /// The target rate, in writes per second.
     pub aimed_at: u32,
     kv: KvClient,
     ledger: Ledger,
@@ -150,19 +150,19 @@ impl Load {
         }
     }
 
-    /// How many writes were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     #[must_use]
     pub fn ack_count(&self) -> usize {
         self.shared.acks().len()
     }
 
-    /// All acknowledgements after the first `from`.
+    /// Returns the acknowledged writes, skipping the first `from`.
     #[must_use]
     pub fn acks_from(&self, from: usize) -> Vec<Ack> {
         self.shared.acks().get(from..).unwrap_or_default().to_vec()
     }
 
-    /// Waits until `count` more writes for which `wanted` holds are acknowledged.
+    /// Waits until `count` more writes that match `wanted` are acknowledged.
     pub async fn acknowledges(
         &self,
         limit: Duration,
@@ -192,7 +192,7 @@ impl Load {
         .await;
     }
 
-    /// Ends the load when every operation under way has ended.
+    /// Stops the writers and waits for their in-flight operations.
     pub async fn stop(self) -> Outcome {
         self.shared.stop.store(true, Ordering::Release);
         let seconds = self.start.elapsed().as_secs_f64();
@@ -218,17 +218,17 @@ impl Load {
 }
 
 impl Outcome {
-    /// Reads every key exactly, and judges everything that was answered since the load began. Gives
-    /// how many keys were read.
+    /// Reads every key linearizably, then checks the load's whole history. Returns the number of keys
+    /// read.
     ///
     /// # Panics
-    /// If a promise is broken: NO-LOST-WRITE, NO-RESURRECTION, ONE-OWNER.
+    /// If the history violates NO-LOST-WRITE, NO-RESURRECTION or ONE-OWNER.
     pub async fn read_everything_back(&self) -> usize {
         stream::iter(&self.keys)
             .for_each_concurrent(READS_AT_ONCE, |key| async move {
                 let what = format!("an exact read of {}", String::from_utf8_lossy(&key.bytes));
                 let begin = self.ledger.seen.now();
-                // A refusal is no answer: whoever must answer may be starting.
+                // Retry failed reads, because the owner may still be starting.
                 let answer = until(PATIENCE * 2, what, || async {
                     let found = self.kv.get(&key.bytes).await;
                     found.map_err(|error| error.to_string())
@@ -252,7 +252,7 @@ impl Outcome {
         acks
     }
 
-    /// One line of figures.
+    /// Returns a one-line summary of the load's statistics.
     #[must_use]
     pub fn figures(&self) -> String {
         let deleted = self.keys.iter().filter(|key| key.is_deleted()).count();
@@ -271,7 +271,7 @@ impl Outcome {
     }
 }
 
-/// The newest acknowledgement of each key, in the order in which they came.
+/// Returns the newest acknowledged write of each key, in order of arrival.
 #[must_use]
 pub fn newest(acks: &[Ack]) -> Vec<Ack> {
     let mut newest: BTreeMap<&[u8], usize> = BTreeMap::new();
@@ -293,7 +293,7 @@ struct Writer {
     shared: Arc<Shared>,
     at: usize,
     keys: Vec<Key>,
-    /// Fresh keys follow these.
+    /// The first `again` keys are overwritten repeatedly. The fresh keys follow them.
     again: usize,
     fresh: usize,
 }
@@ -351,7 +351,7 @@ impl Writer {
         self.keys
     }
 
-    /// Whether a write of this slot counts: a transition runs, and the slot moves in it.
+    /// Whether writes should target this slot: it is moving, or no transition is running.
     fn aims_at(&self, slot: Slot) -> bool {
         let lookup = self
             .shared

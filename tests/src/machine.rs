@@ -1,8 +1,8 @@
-//! A machine of its own for a process: a network namespace, and a small disk in memory.
+//! A simulated host for one process: network and mount namespaces, and a small tmpfs disk.
 //!
-//! A keeper process holds the namespaces open and reads a pipe from the test. However the test ends,
-//! SIGKILL included, the pipe closes, the keeper goes, and the kernel takes back interfaces, disk
-//! and namespaces: nothing has a name that could be left over or met by another run.
+//! A keeper process holds the namespaces open and reads a pipe from the test. When the test ends, even by
+//! SIGKILL, the pipe closes, the keeper exits, and the kernel frees the interfaces, disk and namespaces.
+//! The namespaces are unnamed, so they cannot leak or collide with another run.
 
 use std::{
     io::{BufRead, BufReader},
@@ -10,13 +10,13 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// Runs inside the new namespaces. `$1` is where the disk goes, or empty, `$2` its size.
+/// The keeper's script. `$1` is the disk's mount point, or empty for no disk, and `$2` is its size.
 const KEEP: &str = r#"ip link set lo up || exit 1
 if [ -n "$1" ]; then mount -t tmpfs -o "size=$2" tmpfs "$1" || exit 1; fi
 echo up
 exec cat"#;
 
-/// Why no machine can be made here, if so.
+/// Returns the reason why namespaces cannot be created here, or `None` if they can.
 #[must_use]
 pub fn why_not() -> Option<String> {
     let tried = Command::new("unshare")
@@ -32,7 +32,7 @@ pub fn why_not() -> Option<String> {
     }
 }
 
-/// Namespaces, held open.
+/// A simulated host. Its namespaces exist until it is dropped.
 #[derive(Debug)]
 pub struct Machine {
     keeper: Child,
@@ -41,17 +41,17 @@ pub struct Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // Ignore errors: the keeper may have exited already.
         let _ = self.keeper.kill();
         let _ = self.keeper.wait();
     }
 }
 
 impl Machine {
-    /// Namespaces, with a disk of so many bytes at `disk`, an empty folder, if one is wanted.
+    /// Creates the namespaces. `disk` is an empty directory to mount a tmpfs on, and its size in bytes.
     ///
     /// # Panics
-    /// If they cannot be had although [`why_not`] names no reason.
+    /// If the namespaces cannot be created. Call [`why_not`] first.
     #[must_use]
     pub fn start(disk: Option<(&Path, u64)>) -> Self {
         let (at, bytes) = disk.map_or((Path::new(""), 0), |disk| disk);
@@ -73,7 +73,7 @@ impl Machine {
         }
     }
 
-    /// What goes before a command that shall run on it. The command keeps its process's number.
+    /// Returns the command prefix that runs a program on this host without changing the program's PID.
     #[must_use]
     pub fn enter(&self) -> Vec<String> {
         let pid = self.pid().to_string();
@@ -82,16 +82,16 @@ impl Machine {
             .to_vec()
     }
 
-    /// Number of the process whose namespaces these are.
+    /// Returns the PID of the keeper process, which identifies the namespaces.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.keeper.id()
     }
 
-    /// Its disk, as this process can reach it.
+    /// Returns a path by which the test process can reach the host's disk.
     ///
     /// # Panics
-    /// If it has none.
+    /// If the host has no disk.
     #[must_use]
     pub fn disk(&self) -> PathBuf {
         let disk = self.disk.as_ref().expect("a machine with a disk");
@@ -99,10 +99,10 @@ impl Machine {
         PathBuf::from(format!("/proc/{}/root", self.pid())).join(inside)
     }
 
-    /// Mounts its disk so that it can be written, or only read.
+    /// Remounts the disk read-write or read-only.
     ///
     /// # Panics
-    /// If that fails, or it has none.
+    /// If the mount fails or the host has no disk.
     pub fn writable(&self, writable: bool) {
         let disk = self.disk.as_ref().expect("a machine with a disk");
         let how = if writable { "remount,rw" } else { "remount,ro" };
@@ -119,10 +119,10 @@ impl Machine {
         );
     }
 
-    /// Runs `ip ARGS..` on it.
+    /// Runs `ip ARGS..` in the host's network namespace.
     ///
     /// # Panics
-    /// If that fails.
+    /// If the command fails.
     pub fn ip(&self, args: &str) {
         let pid = self.pid().to_string();
         run_ip(&["nsenter", "--target", &pid, "--net"], args)
@@ -130,10 +130,10 @@ impl Machine {
     }
 }
 
-/// Runs `WORDS.. ip ARGS..`; an error has its words.
+/// Runs `ip ARGS..` with `words` as a command prefix.
 ///
 /// # Errors
-/// It failed.
+/// The command's error output, if it fails.
 pub(crate) fn run_ip(words: &[&str], args: &str) -> Result<(), String> {
     let line = words.iter().copied().chain(["ip"]);
     let mut line = line.chain(args.split_whitespace());

@@ -1,4 +1,5 @@
-//! Machines on one switch, and the test beside them; cables that break one way or both.
+//! Connects simulated hosts and the test process to one bridge, and partitions them in one or both
+//! directions.
 //!
 //! ```text
 //!   test  198.18.x.1 --- switch --- s1  198.18.x.2:7000
@@ -6,8 +7,8 @@
 //!                          \------- n1  198.18.x.4:7000
 //! ```
 //!
-//! What a cut takes away is addressed to a card that nobody has. The sender notices nothing: no
-//! error, no reset, no answer, as with a cable that is pulled.
+//! A partition redirects packets to an unused MAC address. The sender gets no error, reset or response,
+//! as with a pulled cable.
 
 use std::{
     collections::BTreeMap,
@@ -21,21 +22,21 @@ use std::{
 
 use crate::machine::{Machine, run_ip};
 
-/// The test process itself, as a party of [`Network::cut`].
+/// The host name of the test process itself, for use with [`Network::cut`].
 pub const TEST: &str = "test";
-/// Where every process listens on its machine.
+/// The port on which every process listens on its own host.
 const PORT: u16 = 7_000;
-/// Networks in 198.18.0.0/15, which is set aside for tests of networks.
+/// The number of /24 subnets in 198.18.0.0/15, which is reserved for network tests.
 const SUBNETS: u32 = 512;
-/// The last part of the test's own address.
+/// The last octet of the test process's address.
 const TEST_NUMBER: u8 = 1;
-/// A card that nobody has.
+/// A MAC address that no interface has, so packets sent to it are lost.
 const NOBODY: &str = "02:00:00:00:ff:ff";
 
-/// A switch and what is plugged into it. All of it is gone when it is dropped.
+/// A bridge and the hosts attached to it, which are all removed on drop.
 #[derive(Debug)]
 pub struct Network {
-    /// The card of the test process.
+    /// The name of the test process's network interface.
     card: String,
     subnet: u8,
     half: u8,
@@ -50,16 +51,16 @@ struct Plugged {
     machine: Arc<Machine>,
 }
 
-/// Where a process is to run.
+/// The address, data directory and host of a process.
 #[derive(Debug)]
 pub struct Place {
-    /// Where it listens.
+    /// The process's listen address.
     pub endpoint: String,
-    /// Its folder, by the name that it has there.
+    /// The data directory's path on the process's own host.
     pub data_dir: PathBuf,
-    /// The same folder, as the test can reach it.
+    /// The path by which the test can reach that directory.
     pub seen_data_dir: PathBuf,
-    /// What goes before its command.
+    /// The command prefix that runs the process on its host.
     pub enter: Vec<String>,
 }
 
@@ -68,10 +69,10 @@ fn card_address(number: u8) -> String {
 }
 
 impl Network {
-    /// A switch with nothing but the test on it; each machine will have so large a disk.
+    /// Creates a bridge with only the test process attached. Each later host gets a disk of `disk_bytes`.
     ///
     /// # Panics
-    /// If none can be made although [`crate::machine::why_not`] names no reason.
+    /// If namespaces are unavailable (see [`crate::machine::why_not`]) or the setup fails.
     #[must_use]
     pub fn new(disk_bytes: u64) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
@@ -80,7 +81,7 @@ impl Network {
         }
         let switch = Machine::start(None);
         let made = MADE.fetch_add(1, Ordering::Relaxed);
-        // An interface's name may have 15 letters, and a process's number up to 7.
+        // An interface name may have 15 characters, and a PID has up to 7.
         let card = format!("an{}x{made}", std::process::id());
         switch.ip("link add hub type bridge");
         switch.ip("link set hub up");
@@ -94,7 +95,7 @@ impl Network {
             .unwrap_or_else(|said| panic!("{said}"));
         switch.ip("link set test master hub up");
 
-        // A route can be there once only: whoever adds it has the subnet, whoever else runs.
+        // Adding a route fails if it exists, so it claims the subnet atomically among concurrent tests.
         let first = fastrand::u32(..SUBNETS);
         let free = (0..SUBNETS).map(|more| (first + more) % SUBNETS);
         let mut free = free.map(|at| (18 + (at / 256) as u8, (at % 256) as u8));
@@ -126,16 +127,16 @@ impl Network {
         Ipv4Addr::new(198, self.half, self.subnet, number)
     }
 
-    /// The test's own address, for what it listens on itself.
+    /// Returns the test process's own address on this network.
     #[must_use]
     pub fn test_address(&self) -> Ipv4Addr {
         self.address(TEST_NUMBER)
     }
 
-    /// A new machine; its disk is at `at`, which no other machine sees.
+    /// Adds a host whose private disk is mounted at `at`.
     ///
     /// # Panics
-    /// If there are too many, or the name is taken.
+    /// If there are too many hosts, or the name is taken.
     #[must_use]
     pub fn place(&self, name: &str, at: &Path) -> Place {
         std::fs::create_dir_all(at).expect("a folder of the test");
@@ -162,32 +163,32 @@ impl Network {
         place
     }
 
-    /// The disk of a machine, as this process can reach it.
+    /// Returns a path by which the test process can reach a host's disk.
     ///
     /// # Panics
-    /// If there is no such machine.
+    /// If there is no such host.
     #[must_use]
     pub fn disk(&self, name: &str) -> PathBuf {
         self.machines()[name].machine.disk()
     }
 
-    /// Whether the disk of a machine can be written.
+    /// Remounts a host's disk read-write or read-only.
     pub fn writable(&self, name: &str, writable: bool) {
         self.machines()[name].machine.writable(writable);
     }
 
-    /// From now on nothing that `from` sends to `to` arrives; the other way nothing changes.
+    /// Drops all packets from `from` to `to`. The opposite direction is unaffected.
     pub fn cut(&self, from: &str, to: &str) {
         self.send(from, to, NOBODY);
     }
 
-    /// Nothing arrives, whichever way.
+    /// Drops all packets between two hosts, in both directions.
     pub fn cut_both(&self, one: &str, other: &str) {
         self.cut(one, other);
         self.cut(other, one);
     }
 
-    /// Both ways work again.
+    /// Restores both directions between two hosts.
     pub fn mend(&self, one: &str, other: &str) {
         for (from, to) in [(one, other), (other, one)] {
             self.send(from, to, &card_address(self.number(to)));
@@ -201,7 +202,7 @@ impl Network {
         }
     }
 
-    /// What `from` sends to `to` goes to this card.
+    /// Makes host `from` send its packets for `to` to the MAC address `card`.
     fn send(&self, from: &str, to: &str, card: &str) {
         let to = self.address(self.number(to));
         let neighbour =

@@ -2,18 +2,18 @@
 
 use std::{collections::BTreeSet, net::TcpListener, sync::Mutex};
 
-/// Below the ports that systems give to outgoing connections, so that none is taken by chance
-/// while a killed process is down.
+/// These ports lie below the ephemeral range, so no outgoing connection takes one while a killed process
+/// is down.
 const RANGE: std::ops::Range<u16> = 12_000..32_000;
 const TRIES: usize = 1_000;
 
-/// Given out by this process already: tests run side by side.
+/// The ports that this process has already handed out to its concurrent tests.
 static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// A port that nobody listens on, and that no other test of this process gets.
+/// Returns an unused port that no other test in this process will get.
 ///
 /// # Panics
-/// If none is found.
+/// If no free port is found.
 #[must_use]
 pub fn free() -> u16 {
     let mut given = GIVEN.lock().expect("nobody panics while holding it");
@@ -27,7 +27,7 @@ pub fn free() -> u16 {
         .expect("a loopback port is free")
 }
 
-/// `127.0.0.1:PORT` of [`free`].
+/// Returns `127.0.0.1:PORT` with a port from [`free`].
 #[must_use]
 pub fn free_endpoint() -> String {
     format!("127.0.0.1:{}", free())

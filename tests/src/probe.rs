@@ -1,4 +1,4 @@
-//! One data node asked directly, past the client library: what does this very node answer?
+//! Reads from one specific data node, bypassing the client library's routing and retries.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,9 +9,9 @@ use tonic::transport::Channel;
 
 use crate::{dial, ledger::Ack, wait::until};
 
-/// How long a node may be behind, or busy.
+/// How long to retry a node that is lagging or busy.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Questions under way at once.
+/// The number of keys that are probed concurrently.
 const AT_ONCE: usize = 64;
 
 /// A connection to each member of a ring.
@@ -20,19 +20,20 @@ pub struct Probe {
     nodes: BTreeMap<NodeId, KvClient<Channel>>,
 }
 
-/// What a node said.
+/// A node's response to a direct read.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The epoch by which it judged.
+    /// The node's epoch when it responded.
     pub epoch: Epoch,
-    /// Its copy's newest version of the key (none: never written there), or why it refuses.
+    /// The key's version in the node's replica (`None` if it has no record), or the reason for a
+    /// rejection.
     pub found: Result<Option<Position>, Refusal>,
 }
 
-/// Acknowledged writes that too few members hold, each with those that do.
+/// Acknowledged writes that too few replicas hold, each with the nodes that do hold it.
 pub type Short = Vec<(Ack, Vec<NodeId>)>;
 
-/// The first of them, for a message.
+/// Formats the first few under-replicated writes for a failure message.
 #[must_use]
 pub fn show(short: &Short) -> String {
     const SHOWN: usize = 5;
@@ -47,23 +48,23 @@ pub fn show(short: &Short) -> String {
     lines.join("\n")
 }
 
-/// A refusal by its kind.
+/// The reason why a node rejected a direct read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The asked epoch is too old for this range.
+    /// The request's epoch is too old for this slot.
     Stale,
-    /// The node has not heard of the asked epoch.
+    /// The node has not yet adopted the request's epoch.
     Behind,
-    /// Not the owner.
+    /// The node does not own the slot.
     NotOwner,
-    /// Not in the range's read set.
+    /// The node is not in the slot's read set.
     NotMember,
-    /// Anything else.
+    /// Any other reason.
     Other,
 }
 
 impl Probe {
-    /// Connections to all members of the snapshot, opened when first used.
+    /// Creates a lazy connection to each member of the snapshot.
     #[must_use]
     pub fn of(snapshot: &Snapshot) -> Self {
         let connect = |member: &Member| {
@@ -75,10 +76,10 @@ impl Probe {
         }
     }
 
-    /// Reads `key` at `node` itself, routed by `snapshot`.
+    /// Reads `key` from `node`, stamping the request with the epoch of `snapshot`.
     ///
     /// # Errors
-    /// If the call broke.
+    /// If the call fails or `node` is not a member.
     pub async fn read(
         &self,
         node: &NodeId,
@@ -91,7 +92,8 @@ impl Probe {
                 ring: snapshot.ring.to_string(),
                 generation: snapshot.generation.0,
                 epoch: snapshot.epoch.0,
-                // The last hop allowed: the node must answer itself or refuse, not pass it on.
+                // With the hop limit reached, the node must answer or reject the read instead of
+                // forwarding it.
                 hops: 2,
             }),
             key: key.to_vec().into(),
@@ -125,7 +127,7 @@ impl Probe {
         })
     }
 
-    /// Which members of the key's read set hold this write or a newer one, by their own copies.
+    /// Returns the members of the key's read set whose own replica holds this write or a newer one.
     pub async fn holders(&self, snapshot: &Snapshot, ack: &Ack) -> Vec<NodeId> {
         let mut holders = Vec::new();
         for handle in snapshot.sets(ack.slot).read_set() {
@@ -149,8 +151,8 @@ impl Probe {
         holders
     }
 
-    /// Looks at `acks` in their read sets, and gives those that fewer than w members hold: a later
-    /// exact read by r members could miss them, so they count as lost (NO-LOST-WRITE).
+    /// Returns the writes in `acks` that fewer than w members of the read set hold. A quorum read of r
+    /// replicas could miss such a write, so it counts as lost (NO-LOST-WRITE).
     pub async fn short_of_quorum(&self, snapshot: &Arc<Snapshot>, acks: Vec<Ack>) -> Short {
         let w = usize::from(snapshot.layout.replication.w);
         stream::iter(acks)

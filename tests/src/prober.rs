@@ -1,5 +1,5 @@
-//! Asks data nodes directly, past all routing: whoever answers a read that it may not answer is
-//! caught, also a gainer before the switch and a node that was removed.
+//! Sends reads directly to random data nodes, to catch one that serves a slot when it must not, such as
+//! an incoming replica before the switch or a removed node.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,33 +16,33 @@ use crate::{
 
 const PATIENCE: Duration = Duration::from_millis(800);
 
-/// Who asks, and for what.
+/// A background reader that records which nodes answer which reads.
 #[derive(Clone, Debug)]
 pub struct Prober {
-    /// Tells whom there is to ask.
+    /// Supplies the ring's current members.
     pub client: Client,
-    /// How nodes are reached.
+    /// The connection settings for data nodes.
     pub dial: Dial,
-    /// Keys asked for.
+    /// The keys to read.
     pub keys: Vec<Vec<u8>>,
-    /// Between two questions, on average.
+    /// The mean interval between two reads.
     pub pause: Duration,
-    /// Its draws follow from this.
+    /// The seed for choosing intervals, nodes and keys.
     pub seed: u64,
-    /// What is judged.
+    /// Records the history for the checker.
     pub seen: Recorder,
 }
 
 impl Prober {
-    /// Asks for ever.
+    /// Sends reads until the task is cancelled.
     ///
     /// # Errors
-    /// A member's address that cannot be one.
+    /// If a member's address is invalid.
     pub async fn run(self) -> Result<(), ConfigError> {
         let mut random = fastrand::Rng::with_seed(self.seed);
-        // Everybody who ever was a member, in the life that was last seen.
+        // Every current or former member, with its last known incarnation.
         let mut known: BTreeMap<NodeId, (Incarnation, KvClient<Channel>)> = BTreeMap::new();
-        // An answer's slot is certain once this client has seen the answer's epoch.
+        // Responses wait here until this client reaches their epoch and can rule out a slot renumbering.
         let mut answers: Vec<(Arc<Snapshot>, Served)> = Vec::new();
         loop {
             tokio::time::sleep(self.pause.mul_f64(random.f64() * 2.0)).await;
@@ -74,7 +74,8 @@ impl Prober {
                     ring: snapshot.ring.to_string(),
                     generation: snapshot.generation.0,
                     epoch: snapshot.epoch.0,
-                    // The last hop allowed: the node must answer itself or refuse, not pass it on.
+                    // With the hop limit reached, the node must answer or reject the read instead of
+                    // forwarding it.
                     hops: 2,
                 }),
                 key: key.clone().into(),

@@ -1,7 +1,7 @@
-//! One server or data node as a process: start, SIGKILL, pause, and what it wrote.
+//! Starts, kills and pauses one server or data node process, and reads its log.
 //!
-//! Each child holds a pipe on its standard input and ends when the pipe closes: no child outlives
-//! the test, however the test ends.
+//! Each child exits when the pipe on its standard input closes, so none outlives the test, however the
+//! test ends.
 
 use std::{
     ffi::OsStr,
@@ -16,17 +16,17 @@ use tokio::{
     time::timeout,
 };
 
-/// How long a child may take to end once its pipe is closed.
+/// How long a child may take to exit once its pipe is closed.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
-/// Ticks of `/proc/PID/stat` in a second: `USER_HZ`, which is 100 on every Linux of today.
+/// The unit of CPU times in `/proc/PID/stat`: `USER_HZ`, which is 100 on current Linux systems.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// How a process is started, and the process itself while it runs.
+/// A restartable process: its command line, and the child while it is running.
 #[derive(Debug)]
 pub struct Process {
-    /// Its name, also that of its log file.
+    /// The process's name, which also names its log file.
     pub name: String,
-    /// What goes before its command on the machine where it runs.
+    /// The command prefix that runs the process on its simulated host.
     pub(crate) enter: Vec<String>,
     wrap: Vec<String>,
     binary: PathBuf,
@@ -38,13 +38,13 @@ pub struct Process {
 #[derive(Debug)]
 struct Running {
     child: Child,
-    /// Held open for as long as the child shall live.
+    /// The child exits when this pipe is closed.
     stdin: ChildStdin,
     pid: u32,
 }
 
 impl Process {
-    /// `BINARY ARGS.. --until-stdin-closes`, not started yet.
+    /// Prepares the command `BINARY ARGS.. --until-stdin-closes` without starting it.
     #[must_use]
     pub fn new(name: &str, binary: &Path, log_dir: &Path, args: Vec<String>) -> Self {
         let log = log_dir.join(format!("{name}.log"));
@@ -59,7 +59,7 @@ impl Process {
         }
     }
 
-    /// Adds to, or replaces, what it is started with from the next start on.
+    /// Adds a flag or replaces its value, with effect from the next start.
     pub fn set_option(&mut self, flag: &str, value: &str) {
         match self.args.iter().position(|arg| arg == flag) {
             Some(at) => value.clone_into(&mut self.args[at + 1]),
@@ -72,16 +72,16 @@ impl Process {
         binary.clone_into(&mut self.binary);
     }
 
-    /// From the next start on it is run by this command, which must leave it its number; by none if
-    /// there are no words.
+    /// Sets a wrapper command, such as `strace -D`, for later starts. The wrapper must preserve the
+    /// process's PID. An empty list removes the wrapper.
     pub fn run_by(&mut self, words: &[&str]) {
         self.wrap = words.iter().map(|&word| word.to_owned()).collect();
     }
 
-    /// Starts it. What it writes is appended to its log file.
+    /// Starts the process and appends its output to its log file.
     ///
     /// # Panics
-    /// If it runs already or cannot be started.
+    /// If the process is already running or cannot be started.
     pub fn start(&mut self) {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
@@ -107,7 +107,7 @@ impl Process {
         self.running = Some(Running { child, stdin, pid });
     }
 
-    /// As a supervisor does: starts it again if it has ended by itself.
+    /// Restarts the process if it has exited, as a supervisor would.
     pub fn start_if_ended(&mut self) {
         if !self.is_running() {
             self.running = None;
@@ -115,7 +115,8 @@ impl Process {
         }
     }
 
-    /// SIGKILL: no chance to write, sync or say goodbye. Works on a paused process too.
+    /// Sends SIGKILL, so that the process cannot flush or shut down cleanly. Also works on a paused
+    /// process.
     pub async fn kill(&mut self) {
         if let Some(mut running) = self.running.take() {
             running
@@ -126,10 +127,10 @@ impl Process {
         }
     }
 
-    /// Closes its pipe and waits for its end.
+    /// Shuts the process down cleanly by closing its pipe, and waits for it to exit.
     ///
     /// # Panics
-    /// If it does not end by itself.
+    /// If the process does not exit in time.
     pub async fn stop(&mut self) -> ExitStatus {
         let Running {
             mut child, stdin, ..
@@ -144,10 +145,10 @@ impl Process {
         }
     }
 
-    /// Waits until it ends of its own will.
+    /// Waits for the process to exit on its own.
     ///
     /// # Panics
-    /// If it does not within `limit`.
+    /// If the process is still running after `limit`.
     pub async fn ends(&mut self, limit: Duration) -> ExitStatus {
         let running = self.running.as_mut().expect("it runs");
         match timeout(limit, running.child.wait()).await {
@@ -163,17 +164,17 @@ impl Process {
         }
     }
 
-    /// SIGSTOP: it stands still, its connections stay open.
+    /// Freezes the process with SIGSTOP. Its connections stay open.
     pub fn pause(&self) {
         self.signal("STOP");
     }
 
-    /// SIGCONT.
+    /// Resumes a frozen process with SIGCONT.
     pub fn resume(&self) {
         self.signal("CONT");
     }
 
-    /// The shell's own `kill`: signals need no `unsafe` this way.
+    /// Sends a signal through the shell's `kill`, which avoids `unsafe` code.
     pub fn signal(&self, signal: &str) {
         let sent = std::process::Command::new("sh")
             .args(["-c", &format!("kill -{signal} {}", self.pid())])
@@ -185,10 +186,10 @@ impl Process {
         );
     }
 
-    /// Its number.
+    /// Returns the PID.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.running
@@ -197,22 +198,23 @@ impl Process {
             .pid
     }
 
-    /// Whether it was started and has not ended.
+    /// Whether the process was started and has not exited.
     pub fn is_running(&mut self) -> bool {
         self.running
             .as_mut()
             .is_some_and(|it| it.child.try_wait().is_ok_and(|end| end.is_none()))
     }
 
-    /// Processor time used so far, in user and kernel.
+    /// Returns the user and system CPU time used so far.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
         let stat = stat.unwrap_or_else(|error| panic!("{}: {error}", self.name));
-        // The second field is the name in parentheses and may hold blanks: count after it.
+        // The second field is the parenthesized program name, which may contain spaces, so count from its
+        // end.
         let fields: Vec<&str> = match stat.rsplit_once(')') {
             Some((_, rest)) => rest.split_whitespace().collect(),
             None => Vec::new(),
@@ -226,22 +228,22 @@ impl Process {
         }
     }
 
-    /// All it ever wrote.
+    /// Returns the whole log, across restarts.
     #[must_use]
     pub fn log(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Empties its log: what it said so far was judged.
+    /// Truncates the log, so that later checks ignore the output so far.
     ///
     /// # Panics
-    /// If it has none.
+    /// If the log file cannot be written.
     pub fn forget_log(&self) {
         std::fs::write(&self.log, "").unwrap_or_else(|error| panic!("{}: {error}", self.name));
     }
 
-    /// The last lines it wrote.
+    /// Returns the last lines of the log, for failure messages.
     #[must_use]
     pub fn tail(&self) -> String {
         const LINES: usize = 25;

@@ -1,7 +1,7 @@
-//! A link that is slow, that loses what it carries, or that forgets its connections: a TCP proxy of our own.
+//! A TCP proxy that simulates limited bandwidth, latency, packet loss and half-open connections.
 //!
-//! Bytes wait for their turn on the link, then for their way over it; a connection has one piece
-//! waiting at a time, so that bulk keeps nobody else from the link.
+//! Each chunk first queues for bandwidth and then waits out the latency. A connection queues one chunk at
+//! a time, so a bulk transfer cannot starve the other connections.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -23,36 +23,36 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Bytes that take their turn at once.
+/// The largest chunk that is forwarded as one unit, in bytes.
 const PIECE: usize = 16 << 10;
-/// Pieces that may be on their way.
+/// The maximum number of chunks in flight in one direction of a connection.
 const ON_THE_WAY: usize = 1_024;
-/// The least time after which Linux takes a packet for lost.
+/// Linux's minimum TCP retransmission timeout.
 const SENT_AGAIN: Duration = Duration::from_millis(200);
 
-/// What a link can do, each way.
+/// The properties of a simulated network link, in each direction.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// Bytes a second, all connections together.
+    /// The bandwidth, shared by all connections.
     pub bytes_per_s: u64,
-    /// From one end to the other.
+    /// The one-way latency.
     pub delay: Duration,
-    /// One piece in so many is lost; 0 = none. TCP sends it again: it comes `SENT_AGAIN` later, what
-    /// follows it on its connection waits behind it, and other connections overtake both.
+    /// One in this many chunks is lost, or none if 0. As in TCP, a lost chunk arrives one retransmission
+    /// timeout late and delays the rest of its own connection, but no other connection.
     pub loses_one_in: u64,
 }
 
-/// A link nobody would notice.
+/// A link with ample bandwidth, no latency and no loss.
 pub const FAST: Link = Link {
     bytes_per_s: 1 << 30,
     delay: Duration::ZERO,
     loses_one_in: 0,
 };
 
-/// Ends when dropped, and its connections with it.
+/// A running proxy. Dropping it closes all of its connections.
 #[derive(Debug)]
 pub struct Proxy {
-    /// Where it listens.
+    /// The proxy's listen address.
     pub endpoint: String,
     line: Arc<Line>,
     _tasks: JoinSet<()>,
@@ -61,20 +61,20 @@ pub struct Proxy {
 #[derive(Debug)]
 struct Line {
     link: Link,
-    /// Up to when the link is taken: there, and back.
+    /// The time until which the link is busy, in each direction.
     taken: [Mutex<Instant>; 2],
-    /// Pieces, both ways.
+    /// The number of chunks sent in both directions.
     sent: AtomicU64,
     carried: [AtomicU64; 2],
-    /// Connections that began before this many cuts are dead.
+    /// Incremented to stall every connection that is open at that time.
     cuts: watch::Sender<u64>,
 }
 
 impl Proxy {
-    /// Listens on a free port of `at` and passes everything on to `to`.
+    /// Listens on a free port of `at` and forwards each connection to `to`.
     ///
     /// # Panics
-    /// If there is no port.
+    /// If no port can be bound.
     pub async fn start(at: IpAddr, to: String, link: Link) -> Self {
         let listener = TcpListener::bind(SocketAddr::new(at, 0)).await;
         let listener = listener.expect("a port is free");
@@ -103,13 +103,13 @@ impl Proxy {
         }
     }
 
-    /// Connections that are open now stay open and carry nothing any more, as behind a middlebox that
-    /// forgot them. New ones work.
+    /// Stops forwarding on all open connections without closing them, like a middlebox that has lost its
+    /// state. New connections still work.
     pub fn forget(&self) {
         self.line.cuts.send_modify(|cuts| *cuts += 1);
     }
 
-    /// Bytes carried so far from the caller to the listener.
+    /// Returns the number of bytes forwarded from clients to the target.
     #[must_use]
     pub fn carried(&self) -> u64 {
         self.line.carried[0].load(Ordering::Relaxed)
@@ -119,7 +119,7 @@ impl Proxy {
 async fn carry(near: TcpStream, to: String, line: Arc<Line>) {
     let mut cuts = line.cuts.subscribe();
     cuts.mark_unchanged();
-    // Whoever dialled notices by itself that nobody is there.
+    // If the target is unreachable, dropping `near` closes the client's connection.
     let Ok(far) = TcpStream::connect(to).await else {
         return;
     };
@@ -136,13 +136,13 @@ async fn carry(near: TcpStream, to: String, line: Arc<Line>) {
     tokio::select! {
         _ = &mut both => {}
         _ = cuts.changed() => {
-            // The sockets stay open, and nobody reads them, for as long as the proxy lives.
+            // Keep both sockets open and unread until the proxy is dropped.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// One way of one connection, until its sender has said everything.
+/// Forwards one direction of a connection until the sender closes it.
 async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, line: &Line, way: usize) {
     let (on_the_way, mut arriving) = mpsc::channel::<(Instant, Vec<u8>)>(ON_THE_WAY);
     let sends = async move {
@@ -168,14 +168,14 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, line: &Line, way:
             }
             line.carried[way].fetch_add(piece.len() as u64, Ordering::Relaxed);
         }
-        // The other side may be gone; then there is nobody to tell.
+        // Ignore errors: the receiver may have disconnected already.
         let _ = to.shutdown().await;
     };
     tokio::join!(sends, arrives);
 }
 
 impl Line {
-    /// When a piece of so many bytes has left.
+    /// Reserves bandwidth for a chunk, and returns the time at which its transmission ends.
     fn turn(&self, bytes: usize, way: usize) -> Instant {
         let takes = Duration::from_secs_f64(bytes as f64 / self.link.bytes_per_s as f64);
         let mut taken = self.taken[way].lock().expect("nobody panics holding it");
@@ -183,7 +183,7 @@ impl Line {
         *taken
     }
 
-    /// How long the next piece is on its way.
+    /// Returns the next chunk's latency, including a retransmission if the chunk is lost.
     fn way(&self) -> Duration {
         let Link {
             delay,
@@ -191,7 +191,7 @@ impl Line {
             ..
         } = self.link;
         let sent = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
-        // No number but 0 is a multiple of 0.
+        // `sent` is positive, so this never holds if `loses_one_in` is 0.
         if sent.is_multiple_of(loses_one_in) {
             delay + SENT_AGAIN
         } else {
@@ -259,7 +259,8 @@ mod tests {
         let proxy = Proxy::start(Ipv4Addr::LOCALHOST.into(), at, link).await;
         let mut stream = TcpStream::connect(&proxy.endpoint).await.expect("it is up");
         let mut other = TcpStream::connect(&proxy.endpoint).await.expect("it is up");
-        // There and back are two pieces: whoever speaks first now loses its next one.
+        // The first round trip uses chunks 1 and 2, so the next request to be sent is the lost third
+        // chunk.
         says(&mut stream).await.expect("an answer");
         let (one, two) = tokio::join!(says(&mut stream), says(&mut other));
         let (one, two) = (one.expect("an answer"), two.expect("an answer"));

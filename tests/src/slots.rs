@@ -1,4 +1,4 @@
-//! Which slot an answer is about, on a ring whose hash, seed or slot count may change.
+//! Determines which slot a response refers to, on a ring whose hash, seed or slot count may change.
 
 use annulus_client::Client;
 use annulus_ring::{Slot, Snapshot};

@@ -1,5 +1,5 @@
-//! Things on a port that are no control-plane server: what a client meets when an address is
-//! wrong or a machine is sick.
+//! Fake listeners that are not Annulus servers, as a client meets them at a wrong address or on a failing
+//! host.
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -7,10 +7,10 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Ends when dropped.
+/// A fake listener, which stops accepting connections when dropped.
 #[derive(Debug)]
 pub struct StandIn {
-    /// `127.0.0.1:PORT`.
+    /// The listen address, `127.0.0.1:PORT`.
     pub endpoint: String,
     task: JoinHandle<()>,
 }
@@ -21,12 +21,12 @@ impl Drop for StandIn {
     }
 }
 
-/// Takes every connection, reads what comes, and never says a word.
+/// Starts a listener that accepts connections and reads from them, but never responds.
 pub async fn black_hole() -> StandIn {
     answering(b"").await
 }
 
-/// An HTTP/1.1 server: answers every connection with an error page.
+/// Starts an HTTP/1.1 server that answers every connection with an error page.
 pub async fn web_server() -> StandIn {
     answering(
         b"HTTP/1.1 400 Bad Request\r\ncontent-length: 9\r\nconnection: close\r\n\r\nbad, sir\n",
@@ -34,7 +34,7 @@ pub async fn web_server() -> StandIn {
     .await
 }
 
-/// A TLS server: answers plain text with the alert `protocol_version`, as TLS servers do.
+/// Starts a listener that answers plaintext with the alert `protocol_version`, as a TLS server does.
 pub async fn tls_server() -> StandIn {
     answering(&[0x15, 0x03, 0x01, 0x00, 0x02, 0x02, 0x46]).await
 }
@@ -50,7 +50,7 @@ async fn answering(answer: &'static [u8]) -> StandIn {
                 let mut buffer = [0; 1024];
                 while let Ok(1..) = stream.read(&mut buffer).await {
                     if !answer.is_empty() {
-                        // The other side may be gone; that is its business.
+                        // Ignore errors: the client may have disconnected already.
                         let _ = stream.write_all(answer).await;
                         return;
                     }

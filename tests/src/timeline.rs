@@ -1,4 +1,4 @@
-//! Every epoch of a ring as clients saw it, and what each epoch meant for a range.
+//! Watches a ring's epochs as clients receive them, and looks up a slot's transition step in past epochs.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{
     wait::until,
 };
 
-/// Several watchers of one ring, each a client of its own.
+/// A group of independent clients that watch one ring and record the epochs that they receive.
 #[derive(Debug)]
 pub struct Timeline {
     ring: String,
@@ -35,7 +35,7 @@ impl Drop for Watcher {
 }
 
 impl Timeline {
-    /// Watches from now on.
+    /// Starts `watchers` clients and waits until each has a snapshot.
     pub async fn watch(cluster: &Cluster, ring: &str, watchers: usize) -> Self {
         let mut timeline = Self {
             ring: ring.to_owned(),
@@ -66,24 +66,25 @@ impl Timeline {
         timeline
     }
 
-    /// One of the clients.
+    /// Returns the first watcher's client.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.watchers[0].client
     }
 
-    /// The newest snapshot that the first watcher holds: it may be behind what servers have answered
-    /// already, for which there is [`Timeline::newest`].
+    /// Returns the first watcher's current snapshot, which may lag behind the servers.
+    /// [`Timeline::newest`] waits for it to catch up.
     ///
     /// # Panics
-    /// If it holds none, which [`Timeline::watch`] waited for.
+    /// If the watcher has no snapshot, which [`Timeline::watch`] rules out.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {
         let lookup = self.client().current().expect("it was waited for");
         Arc::clone(lookup.snapshot())
     }
 
-    /// A snapshot no older than what servers answer now: with the end of a change that is `done`.
+    /// Waits for a snapshot at least as new as the servers' current epoch. It reflects every finished
+    /// change.
     pub async fn newest(&self, cluster: &Cluster) -> Arc<Snapshot> {
         let answered = cluster.epoch(&self.ring).await;
         let arrived = |snapshot: &Snapshot| snapshot.epoch.0 >= answered;
@@ -119,10 +120,11 @@ impl Timeline {
         .await
     }
 
-    /// Waits until the running transition is at this step, and looks at once: a step may be short.
+    /// Waits until the running transition is at `step`. Wakes on each epoch instead of polling, because a
+    /// step may be short.
     ///
     /// # Panics
-    /// If a later step is seen first, or none in time.
+    /// If a later step is seen first, or `limit` expires.
     pub async fn at_step(&self, limit: Duration, step: Step) -> Arc<Snapshot> {
         let mut epochs = self.client().epochs();
         let reached = async {
@@ -146,21 +148,23 @@ impl Timeline {
         }
     }
 
-    /// Where it notes what it sees, for others who see the same ring.
+    /// Returns the timeline's recorder, so that other observers of the ring can share its history.
     #[must_use]
     pub fn seen(&self) -> &Recorder {
         &self.seen
     }
 
-    /// Notes what servers keep, so that what watchers were shown is looked for there.
+    /// Records the epochs that the servers store, so that the checker compares the watchers' epochs with
+    /// them.
     pub async fn compare_with(&self, endpoints: &[String], ring: &str) {
         history::note_kept(endpoints, ring, &self.seen).await;
     }
 
-    /// Judges what the watchers saw; gives how many epochs that were in sum.
+    /// Checks the recorded history, and returns the total number of epochs that the watchers received.
     ///
     /// # Panics
-    /// If a promise is broken: WATCH-MONOTONE, EPOCH-UNIQUE, and what servers keep, if that is known.
+    /// If the history violates an invariant, such as WATCH-MONOTONE or EPOCH-UNIQUE, or a watcher
+    /// detected a fork.
     pub fn rose(&self) -> usize {
         let seen = self.seen.so_far();
         for watcher in &self.watchers {
@@ -170,7 +174,7 @@ impl Timeline {
     }
 }
 
-/// An epoch as the judge knows it.
+/// Converts a client's epoch reference into the checker's type.
 pub(crate) fn stamp(held: EpochRef) -> Stamp {
     Stamp {
         generation: held.generation,
@@ -188,23 +192,23 @@ fn describe(snapshot: &Snapshot) -> String {
     format!("epoch {}, {step}", snapshot.epoch)
 }
 
-/// What each epoch meant, from the snapshots that a server keeps.
+/// The snapshots that one server stores, by epoch.
 #[derive(Debug)]
 pub struct Meaning {
     snapshots: BTreeMap<Epoch, Arc<Snapshot>>,
 }
 
-/// Where a moving range stood in an epoch.
+/// The transition step that a moving slot had reached in an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stage {
-    /// In which transition.
+    /// The transition that moves the slot.
     pub transition: TransitionId,
-    /// 1 to 7; 8 = it has ended.
+    /// The step, from 1 to 7, or 8 after the transition has completed.
     pub step: u8,
 }
 
 impl Meaning {
-    /// Reads all kept epochs of one server.
+    /// Fetches all snapshots that one server stores.
     pub async fn read(endpoint: &str, ring: &str) -> Self {
         let all = Shelf::at(endpoint, ring).all().await;
         Self {
@@ -215,15 +219,15 @@ impl Meaning {
         }
     }
 
-    /// All snapshots, oldest first.
+    /// Iterates over the snapshots, oldest first.
     pub fn snapshots(&self) -> impl Iterator<Item = &Arc<Snapshot>> {
         self.snapshots.values()
     }
 
-    /// The snapshot of an epoch.
+    /// Returns the snapshot of an epoch.
     ///
     /// # Panics
-    /// If it is not kept.
+    /// If the server did not store that epoch.
     #[must_use]
     pub fn at(&self, epoch: Epoch) -> &Arc<Snapshot> {
         self.snapshots
@@ -231,8 +235,8 @@ impl Meaning {
             .unwrap_or_else(|| panic!("epoch {epoch} is not kept"))
     }
 
-    /// Where `slot` stood at `epoch`: in the running transition if that moves it, else behind the
-    /// last one that did.
+    /// Returns the step of the transition that moves `slot` at `epoch`. If none does, returns step 8 of
+    /// the last transition that moved the slot, provided that it had switched.
     #[must_use]
     pub fn stage(&self, epoch: Epoch, slot: Slot) -> Option<Stage> {
         let running = |snapshot: &Snapshot| {
@@ -254,7 +258,7 @@ impl Meaning {
     }
 }
 
-/// Whether the running transition gives this slot to somebody new.
+/// Whether the running transition adds a replica to this slot.
 #[must_use]
 pub fn moves(snapshot: &Snapshot, slot: Slot) -> bool {
     snapshot.sets(slot).gainers().next().is_some()

@@ -1,19 +1,18 @@
-//! Waiting for conditions. The only place of the tests that sleeps, and only between two looks.
+//! Polls for conditions, and scales the length of tests for nightly runs.
 
 use std::{fmt::Display, future::Future, time::Duration};
 
 use tokio::time::Instant;
 
-/// Between two looks.
+/// The interval between two polls.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 
-/// Looks until the condition holds and gives what it found.
+/// Polls `look` until it returns `Ok`, and returns that value.
 ///
-/// A look that finds the condition unmet says what it saw instead; the last such sentence is in
-/// the message if the deadline passes.
+/// An `Err` describes the current state. The last one is included in the timeout message.
 ///
 /// # Panics
-/// When `limit` is over.
+/// If `limit` expires.
 pub async fn until<T, F, Fut>(limit: Duration, what: impl Display, mut look: F) -> T
 where
     F: FnMut() -> Fut,
@@ -31,10 +30,10 @@ where
     }
 }
 
-/// [`until`] for a condition that needs no await and shows nothing.
+/// Like [`until`], for a synchronous boolean condition.
 ///
 /// # Panics
-/// When `limit` is over.
+/// If `limit` expires.
 pub async fn until_true(limit: Duration, what: impl Display, mut holds: impl FnMut() -> bool) {
     until(limit, what, || {
         let held = holds()
@@ -45,11 +44,11 @@ pub async fn until_true(limit: Duration, what: impl Display, mut holds: impl FnM
     .await;
 }
 
-/// How far tests go from their day form, 0, to that of a whole night, 100 (`ANNULUS_NIGHT_PERCENT`, which
-/// `cargo x nightly --percent` sets).
+/// Returns the length of this run, from 0 (a normal run) to 100 (a full nightly run). `cargo x nightly
+/// --percent` sets it through `ANNULUS_NIGHT_PERCENT`.
 ///
 /// # Panics
-/// If that is no such number.
+/// If the variable is not a number from 0 to 100.
 #[must_use]
 pub fn night_percent() -> u32 {
     let told = std::env::var("ANNULUS_NIGHT_PERCENT").ok();
@@ -58,21 +57,21 @@ pub fn night_percent() -> u32 {
     percent
 }
 
-/// Whether it is night at all, however short: then what has rows and columns is tried whole.
+/// Whether this is a nightly run of any length, in which tests cover every combination of their cases.
 #[must_use]
 pub fn is_night() -> bool {
     night_percent() > 0
 }
 
-/// So many rounds, or so long: more in a night, by how long the night is.
+/// Interpolates between a test parameter's normal value (`day`) and its value in a full nightly run.
 #[must_use]
 pub fn by_night<T: Nightly>(day: T, night: T) -> T {
     T::between(day, night, night_percent())
 }
 
-/// What can be more at night.
+/// A test parameter that grows in nightly runs.
 pub trait Nightly {
-    /// All of `day`, and so many percent of what `night` has more.
+    /// Returns the value that lies `percent` of the way from `day` to `night`.
     fn between(day: Self, night: Self, percent: u32) -> Self;
 }
 
@@ -88,7 +87,7 @@ impl Nightly for Duration {
     }
 }
 
-/// The list of the night begins with what matters most.
+/// A partial nightly run takes a prefix of `night`, so list the most important cases first.
 impl<T> Nightly for &[T] {
     fn between(day: Self, night: Self, percent: u32) -> Self {
         match percent {

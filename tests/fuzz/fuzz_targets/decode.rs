@@ -1,8 +1,8 @@
-//! Snapshots and deltas as a careless, broken or hostile sender may make them.
+//! Fuzzes the decoding of snapshots and deltas.
 //!
-//! An input is a list of edits to a good message: a checksum would keep random bytes from getting
-//! anywhere. After the edits the checksum is made right again, so that what lies behind it is tried, too. A
-//! receiver may refuse or take it; it may not panic, hang, or take in what it would not give out again.
+//! The checksum would reject random bytes at once, so an input is a list of edits to a valid message. The
+//! checksum is then recomputed, to exercise the validation behind it. The decoder may accept or reject a
+//! message, but must not panic or hang, and an accepted snapshot must survive re-encoding.
 
 #![no_main]
 
@@ -25,7 +25,7 @@ struct Base {
     ring: RingName,
     old: Snapshot,
     old_bytes: v1::SnapshotBytes,
-    /// Whole messages to be edited: with and without a transition.
+    /// Valid snapshot messages to edit, with and without a transition.
     messages: Vec<Vec<u8>>,
     delta: Vec<u8>,
 }
@@ -56,7 +56,7 @@ static BASE: LazyLock<Base> = LazyLock::new(|| {
     }
 });
 
-/// What (place, kind, value) triples make of a message.
+/// Applies `edits` to a message. Each edit is four bytes: a 16-bit offset, a kind and a value.
 fn edited(message: &[u8], edits: &[u8]) -> Vec<u8> {
     let mut bytes = message.to_vec();
     for edit in edits.chunks_exact(4) {
@@ -117,7 +117,7 @@ fuzz_target!(|input: &[u8]| {
                 receive(&rings::reseal(bytes));
             }
         }
-        // Past all editing: whatever prost makes of it.
+        // Decode the raw input directly, without a valid message as the base.
         255 => {
             if let Ok(bytes) = v1::SnapshotBytes::decode(rest) {
                 receive(&rings::reseal(bytes));

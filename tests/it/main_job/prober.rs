@@ -1,4 +1,4 @@
-//! Asks a gainer for keys of the ranges that it is getting: it must refuse until the switch.
+//! Reads directly from an incoming replica, which must reject every read until the switch.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use annulus_tests::{
 };
 use tokio::task::JoinHandle;
 
-/// Keys asked for, again and again.
+/// The number of keys that the prober cycles through.
 const KEYS: usize = 64;
 
 pub struct Prober {
@@ -29,7 +29,7 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Asks from now on; the transition must have begun.
+    /// Starts reading in the background. The transition must already be running.
     pub fn start(gainer: &str, timeline: &Timeline, load: &Load) -> Self {
         let gainer = NodeId::new(gainer).expect("a name");
         let client = timeline.client().clone();
@@ -61,11 +61,11 @@ impl Prober {
                 } else {
                     ReadMode::Exact
                 };
-                // A broken call is no answer; the next one may be.
+                // Ignore a failed call, because only responses are checked.
                 if let Ok(answer) = probe.read(&asked, snapshot, &ack.key, mode).await {
                     answers.push((ack.slot, answer));
                 }
-                // The load has the machine too.
+                // Yield, so that the load generator gets CPU time too.
                 tokio::task::yield_now().await;
             }
             answers
@@ -78,7 +78,7 @@ impl Prober {
         }
     }
 
-    /// NO-EARLY-READ: whatever was answered was answered by an epoch from the switch on.
+    /// Checks NO-EARLY-READ: every successful read was served at or after the epoch of the switch.
     pub async fn judge(self, meaning: &Meaning) {
         self.stop.store(true, Ordering::Release);
         let answers = self.task.await.expect("the prober does not panic");
@@ -95,7 +95,7 @@ impl Prober {
                 *refused.entry(step).or_default() += 1;
                 continue;
             }
-            // Judged by its epoch; when it came tells nothing.
+            // This invariant depends only on the response's epoch, so the time span is a placeholder.
             let span = Span {
                 begin: Moment(0),
                 end: Moment(0),

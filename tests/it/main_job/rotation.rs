@@ -1,4 +1,4 @@
-//! A CA change in stages, which the main job interleaves with its own steps.
+//! A CA rotation in stages, which the join and drain test interleaves with the transition steps.
 
 use annulus_tests::{
     cluster::{Cluster, SOON},
@@ -12,7 +12,7 @@ const STAGES: [fn(&Pki); 3] = [Pki::add_root, Pki::renew_all, Pki::remove_old_ro
 #[derive(Default)]
 pub struct Rotation {
     next: usize,
-    /// Each process's count before the last stage.
+    /// How often each process had reloaded its TLS files before the last stage.
     reloads: Vec<usize>,
 }
 

@@ -1,6 +1,6 @@
-//! A switch whose gainer and whose other member are slow: what only the old list had acknowledged
-//! must be with the gainer before the new list is read (rules "wait for J" and "joint before the
-//! switch").
+//! A switch in which the incoming replica and one remaining replica are slow. Writes that only the old
+//! replica set (O) acknowledged must reach the incoming replica before reads move to the new set (N). The
+//! joint step ensures this.
 //!
 //! ```text
 //!   O = [n3, n2 slow, n1]     a write is acknowledged by n3 and n1
@@ -18,11 +18,11 @@ use annulus_tests::{
 };
 
 const RING: &str = "switch";
-/// How much later a slow node takes in what is replicated to it. Longer than the steps around the
-/// switch take, so that nothing is there only because time passed.
+/// A slow node's delay in applying replicated writes. It exceeds the steps around the switch, so that
+/// writes cannot arrive merely because time passed.
 const SLOW_MS: u64 = 3_000;
-/// How long a step lasts at least. Well below the slowness: what an early switch leaves behind is still
-/// missing when it is looked for.
+/// The minimum duration of a step. It is far below `SLOW_MS`, so a write that a premature switch skipped
+/// is still missing when it is probed.
 const EPOCH_INTERVAL: Duration = Duration::from_millis(400);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

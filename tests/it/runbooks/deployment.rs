@@ -38,7 +38,7 @@ impl Deployment {
         site
     }
 
-    /// [`Self::bootstrap`], and a ring of nodes `n1` to `n3`.
+    /// Like [`Self::bootstrap`], and also bootstraps a ring with nodes `n1` to `n3`.
     pub async fn with_ring(servers: usize) -> Self {
         let mut site = Self::bootstrap(servers).await;
         let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];

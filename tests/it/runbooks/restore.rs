@@ -1,4 +1,4 @@
-//! `docs/operations/backup.md`.
+//! Runs the procedures of `docs/operations/backup.md`.
 
 use std::fs;
 

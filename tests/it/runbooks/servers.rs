@@ -1,4 +1,4 @@
-//! `docs/operations/servers.md`.
+//! Runs the procedures of `docs/operations/servers.md`.
 
 use annulus_tests::{cluster::SOON, wait::until_true};
 

@@ -19,7 +19,7 @@ use super::{
     wire::{self, HEALTH, call},
 };
 
-/// Keeps its certificate from the old CA.
+/// An identity that is never renewed, and so keeps its certificate from the old CA.
 const FORGOTTEN: &str = "client/forgotten";
 const EXPIRY: &str = "tls_certificate_expiry_timestamp_seconds";
 

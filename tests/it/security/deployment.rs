@@ -1,4 +1,4 @@
-//! Three servers, three nodes and a relay.
+//! The deployment for the security and monitoring tests: three servers, three nodes and a relay.
 
 use annulus_client::{Client, Dial};
 use annulus_proto::v1::{self, admin_client::AdminClient};
@@ -154,7 +154,7 @@ impl Deployment {
         &self.daemons[6]
     }
 
-    /// In the order of `daemons`.
+    /// Iterates over the processes in the order of `daemons`.
     pub fn processes(&self) -> impl Iterator<Item = &Process> {
         self.cluster.processes().chain([&self.relay])
     }

@@ -97,7 +97,7 @@ async fn call_as_every_role(deployment: &Deployment, daemon: &Daemon, permit: bo
                 });
                 let correct = match &outcome {
                     Err((Code::PermissionDenied, reason, _)) if reason == "AccessDenied" => !permit,
-                    // Only a handler gives these.
+                    // These results come from the RPC's handler, so the call passed authorization.
                     Ok(())
                     | Err((
                         Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition,

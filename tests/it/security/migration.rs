@@ -13,7 +13,7 @@ use super::{
 async fn roll(deployment: &mut Deployment, mode: Mode, writer: &Writer) {
     for index in 0..deployment.daemons.len() {
         deployment.restart(index, mode).await;
-        // Both planes work in every mix of modes.
+        // The control plane and the data path must both work in every mix of TLS modes.
         let ring = format!("{mode}-{index}");
         let _ = deployment
             .cluster

@@ -86,7 +86,7 @@ async fn revocation_closes_streams_everywhere_and_survives_restarts() {
     let pki = deployment.cluster.pki();
     pki.renew(RETIRED, CERT_VALIDITY);
     pki.tls(RETIRED).reload().expect("a new certificate");
-    // One daemon of each kind.
+    // Restart one server, one node and the relay.
     for index in [0, 3, 6] {
         deployment.restart(index, Mode::Require).await;
     }

@@ -76,7 +76,7 @@ impl Node {
         node
     }
 
-    /// Also resets the count of hook calls.
+    /// Starts the example service with an empty log, which resets the count of hook calls.
     pub fn start_service(&mut self) {
         let service = Command::new("python3")
             .args([EXAMPLE, &self.port.to_string()])

@@ -1,5 +1,5 @@
-//! The `annulus` binary, built by this package so that its tests have it: `cargo test` builds no
-//! other package's binaries.
+//! The `annulus` binary, built again in this package because `cargo test` does not build the binaries of
+//! other packages.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Judges kept histories again: `cargo x judge FILE..`.
+//! Runs the history checker on saved histories: `cargo x judge FILE..`.
 
 use std::{collections::BTreeMap, path::Path, process::ExitCode, time::Instant};
 

@@ -1,4 +1,4 @@
-//! Observations in the order in which they were noted, and the files that keep them.
+//! Records observations in a history, and saves and loads history files.
 
 use std::{
     collections::BTreeMap,
@@ -16,19 +16,19 @@ use serde::{Deserialize, Serialize};
 
 use super::observation::{Meaning, Moment, Observation, Range};
 
-/// Number of the form in which histories are written; raised when an old file reads differently.
+/// The version of the history file format. Raise it when old files would be read differently.
 const FORMAT: u32 = 1;
 
-/// All that was seen in one run.
+/// All observations of one test run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// Where it is from, for people: the test, its seed, the command that runs it again.
+    /// A human-readable description of the run: the test, its seed and the command that repeats it.
     pub about: String,
-    /// One observer's in the order in which it made them; those of several mixed as they came.
+    /// The observations in recording order, which preserves each observer's own order.
     pub observations: Vec<Observation>,
 }
 
-/// The first line of a file.
+/// The first line of a history file.
 #[derive(Serialize, Deserialize)]
 struct Head {
     annulus_history: u32,
@@ -36,7 +36,7 @@ struct Head {
 }
 
 impl History {
-    /// Of a run that `about` describes.
+    /// Creates an empty history of the run that `about` describes.
     #[must_use]
     pub fn of(about: impl Into<String>) -> Self {
         Self {
@@ -45,15 +45,15 @@ impl History {
         }
     }
 
-    /// One more observation.
+    /// Appends an observation.
     pub fn note(&mut self, observation: Observation) {
         self.observations.push(observation);
     }
 
-    /// Writes it as lines of JSON.
+    /// Writes the history as JSON lines.
     ///
     /// # Errors
-    /// The file's.
+    /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         let mut file = BufWriter::new(std::fs::File::create(path)?);
         let head = Head {
@@ -69,10 +69,10 @@ impl History {
         file.flush()
     }
 
-    /// Reads what [`History::save`] wrote.
+    /// Reads a file that [`History::save`] wrote.
     ///
     /// # Errors
-    /// The file's, or `InvalidData` with the number of the line that makes no sense.
+    /// An I/O error, or `InvalidData` with the number of the malformed line.
     pub fn load(path: &Path) -> io::Result<Self> {
         let file = BufReader::new(std::fs::File::open(path)?);
         let mut lines = file.lines().enumerate();
@@ -95,13 +95,13 @@ fn wrong(line: usize, what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("line {line}: {what}"))
 }
 
-/// A history that many observers write at once; clones write to the same one.
+/// A history that many observers append to concurrently. Clones share the history.
 #[derive(Clone, Default)]
 pub struct Recorder {
     shared: Arc<Shared>,
 }
 
-/// Says how much there is: nobody wants to read all of it.
+/// Prints only the number of observations, because a whole history is too long to read.
 impl fmt::Debug for Recorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} observations", self.history().observations.len())
@@ -115,7 +115,7 @@ struct Shared {
 }
 
 impl Recorder {
-    /// Of a run that `about` describes.
+    /// Creates a recorder for the run that `about` describes.
     #[must_use]
     pub fn of(about: impl Into<String>) -> Self {
         let recorder = Self::default();
@@ -123,18 +123,18 @@ impl Recorder {
         recorder
     }
 
-    /// The next moment: later than every other that was given.
+    /// Returns a logical timestamp that is later than all those returned before.
     #[must_use]
     pub fn now(&self) -> Moment {
         Moment(self.shared.clock.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// One more observation.
+    /// Appends an observation.
     pub fn note(&self, observation: Observation) {
         self.history().note(observation);
     }
 
-    /// What was seen so far.
+    /// Returns a copy of the history so far.
     #[must_use]
     pub fn so_far(&self) -> History {
         self.history().clone()
@@ -148,7 +148,7 @@ impl Recorder {
     }
 }
 
-/// Turns snapshots into [`Meaning`]s, each with what differs from the one before.
+/// Converts successive snapshots into [`Meaning`] observations, which hold only what changed.
 #[derive(Debug, Default)]
 pub struct Meanings {
     members: Vec<(NodeId, Incarnation)>,
@@ -156,7 +156,8 @@ pub struct Meanings {
 }
 
 impl Meanings {
-    /// What `snapshot` says that the one before did not. To be asked of every epoch, oldest first.
+    /// Returns the members and replica sets that changed since the previous snapshot. Call this for every
+    /// epoch, oldest first.
     pub fn next(&mut self, snapshot: &Snapshot) -> Observation {
         let members: Vec<_> = snapshot
             .members

@@ -1,4 +1,4 @@
-//! Where histories go when somebody wants to look at them again.
+//! Asserts that a history passes the checker, and saves it for later inspection.
 
 use std::{
     env, fs,
@@ -9,14 +9,16 @@ use std::{
 
 use super::{History, Verdict, judge};
 
-/// Names a folder in which all histories are kept, and not only those that break a promise.
+/// The environment variable that names a folder for all histories. Without it, only failing ones are
+/// saved.
 const FOLDER: &str = "ANNULUS_HISTORIES";
 
-/// Judges what a test has seen, and keeps it in a file where something is wrong with it. `what` tells
-/// it from other histories of the same test.
+/// Checks a history and saves it to a file if it fails. `what` distinguishes the file from other
+/// histories of the same test.
 ///
 /// # Panics
-/// If it breaks a promise or cannot be judged; says how it is judged again.
+/// If the history violates an invariant or is too complex to check. The message has the command that
+/// repeats the check.
 pub fn insist(what: &str, history: &History) -> Verdict {
     let verdict = judge(history);
     let folder = env::var_os(FOLDER);

@@ -1,4 +1,4 @@
-//! The judge: reads what observers saw, and says which promise it breaks.
+//! The history checker: reads what observers recorded and reports the invariants that it violates.
 //!
 //! ```text
 //!   clients, watchers,       Recorder --> History --> judge() --> Verdict
@@ -7,10 +7,9 @@
 //!                                          a file, judged again by `cargo x judge FILE`
 //! ```
 //!
-//! Every layer of tests uses it: the simulation and the runs of real processes tell it the same
-//! [`Observation`]s. It knows no socket and no runtime. What has an unknown outcome may have taken
-//! effect at any later time, or never. There is one file per promise, with an example that breaks it
-//! and one that keeps it.
+//! The simulation and the process tests both record the same [`Observation`]s. The checker uses no
+//! sockets and no async runtime. It assumes that an operation with an unknown outcome may take effect at
+//! any later time, or never. Each invariant has its own file, with passing and failing examples.
 
 mod history;
 mod keep;
@@ -30,10 +29,10 @@ pub use observation::{
 };
 pub use verdict::{Finding, Verdict};
 
-/// Holds a history against every promise that observers can judge.
+/// Checks a history against every invariant that is observable from outside the servers.
 ///
-/// Takes `O(n log n)` for all but what happened to one key at once, and says so when that is too
-/// much: 128 operations, or 200,000 states that they may have led to.
+/// Takes `O(n log n)`, except for concurrent operations on one key. The checker gives up on a key, and
+/// reports that, beyond 128 concurrent operations or 200,000 candidate states.
 #[must_use]
 pub fn judge(history: &History) -> Verdict {
     promises::judge(&seen::Seen::of(history))

@@ -1,7 +1,7 @@
-//! What observers saw: the words in which every layer of tests tells the judge.
+//! The events that tests record for the history checker.
 //!
-//! Plain values, one line of JSON each. They hold what a client, a watcher, an operator or a data
-//! node was told or did, and nothing that only a server knows of itself.
+//! Each is a plain value, saved as one line of JSON. It describes what a client, watcher, operator or
+//! data node did or received, never a server's internal state.
 
 use std::fmt;
 
@@ -10,11 +10,11 @@ use annulus_ring::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A moment on the one clock of a history.
+/// A timestamp on the single clock of a history.
 ///
-/// Moments are compared and never subtracted, so anything that does not fall will do: the counter
-/// of a [`super::Recorder`], or simulated time. What ended at a moment and what began at the same
-/// one count as simultaneous, so a coarse clock makes the judge lenient, never wrong.
+/// Timestamps are only compared, so any monotonic source works: the counter of a [`super::Recorder`], or
+/// simulated time. Operations that end and begin at the same timestamp count as concurrent, so a coarse
+/// clock can hide a violation but never causes a false one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -27,188 +27,188 @@ impl fmt::Display for Moment {
     }
 }
 
-/// When something was begun, and when its outcome was known, or given up on.
+/// The interval from the start of an operation until its response or timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Span {
-    /// Before the first packet.
+    /// Taken before the request is sent.
     pub begin: Moment,
-    /// After the last; not before `begin`.
+    /// Taken after the response or timeout; never earlier than `begin`.
     pub end: Moment,
 }
 
-/// How something asked for came out.
+/// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome<T> {
-    /// Done, with the answer.
+    /// The request succeeded with this response.
     Ok(T),
-    /// Certainly not done, now or later.
+    /// The request was rejected for this reason, and will never take effect.
     Refused(String),
-    /// It may have taken effect, or may yet at any later time, or never.
+    /// The request may have taken effect, may do so at any later time, or may never.
     Unknown,
 }
 
-/// One thing that somebody saw. A history is of one ring.
+/// One event in a history. A history covers a single ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "saw", rename_all = "snake_case")]
 pub enum Observation {
     /// A client read or wrote a key.
     Operation(Operation),
-    /// A data node answered somebody who asked it directly, or acknowledged a write.
+    /// A data node answered a direct read, or acknowledged a write.
     Served(Served),
-    /// An operator asked for a change.
+    /// An operator requested a change.
     Request(Request),
-    /// An operator looked at what there is.
+    /// An operator read the ring's status.
     Listed(Listed),
-    /// A watch began, or began again: "I have this, send what is newer".
+    /// A watcher opened or reopened its stream.
     Watching(Watching),
-    /// Somebody was shown an epoch.
+    /// A watcher received an epoch.
     Shown(Shown),
-    /// A watch stream said that its reader has everything up to an epoch.
+    /// A watch stream reported that the watcher is up to date at an epoch.
     Current(Current),
-    /// A server keeps this epoch in its committed history.
+    /// A server stores this epoch in its committed history.
     Kept(Kept),
-    /// What an epoch says.
+    /// The members and replica sets of an epoch.
     Meaning(Meaning),
-    /// A data node acked an epoch: "I act by it and by nothing older".
+    /// A data node acknowledged an epoch, and so will no longer act on an older one.
     Acked(Acked),
-    /// A data node came to hold a copy of a range, or gave one up.
+    /// A data node's replica of a slot changed state.
     Copied(Copied),
 }
 
-/// What a client did with one key. Also noted, as unknown, if it was under way when the run ended: a
-/// value that nobody is known to have written is a foreign one.
+/// A client's read or write of one key. A write that is in flight when the run ends must be recorded with
+/// an unknown outcome, because reading a value that has no recorded write is a violation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Who: for people alone.
+    /// The client's number, used only in messages.
     pub client: u32,
     /// The key, as text.
     pub key: String,
-    /// Its slot by the layout of the epoch that answered; absent where that is not sure.
+    /// The key's slot in the epoch of the response, or `None` if that is uncertain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<Slot>,
-    /// What it asked for.
+    /// The requested read or write.
     pub act: Act,
-    /// When.
+    /// When the operation started and ended.
     #[serde(flatten)]
     pub span: Span,
-    /// What it was told.
+    /// The response that the client received.
     pub outcome: Outcome<Answer>,
 }
 
-/// What is asked of a key.
+/// The kind of operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Act {
-    /// Write this value. No two puts of one key have the same value.
+    /// Write this value. No two puts of one key may have the same value.
     Put(Value),
-    /// Delete it.
+    /// Delete the key.
     Delete,
-    /// Read it exactly: the newest acknowledged write.
+    /// Read the key linearizably.
     Get,
 }
 
-/// A value, told by a number: of the write that made it, or [`Value::of`] its bytes.
+/// Identifies a value by the sequence number of its write, or by a hash of its bytes ([`Value::of`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Value(pub u64);
 
 impl Value {
-    /// The number of these bytes: equal bytes give equal numbers, and others do not in practice.
+    /// Identifies a value by its 64-bit hash. Collisions are negligible in tests.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self(annulus_ring::HashName::Xxh3_64.hash(0, bytes))
     }
 }
 
-/// What a client was told of a key.
+/// The response to a successful read or write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Answer {
-    /// What a read found; absent = there is no such key. Of a write: absent.
+    /// The value that a read found. `None` for a missing key, and for every write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// The place in the order of the range's writes; of a read, that of the record found.
+    /// The position of the write in its slot's order. For a read, the position of the record found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<Position>,
-    /// The epoch by which it was answered.
+    /// The serving node's epoch at the time of the response.
     pub epoch: Epoch,
 }
 
-/// What a data node did for a range, and as whom.
+/// A read or write that one data node served for a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
-    /// The node.
+    /// The node that served the request.
     pub node: NodeId,
-    /// Which life of its data.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// The range.
+    /// The slot of the requested key.
     pub slot: Slot,
-    /// A read that it answered, or a write that it acknowledged as owner.
+    /// Whether the node answered a read, or acknowledged a write as the owner.
     pub what: Service,
-    /// The epoch by which it acted.
+    /// The node's epoch at the time.
     pub epoch: Epoch,
-    /// The reign in which it acted, where it said so.
+    /// The ownership term in which the node acted, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reign: Option<Epoch>,
-    /// When.
+    /// When the request started and ended.
     #[serde(flatten)]
     pub span: Span,
 }
 
-/// What is served.
+/// The kind of request that a node served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Service {
-    /// An answer to a read.
+    /// The node answered a read.
     Read,
-    /// An acknowledged write.
+    /// The node acknowledged a write.
     Write,
 }
 
-/// A change that an operator asked for. A retry is a request of its own with the same id.
+/// An operator's change request. Each retry is a separate observation with the same ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The request id, as text.
+    /// The request ID, as text.
     pub id: String,
-    /// What was asked, in the words of the command line: "join n7".
+    /// The requested change in CLI wording, such as "join n7".
     pub what: String,
-    /// When.
+    /// When the request started and ended.
     #[serde(flatten)]
     pub span: Span,
-    /// What was answered.
+    /// The control plane's response.
     pub outcome: Outcome<Accepted>,
 }
 
-/// The answer to an accepted request.
+/// The response to an accepted request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Accepted {
-    /// The number of the change; 0 = the request made none (a brake, a setting).
+    /// The change ID, or 0 if the request created no change, as with a pause or a setting.
     pub change: u64,
-    /// The ring's epoch after the entry.
+    /// The ring's epoch after the request was applied.
     pub epoch: Epoch,
 }
 
-/// What a current (not a local) read of the ring's status showed.
+/// The result of a linearizable read of the ring's status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// When.
+    /// When the read started and ended.
     #[serde(flatten)]
     pub span: Span,
     /// The ring's epoch.
     pub epoch: Epoch,
-    /// Numbers of the changes it knows with what each is about ("join n7"), sorted by number; old
-    /// ones are forgotten.
+    /// The ID and description ("join n7") of each listed change, sorted by ID. The control plane drops
+    /// old changes from this list.
     pub changes: Vec<(u64, String)>,
 }
 
-/// An epoch with what tells it from a false one.
+/// The identity of a snapshot: its generation, epoch and checksum.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Stamp {
-    /// Rises when a backup is restored.
+    /// The generation, which rises when a backup is restored.
     pub generation: Generation,
-    /// The epoch; 0 = none yet.
+    /// The epoch, or 0 before the first one.
     pub epoch: Epoch,
     /// The checksum of the snapshot.
     #[serde(with = "hex")]
@@ -216,7 +216,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// What snapshots are ordered by.
+    /// Returns the key by which snapshots are ordered.
     #[must_use]
     pub fn order(&self) -> (Generation, Epoch) {
         (self.generation, self.epoch)
@@ -234,89 +234,88 @@ impl fmt::Display for Stamp {
     }
 }
 
-/// The beginning of a watch stream.
+/// The start of a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watching {
-    /// Who watches; lives through reconnects, and not through a new process without a copy on disk.
+    /// The watcher's name. It stays the same across reconnects, and across restarts with a cache file.
     pub observer: String,
-    /// When it asked.
+    /// When the watcher opened the stream.
     pub at: Moment,
-    /// What it has; absent = nothing.
+    /// The snapshot that the watcher already has, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Stamp>,
 }
 
-/// An epoch that an observer was shown, in the order in which it was.
+/// An epoch that a watcher received. These observations are recorded in delivery order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shown {
-    /// Who.
+    /// The watcher's name.
     pub observer: String,
-    /// When.
+    /// When the watcher received the epoch.
     pub at: Moment,
-    /// What.
+    /// The received snapshot.
     #[serde(flatten)]
     pub stamp: Stamp,
-    /// The checksum of the epoch before, as the snapshot names it; absent = the observer did not
-    /// look.
+    /// The previous epoch's checksum according to this snapshot, or `None` if it was not recorded.
     #[serde(default, with = "hex::option", skip_serializing_if = "Option::is_none")]
     pub previous: Option<Checksum>,
 }
 
-/// A stream's word that nothing newer is there.
+/// A progress message on a watch stream, which says that no newer epoch exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Current {
-    /// Whose stream.
+    /// The watcher's name.
     pub observer: String,
-    /// When.
+    /// When the watcher received the message.
     pub at: Moment,
-    /// Rises when a backup is restored.
+    /// The generation, which rises when a backup is restored.
     pub generation: Generation,
-    /// The newest epoch, by the server's word.
+    /// The newest epoch according to the server.
     pub epoch: Epoch,
 }
 
-/// An epoch on a server's shelf.
+/// An epoch in a server's snapshot store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// Which server.
+    /// The server's name or address.
     pub server: String,
-    /// When it was asked. Only what everybody was shown before is looked for in it.
+    /// When the server was queried. Only epochs delivered before this time must be in its store.
     pub at: Moment,
-    /// The epoch.
+    /// The stored snapshot.
     #[serde(flatten)]
     pub stamp: Stamp,
-    /// The checksum of the epoch before, as the snapshot names it; absent = nobody looked.
+    /// The previous epoch's checksum according to this snapshot, or `None` if it was not recorded.
     #[serde(default, with = "hex::option", skip_serializing_if = "Option::is_none")]
     pub previous: Option<Checksum>,
 }
 
-/// What an epoch says of members and ranges, as far as it differs from the meaning before it in
-/// the same history. Made by [`super::Meanings`].
+/// The members and replica sets of an epoch, as a difference from the previous such observation in the
+/// history. [`super::Meanings`] builds these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meaning {
-    /// The epoch.
+    /// The epoch described.
     pub epoch: Epoch,
-    /// All members with their incarnations, where they changed; sorted by node.
+    /// All members with their incarnations, sorted by node, or `None` if they did not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<Vec<(NodeId, Incarnation)>>,
-    /// Ranges whose sets changed, sorted by slot.
+    /// The slots whose replica sets changed, sorted by slot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<Range>,
 }
 
-/// Who may do what with a range.
+/// The replicas of one slot in an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// Which.
+    /// The slot described.
     pub slot: Slot,
-    /// Who may answer reads, the owner first; empty = nobody owns it.
+    /// The nodes that may answer reads, owner first. Empty if the slot has no owner.
     pub readers: Vec<NodeId>,
-    /// Copies that must stay: the length of the list.
+    /// The number of complete replicas that must exist: the size of the replica set.
     pub copies: usize,
 }
 
 impl Range {
-    /// What `snapshot` says of a slot.
+    /// Reads a slot's replicas from `snapshot`.
     #[must_use]
     pub fn of(snapshot: &Snapshot, slot: Slot) -> Self {
         let sets = snapshot.sets(slot);
@@ -333,50 +332,50 @@ impl Range {
     }
 }
 
-/// An ack of a data node.
+/// A data node's acknowledgement of an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acked {
-    /// The node.
+    /// The acknowledging node.
     pub node: NodeId,
-    /// Which life of its data.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// When it said so.
+    /// When the node sent the acknowledgement.
     pub at: Moment,
-    /// The epoch.
+    /// The acknowledged snapshot.
     #[serde(flatten)]
     pub stamp: Stamp,
 }
 
-/// What became of a node's copy of a range, as the node's own store has it.
+/// A change in the state of a node's replica, according to the node's own store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
-    /// The node.
+    /// The node that holds the replica.
     pub node: NodeId,
-    /// The range.
+    /// The replica's slot.
     pub slot: Slot,
-    /// When: of a copy that is complete, after it was; of one that is gone, before it went.
+    /// A time after the replica became complete, or before it was deleted.
     pub at: Moment,
-    /// The epoch by which the node acted.
+    /// The node's epoch at the time.
     pub epoch: Epoch,
-    /// What it is now.
+    /// The replica's new state.
     pub copy: CopyState,
 }
 
-/// What a node's copy of a range is.
+/// The state of a node's replica of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyState {
-    /// Whole, verified and served.
+    /// Complete, verified and serving.
     Complete,
-    /// Whole, no longer served, waiting for its permit.
+    /// Complete but no longer serving, and waiting for a deletion permit.
     Retained,
     /// Deleted by the node.
     Gone,
-    /// Taken by the test: a wiped disk, a machine that will not come back.
+    /// Destroyed by the test, through a wiped disk or a permanently failed machine.
     Lost,
 }
 
-/// Checksums as people know them.
+/// Serializes checksums as hexadecimal strings.
 mod hex {
     use annulus_ring::Checksum;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

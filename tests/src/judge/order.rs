@@ -1,12 +1,12 @@
-//! Whether an order that answers give agrees with the order of time.
+//! Checks that the order which responses report agrees with real time.
 //!
-//! Answers often carry a place in one order: the version of a write, the number of a change, an
-//! epoch. Such a history is linearizable exactly if no two of them contradict time: sorted by
-//! place, every operation can then be given a point between its begin and its end.
+//! Many responses carry a position in a total order: a write's version, a change ID or an epoch. Such a
+//! history is linearizable if and only if no two positions contradict real time, because each operation,
+//! taken in that order, can then be assigned an instant between its start and its end.
 
 use super::observation::{Moment, Span};
 
-/// Something with a place in an order.
+/// An operation with its time span and its position in the reported order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Placed<R, T> {
     pub span: Span,
@@ -14,8 +14,8 @@ pub(super) struct Placed<R, T> {
     pub what: T,
 }
 
-/// For each item that began after another ended, and has a lower place than it: the two, earlier
-/// first. At most one pair per later item. `O(n log n)`.
+/// Returns each (earlier, later) pair in which `later` started after `earlier` ended, yet has a lower
+/// position. Returns at most one pair per later item. `O(n log n)`.
 pub(super) fn contradictions<R: Ord + Copy, T: Copy>(items: &[Placed<R, T>]) -> Vec<(T, T)> {
     let mut by_begin: Vec<&Placed<R, T>> = items.iter().collect();
     by_begin.sort_by_key(|item| item.span.begin);

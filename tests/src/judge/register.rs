@@ -1,78 +1,78 @@
-//! Whether what clients saw of one key is linearizable.
+//! Checks that the operations on one key are linearizable.
 //!
-//! Every operation must have taken effect at one point between its begin and its end, and every read
-//! must have found what the last write before it left (Herlihy, Wing: Linearizability, 1990). The
-//! search goes through the history once, in the order of time, and keeps every state that the key may
-//! be in: operations take effect as late as they can, when the first of them ends (Lowe: Testing for
-//! linearizability, 2017, section 5). So memory is bounded by what happens at once, not by how long
-//! the history is. Facts about registers keep the states few:
+//! Each operation must take effect at one instant between its start and its end, and each read must
+//! return the latest write before it (Herlihy, Wing: Linearizability, 1990). The search makes one pass in
+//! time order and tracks every possible state of the key. Operations take effect as late as possible:
+//! when the first of them ends (Lowe: Testing for linearizability, 2017, section 5). Memory therefore
+//! depends on the concurrency, not on the length of the history. Properties of a register keep the number
+//! of states small:
 //!
-//! - a read that may take effect now, does: it changes nothing;
-//! - no two puts have one value, so a value that somebody has yet to read is not overwritten, and
-//!   values that nobody has yet to read are all the same;
-//! - a put whose readers have all begun may take effect, with them, right before the next write:
-//!   nobody else notices;
-//! - of two deletes under way the one that ends first takes effect first.
+//! - A read takes effect as soon as it can, because it changes nothing.
+//! - Put values are unique. A value with pending readers cannot be overwritten, and all values without
+//!   pending readers are equivalent.
+//! - A put whose readers have all started may take effect, with those reads, just before the next write.
+//!   No other operation can observe the difference.
+//! - Of two concurrent deletes, the one that ends first takes effect first.
 //!
-//! A put of unknown outcome that somebody read took effect before that read ended; one that nobody
-//! read may be left out. Deletes of unknown outcome may take effect at any later time.
+//! A put with an unknown outcome took effect before the end of the first read that returned it, and is
+//! ignored if no read did. A delete with an unknown outcome may take effect at any later time.
 //!
-//! A general search (stateright's `LinearizabilityTester` was tried) knows none of this: 36 operations
-//! of four clients took it 0.3 s to refuse, each four more three times as long.
+//! A general search cannot use these properties. Stateright's `LinearizabilityTester` took 0.3 s to
+//! reject 36 operations of four clients, and three times as long for every four more.
 
 use std::collections::{HashMap, HashSet};
 
 use super::observation::{Act, Moment, Operation, Outcome, Value};
 
-/// States that one operation may lead to before the judge gives up. 200,000 take about 10 MB.
+/// The checker gives up if one operation leads to more states than this, which take about 10 MB.
 const MOST_STATES: usize = 200_000;
 
-/// Why a history is not accepted.
+/// Why a key's history did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// It is not linearizable.
+    /// The history is not linearizable.
     Broken(String),
-    /// It could not be told.
+    /// The checker gave up without a result.
     TooMuch(String),
 }
 
-/// What a write leaves and a read finds.
+/// A key's value, or `None` if the key is absent.
 type Content = Option<Value>;
 
-/// What a key holds.
+/// The key's content in one candidate state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Held {
-    /// What somebody has yet to read.
+    /// Content that a pending or future read returns.
     Awaited(Content),
-    /// What nobody will read any more.
+    /// Content that no remaining read returns, so its value does not matter.
     Any,
 }
 
-/// A bit per open operation.
+/// A bit set of in-flight operations.
 type Open = u128;
 
-/// What the key may be at some time.
+/// One candidate state of the key during the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct State {
-    /// Open operations that have taken effect.
+    /// The in-flight operations that have already taken effect.
     done: Open,
     held: Held,
-    /// Deletes of unknown outcome that have taken effect; fewer are better.
+    /// How many deletes with an unknown outcome have taken effect. Fewer leaves more options.
     spent: u32,
 }
 
-/// An operation that must have taken effect.
+/// An operation that is known to have taken effect.
 #[derive(Clone, Copy, Debug)]
 struct Sure<'a> {
     operation: &'a Operation,
     begin: Moment,
     end: Moment,
-    /// What it wrote, or what it found.
+    /// The content that the operation wrote or read.
     content: Content,
     is_read: bool,
 }
 
-/// Judges the operations on one key, which held nothing before the first.
+/// Checks the operations on one key, which is absent before the first of them.
 pub(super) fn judge(operations: &[&Operation]) -> Result<(), Trouble> {
     let (sure, maybe_deleted) = sort_out(operations)?;
     let mut events: Vec<(Moment, Event)> = Vec::with_capacity(2 * sure.len());
@@ -93,7 +93,7 @@ pub(super) fn judge(operations: &[&Operation]) -> Result<(), Trouble> {
     Ok(())
 }
 
-/// At one moment everything begins before anything ends.
+/// The variant order makes all starts sort before all ends at the same timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     MayDelete,
@@ -101,9 +101,9 @@ enum Event {
     End(usize),
 }
 
-/// What must have taken effect, and since when deletes of unknown outcome may.
+/// Returns the operations that certainly took effect, and the start times of deletes that may have.
 fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Moment>), Trouble> {
-    // When each value was surely there: the first end of a read that found it.
+    // For each value, the earliest end of a read that returned it. The value was written by then.
     let mut found: HashMap<Content, Moment> = HashMap::new();
     for operation in operations {
         if let (Act::Get, Outcome::Ok(answer)) = (operation.act, &operation.outcome) {
@@ -165,18 +165,18 @@ fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Mome
 struct Search<'a> {
     sure: &'a [Sure<'a>],
     states: Vec<State>,
-    /// Which operation a bit stands for.
+    /// Maps each bit position to the index of its in-flight operation.
     open: Vec<Option<usize>>,
     bits: HashMap<usize, u32>,
-    /// Open reads by what they found.
+    /// The in-flight reads, by the content that they returned.
     reads: HashMap<Content, Open>,
-    /// Reads that have not ended, by what they found; also those that have not begun.
+    /// The number of unfinished reads of each content, including reads that have not started.
     readers: HashMap<Content, u32>,
-    /// Open puts whose readers have all begun, with these.
+    /// The in-flight puts whose readers have all started, together with those reads.
     unnoticed: Open,
-    /// Open deletes, the first to end first.
+    /// The in-flight deletes, ordered by end time.
     deletes: Vec<Open>,
-    /// Deletes of unknown outcome that have begun.
+    /// How many deletes with an unknown outcome have started.
     may_delete: u32,
 }
 
@@ -259,15 +259,15 @@ impl<'a> Search<'a> {
                 Held::Any => Held::Any,
             };
         }
-        // Of states that differ in deletes spent alone, the one with fewest can do all that the
-        // others can.
+        // Among states that differ only in `spent`, keep the lowest: it permits everything that the
+        // others do.
         reached.sort_unstable();
         reached.dedup_by_key(|state| (state.done, state.held));
         self.states = reached;
         Ok(())
     }
 
-    /// What is the same for every state while one operation ends.
+    /// Computes `unnoticed` and `deletes`, which all states share while one operation ends.
     fn look_around(&mut self) {
         self.unnoticed = 0;
         self.deletes.clear();
@@ -304,7 +304,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// All states in which the operation `bit` has just taken effect, after any open writes.
+    /// Adds to `reached` every state in which operation `bit` has just taken effect, after any in-flight
+    /// writes.
     fn go_on(&self, mut todo: Vec<State>, bit: Open, reached: &mut Vec<State>) -> Result<(), ()> {
         let mut seen = HashSet::new();
         while let Some(state) = todo.pop() {
@@ -359,7 +360,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Why an operation cannot have taken effect in any state.
+    /// Describes why an operation cannot have taken effect in any state.
     fn explain(&self, one: &Sure<'_>) -> String {
         let writes = || self.sure.iter().filter(|write| !write.is_read);
         if one.is_read {
@@ -370,7 +371,7 @@ impl<'a> Search<'a> {
                 None => format!("{}, before anything was written", show(one.operation)),
             };
         }
-        // A write is in the way of whoever reads later what was there before it.
+        // A write is impossible if a later read returned the content that it would have overwritten.
         let held = |read: &&Sure<'_>| {
             read.is_read
                 && self
@@ -390,7 +391,7 @@ fn content(content: Content) -> String {
     content.map_or("nothing".to_owned(), |value| format!("value {}", value.0))
 }
 
-/// An operation in words.
+/// Formats an operation for a violation message.
 pub(super) fn show(operation: &Operation) -> String {
     let Operation {
         client, key, span, ..
@@ -421,8 +422,8 @@ mod tests {
     use super::*;
     use crate::judge::{Answer, Span};
 
-    /// Clients that work on one register at once, each operation taking effect at a random point
-    /// between its begin and its end, or later or never where its outcome is unknown.
+    /// Generates a linearizable history of concurrent clients. Each operation takes effect at a random
+    /// instant within its span; one with an unknown outcome may do so later, or never.
     fn random(rng: &mut fastrand::Rng, clients: u32, operations: usize) -> Vec<Operation> {
         let mut now = 0;
         let mut content = None;
@@ -484,13 +485,13 @@ mod tests {
         history
     }
 
-    /// The definition, tried out: some order of all that took effect explains every answer.
+    /// A brute-force linearizability check: whether some order of the operations explains every response.
     fn explained(left: &[&Operation], content: Content) -> bool {
         let must = |one: &&Operation| matches!(one.outcome, Outcome::Ok(_));
         if !left.iter().any(must) {
             return true;
         }
-        // The next one has begun before any other that must come has ended.
+        // An operation can go next only if it started before every remaining successful one ended.
         let ends = left.iter().filter(|one| must(one)).map(|one| one.span.end);
         let first_end = ends.min().expect("there is one");
         left.iter().enumerate().any(|(at, next)| {
@@ -513,7 +514,7 @@ mod tests {
         for seed in 0..6_000 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut history = random(&mut rng, 4, 8);
-            // In most, reads find what others wrote.
+            // Corrupt a third of the reads with a random operation's value, to get invalid histories too.
             let acts: Vec<Act> = history.iter().map(|one| one.act).collect();
             for one in &mut history {
                 if let (Act::Get, Outcome::Ok(answer), 0) =

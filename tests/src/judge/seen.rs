@@ -1,4 +1,4 @@
-//! A history, sorted by what it is about.
+//! Indexes a history by kind of observation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -12,15 +12,15 @@ use super::{
     },
 };
 
-/// Everything that was seen, each kind in the order of the history.
+/// A history's observations, grouped by kind and in recording order.
 #[derive(Debug, Default)]
 pub(super) struct Seen<'a> {
-    /// By key.
+    /// The reads and writes of each key.
     pub operations: BTreeMap<&'a str, Vec<&'a Operation>>,
     pub served: Vec<&'a Served>,
     pub requests: Vec<&'a Request>,
     pub listed: Vec<&'a Listed>,
-    /// By observer.
+    /// The watch events of each watcher.
     pub streams: BTreeMap<&'a str, Vec<Streamed<'a>>>,
     pub kept: Vec<&'a Kept>,
     pub acked: Vec<&'a Acked>,
@@ -28,7 +28,7 @@ pub(super) struct Seen<'a> {
     pub meanings: MeaningsByEpoch<'a>,
 }
 
-/// One thing that an observer saw of a watch.
+/// One event on a watch stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Streamed<'a> {
     Watching(&'a Watching),
@@ -62,7 +62,7 @@ impl<'a> Seen<'a> {
         seen
     }
 
-    /// Everything that observers were shown, without the watches' own words.
+    /// Iterates over every epoch that a watcher received.
     pub(super) fn shown(&self) -> impl Iterator<Item = &'a Shown> {
         let all = self.streams.values().flatten();
         all.filter_map(|streamed| match streamed {
@@ -72,7 +72,7 @@ impl<'a> Seen<'a> {
     }
 }
 
-/// What epochs say, where the history tells it.
+/// The members and replica sets of each epoch that the history describes.
 #[derive(Debug, Default)]
 pub(super) struct MeaningsByEpoch<'a> {
     told: BTreeSet<Epoch>,
@@ -95,7 +95,7 @@ impl<'a> MeaningsByEpoch<'a> {
         }
     }
 
-    /// What an epoch says of a range; absent if the history does not tell.
+    /// Returns a slot's replicas at `epoch`, or `None` if the history does not describe that epoch.
     pub(super) fn range(&self, epoch: Epoch, slot: Slot) -> Option<&'a Range> {
         let ranges = self
             .told
@@ -105,7 +105,7 @@ impl<'a> MeaningsByEpoch<'a> {
         Some(*range)
     }
 
-    /// Who is a member in an epoch; absent if the history does not tell.
+    /// Returns the members at `epoch`, or `None` if the history does not describe that epoch.
     pub(super) fn members(&self, epoch: Epoch) -> Option<&'a [(NodeId, Incarnation)]> {
         let _ = self.told.get(&epoch)?;
         let (_, members) = self.members.range(..=epoch).next_back()?;

@@ -1,16 +1,16 @@
-//! What the judge came to.
+//! The result of checking a history.
 
 use std::{collections::BTreeMap, fmt};
 
-/// Broken promises that are told one by one, of each promise; the others are counted.
+/// How many violations of each invariant are listed. Further ones are only counted.
 const MOST_TOLD: usize = 10;
 
-/// A promise that was broken, or a history that could not be judged.
+/// A violation of an invariant, or a part of the history that was too complex to check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The promise, by its name in the design: `NO-LOST-WRITE`.
+    /// The invariant's name, such as `NO-LOST-WRITE`.
     pub promise: &'static str,
-    /// What was seen, and what it contradicts.
+    /// A description of the conflicting observations.
     pub text: String,
 }
 
@@ -20,31 +20,31 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What was judged, and what was wrong with it.
+/// The violations found in a history, and how much of it was checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Broken promises.
+    /// The violations of invariants.
     pub violations: Vec<Finding>,
-    /// What was too much to judge: neither right nor wrong.
+    /// The parts of the history that were too complex to check.
     pub given_up: Vec<Finding>,
-    /// Per promise how many observations it was held against. 0 = it was not put to the test.
+    /// The number of observations checked against each invariant. 0 means that it was not exercised.
     pub judged: BTreeMap<&'static str, usize>,
 }
 
 impl Verdict {
-    /// Whether everything could be judged, and nothing was wrong.
+    /// Whether the whole history was checked and no invariant was violated.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.violations.is_empty() && self.given_up.is_empty()
     }
 
-    /// How many observations a promise was held against.
+    /// Returns the number of observations that were checked against an invariant.
     #[must_use]
     pub fn judged(&self, promise: &str) -> usize {
         self.judged.get(promise).copied().unwrap_or_default()
     }
 
-    /// The names of the promises that were broken, each once.
+    /// Returns the names of the violated invariants, without duplicates.
     #[must_use]
     pub fn broken(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.violations.iter().map(|it| it.promise).collect();
@@ -69,7 +69,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// What one promise writes into a verdict.
+/// Adds the results of one invariant's check to a verdict.
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     promise: &'static str,
@@ -87,12 +87,12 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// So many more observations were held against the promise.
+    /// Counts `more` observations as checked against the invariant.
     pub(super) fn judged(&mut self, more: usize) {
         *self.verdict.judged.entry(self.promise).or_default() += more;
     }
 
-    /// It was broken.
+    /// Records a violation.
     pub(super) fn broken(&mut self, text: String) {
         self.told += 1;
         if self.told <= MOST_TOLD {
@@ -101,7 +101,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// A part of the history is too much to judge.
+    /// Records that a part of the history is too complex to check.
     pub(super) fn gives_up(&mut self, text: String) {
         let promise = self.promise;
         self.verdict.given_up.push(Finding { promise, text });

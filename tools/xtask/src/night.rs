@@ -1,4 +1,4 @@
-//! The nightly tier. A failed part does not stop the others, and recorded histories are kept.
+//! The nightly test run. A failed part does not stop the others, and recorded histories are kept.
 
 use std::{
     fs,
@@ -34,7 +34,7 @@ pub struct Night {
     filter: Option<String>,
 }
 
-/// In their order: what is short and tells much comes first, should the night end early.
+/// The parts, in running order. Short, informative parts come first in case the run is cut short.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
     /// Everything is built
@@ -63,8 +63,8 @@ enum Part {
     Mutants,
 }
 
-/// Variables of suites that do not know the harness, with their values by day and by night. One that
-/// is set already is left as it is.
+/// Environment variables that scale the test suites outside the harness, with their normal and full
+/// nightly values. A variable that is already set is not overridden.
 const LONG_FORMS: &[(&str, u64, u64)] = &[
     ("ANNULUS_SEEDS", 60, 2_000),
     ("ANNULUS_POWER_CUT_ROUNDS", 1, 10),
@@ -72,12 +72,12 @@ const LONG_FORMS: &[(&str, u64, u64)] = &[
     ("ANNULUS_C21_ROUNDS", 10, 200),
     ("ANNULUS_C24_ROUNDS", 3, 50),
     ("ANNULUS_C25_SECONDS", 20, 600),
-    // Many more follow in a part of their own.
+    // Run one seed here, because `Part::Seeds` runs the long sweep.
     ("ANNULUS_SIM_SEEDS", 1, 1),
 ];
 const SIMULATED: (u64, u64) = (300, 2_000);
 
-/// What became of a part.
+/// The result of one part, as a row of the summary table.
 struct Row {
     part: Part,
     is_green: bool,
@@ -118,7 +118,7 @@ pub fn run(night: &Night) -> Result<()> {
     Ok(())
 }
 
-/// Where they stay until tests run again.
+/// Returns the directory for recorded histories, which is emptied when the tests next run.
 fn histories() -> Result<PathBuf> {
     let this = std::env::current_exe().context("where is this program?")?;
     Ok(this.with_file_name("histories-of-the-night"))
@@ -222,7 +222,7 @@ fn check(name: &str) -> Result<()> {
     Cargo::program(&script).arg(name).run()
 }
 
-/// Since 1970.
+/// Returns the number of days since 1970.
 fn days() -> Result<u64> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH)?;
     Ok(since.as_secs() / 86_400)

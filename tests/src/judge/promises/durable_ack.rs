@@ -1,9 +1,9 @@
-//! DURABLE-ACK: an acknowledged change is there for everybody who looks later, whatever crashed in
-//! between; more than that, operators' changes are linearizable.
+//! DURABLE-ACK: every later status read shows an acknowledged change, despite any crashes in between.
+//! This module checks the stronger property that operators' changes are linearizable.
 //!
-//! Changes are numbered in the order in which they were committed, and whoever looks sees all up to
-//! some number. So they are linearizable exactly if these numbers agree with time, see
-//! [`super::super::order`]; the same holds for epochs.
+//! Change IDs follow commit order, and a status read shows all changes up to some ID. Changes are
+//! therefore linearizable if and only if their IDs agree with real time (see [`super::super::order`]).
+//! The same holds for epochs.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -16,12 +16,12 @@ use crate::judge::{
     verdict::Report,
 };
 
-/// What an operator saw, for the message.
+/// An operator's observation, kept for the violation message.
 #[derive(Clone, Copy, Debug)]
 enum Sight<'a> {
     /// A request was accepted.
     Accepted(&'a str, Accepted),
-    /// A look at the ring.
+    /// A status read, with its epoch and newest change ID.
     Listed(Epoch, Option<u64>),
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Sight<'_> {
 }
 
 pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
-    // A request has taken effect between its first attempt and the first answer to any.
+    // A request takes effect between the start of its first attempt and the first successful response.
     let mut accepted: BTreeMap<&str, (Span, &str, Option<Accepted>)> = BTreeMap::new();
     for request in &seen.requests {
         let first = accepted.entry(&request.id);

@@ -1,4 +1,4 @@
-//! EPOCH-CHAIN: published epochs are consecutive, and each names the checksum of the one before.
+//! EPOCH-CHAIN: published epochs are consecutive, and each contains the previous epoch's checksum.
 
 use std::collections::BTreeMap;
 

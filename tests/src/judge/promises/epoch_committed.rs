@@ -1,7 +1,7 @@
-//! EPOCH-COMMITTED: nobody is shown an epoch that is not committed.
+//! EPOCH-COMMITTED: no watcher receives an uncommitted epoch.
 //!
-//! What was shown must be on the shelves that servers are asked for afterwards: some server keeps an
-//! epoch as new, and whoever keeps the epochs around it keeps this one, under this checksum.
+//! When the servers are queried afterwards, their snapshot stores must contain each delivered epoch with
+//! the same checksum, unless it is older than every epoch that they still store.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use annulus_ring::Checksum;
 use crate::judge::{observation::Moment, seen::Seen, verdict::Report};
 
 pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
-    // By order, the last moment at which a server kept it.
+    // For each (generation, epoch): the last time that a server was seen to store it, and its checksum.
     let mut kept: BTreeMap<_, (Moment, Checksum)> = BTreeMap::new();
     for one in &seen.kept {
         let last = kept.entry(one.stamp.order());

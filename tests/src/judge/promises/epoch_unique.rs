@@ -1,5 +1,5 @@
-//! EPOCH-UNIQUE: two observations of one (generation, epoch) have one checksum, whoever made them:
-//! watchers, servers, data nodes.
+//! EPOCH-UNIQUE: all watchers, servers and data nodes see the same checksum for a given generation and
+//! epoch.
 
 use std::collections::HashMap;
 

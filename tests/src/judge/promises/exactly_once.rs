@@ -1,9 +1,9 @@
-//! EXACTLY-ONCE: a repeated request id changes nothing and answers the same.
+//! EXACTLY-ONCE: repeating a request ID changes nothing and returns the same response.
 //!
-//! Seen from outside: all accepted answers to one id name one change, no two ids share a change, and
-//! there are no more changes of a kind than were asked for: each accepted request made one, each of
-//! unknown outcome one at most, a refused one none. Aborting a chain of transitions queues one change
-//! that undoes it.
+//! All successful responses to one ID must name the same change, and no two IDs may share a change. There
+//! may be no more changes of a kind than requests for it: an accepted request creates one, a request with
+//! an unknown outcome at most one, and a rejected request none. Aborting a chain of transitions queues
+//! one change that undoes it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -39,7 +39,7 @@ pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
         }
     }
 
-    // What was asked: ids that may have made a change, by the words of the request.
+    // For each request text, the request IDs that may have created a change.
     let mut asked: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for request in &seen.requests {
         let ids = asked.entry(&request.what).or_default();
@@ -60,7 +60,7 @@ pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
         }
     }
     for (what, changes) in made {
-        // Words that nobody said belong to somebody else, or to the control plane itself.
+        // Skip changes that no recorded request matches: another operator or the control plane made them.
         let Some(ids) = asked.get(what) else { continue };
         report.judged(changes.len());
         if changes.len() > ids.len() + unanswered_aborts {

@@ -1,4 +1,4 @@
-//! Short histories for the examples of promises.
+//! Builds short histories for the unit tests of the invariant checks.
 
 use annulus_ring::{Checksum, Epoch, Generation, Incarnation, NodeId, Position, Slot};
 
@@ -8,7 +8,7 @@ use crate::judge::{
     Value, Watching, judge,
 };
 
-/// A history in the making; each call is one observation.
+/// A history builder. Each call appends one observation.
 #[derive(Default)]
 pub struct Story(History);
 
@@ -23,7 +23,7 @@ pub fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// An epoch whose checksum is this byte, 32 times.
+/// Returns a stamp for `epoch` whose checksum is one byte repeated.
 pub fn stamp(epoch: u64, checksum: u8) -> Stamp {
     Stamp {
         generation: Generation(0),
@@ -33,7 +33,7 @@ pub fn stamp(epoch: u64, checksum: u8) -> Stamp {
 }
 
 impl Story {
-    /// Asserts that this promise is put to the test, and no promise broken.
+    /// Asserts that the history exercises this invariant and violates none.
     #[track_caller]
     pub fn keeps(&self, promise: &str) {
         let verdict = judge(&self.0);
@@ -41,7 +41,7 @@ impl Story {
         assert!(verdict.judged(promise) > 0, "{promise} was not judged");
     }
 
-    /// Asserts that this promise is broken, and gives the first finding.
+    /// Asserts that the history violates this invariant, and returns the first violation's message.
     #[track_caller]
     pub fn breaks(&self, promise: &str) -> String {
         let verdict = judge(&self.0);
@@ -58,7 +58,7 @@ impl Story {
         self
     }
 
-    /// An operation on the key `k`.
+    /// Appends an operation on the key `k`.
     pub fn operation(self, act: Act, span: Span, outcome: Outcome<Answer>) -> Self {
         self.note(Observation::Operation(Operation {
             client: 1,
@@ -70,17 +70,17 @@ impl Story {
         }))
     }
 
-    /// An acknowledged put.
+    /// Appends an acknowledged put.
     pub fn put(self, value: u64, span: Span) -> Self {
         self.operation(Act::Put(Value(value)), span, Outcome::Ok(Answer::default()))
     }
 
-    /// An acknowledged delete.
+    /// Appends an acknowledged delete.
     pub fn delete(self, span: Span) -> Self {
         self.operation(Act::Delete, span, Outcome::Ok(Answer::default()))
     }
 
-    /// An exact read.
+    /// Appends a linearizable read that returned `found`.
     pub fn get(self, found: Option<u64>, span: Span) -> Self {
         let answer = Answer {
             value: found.map(Value),
@@ -89,7 +89,7 @@ impl Story {
         self.operation(Act::Get, span, Outcome::Ok(answer))
     }
 
-    /// An acknowledged put to some key of slot 1, with its version.
+    /// Appends an acknowledged put to a key of slot 1, with its (ownership term, sequence number).
     pub fn versioned(self, key: &str, version: (u64, u64), span: Span) -> Self {
         let (reign, seq) = version;
         self.note(Observation::Operation(Operation {
@@ -105,7 +105,7 @@ impl Story {
         }))
     }
 
-    /// A service of slot 1 by the first incarnation of a node.
+    /// Appends a request for slot 1 that the first incarnation of node `by` served.
     pub fn served(self, by: &str, what: Service, epoch: u64, reign: u64, span: Span) -> Self {
         self.note(Observation::Served(Served {
             node: node(by),
@@ -118,7 +118,7 @@ impl Story {
         }))
     }
 
-    /// An epoch with these members, who all read slot 1, the owner first.
+    /// Appends an epoch with these members, in which `readers` are the replicas of slot 1, owner first.
     pub fn meaning(self, epoch: u64, members: &[&str], readers: &[&str]) -> Self {
         self.note(Observation::Meaning(Meaning {
             epoch: Epoch(epoch),
@@ -190,7 +190,7 @@ impl Story {
         }))
     }
 
-    /// A request for "join ID" or the like; accepted as change `change` if there is one.
+    /// Appends an operator's request, such as "join x". A successful `outcome` holds the change ID.
     pub fn request(self, id: &str, what: &str, outcome: Outcome<u64>, span: Span) -> Self {
         let outcome = match outcome {
             Outcome::Ok(change) => Outcome::Ok(Accepted {

@@ -1,5 +1,5 @@
-//! LAST-COPY: nothing deletes a copy unless as many complete ones exist elsewhere as the range's list
-//! is long.
+//! LAST-COPY: a node deletes a replica only while the other nodes hold at least as many complete replicas
+//! as the slot's replica set has members.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,7 +7,7 @@ use crate::judge::{observation::CopyState, seen::Seen, verdict::Report};
 
 pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
     let mut copied = seen.copied.clone();
-    // Of one moment, copies come before they go: that is the lenient way.
+    // At equal timestamps, order completions before deletions, so that a tie is never a violation.
     copied.sort_by_key(|one| (one.at, one.copy != CopyState::Complete));
     let mut complete: HashMap<_, BTreeSet<_>> = HashMap::new();
     let mut retained: BTreeSet<_> = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! One file per promise: what it asks of a history, an example that breaks it, one that keeps it.
+//! The invariant checks. Each file has one check, with histories that pass and fail it.
 
 mod durable_ack;
 mod epoch_chain;
@@ -20,10 +20,10 @@ use super::{
     verdict::{Report, Verdict},
 };
 
-/// How a promise judges.
+/// The check of one invariant.
 type Judge = fn(&Seen<'_>, &mut Report<'_>);
 
-/// All promises that observers can judge, in the order of the design.
+/// The name and check of every invariant that is observable from outside the servers.
 const PROMISES: &[(&str, Judge)] = &[
     ("EPOCH-UNIQUE", epoch_unique::judge),
     ("EPOCH-CHAIN", epoch_chain::judge),

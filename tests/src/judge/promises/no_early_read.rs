@@ -1,5 +1,5 @@
-//! NO-EARLY-READ: nobody answers a read of a range unless the epoch by which it answers says so. A
-//! gainer serves none before the switch, a loser none after it.
+//! NO-EARLY-READ: a node answers a read only if it is in the slot's read set at its current epoch. An
+//! incoming replica serves no reads before the switch, and an outgoing replica none after it.
 
 use crate::judge::{observation::Service, seen::Seen, verdict::Report};
 

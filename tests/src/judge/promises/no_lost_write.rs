@@ -1,8 +1,8 @@
-//! NO-LOST-WRITE: an acknowledged write is seen by every later exact read; more than that, what
-//! clients saw of each key is linearizable.
+//! NO-LOST-WRITE: every later linearizable read reflects an acknowledged write. This module checks the
+//! stronger property that the operations on each key are linearizable.
 //!
-//! Where answers carry versions these must agree with time too: it costs next to nothing, and tells a
-//! lost write from two that were put into another order.
+//! Versions in responses must also agree with real time. That check is cheap, and distinguishes a lost
+//! write from two reordered writes.
 
 use crate::judge::{
     observation::{Act, Operation, Outcome},
@@ -32,7 +32,7 @@ fn placed<'a>(operation: &&'a Operation) -> Option<Placed<annulus_ring::Position
     let Outcome::Ok(answer) = &operation.outcome else {
         return None;
     };
-    // A tombstone may be collected; a key that is not there has no version then.
+    // Ignore the version of a missing key, because its tombstone may have been collected.
     let version = match operation.act {
         Act::Get => answer.value.and(answer.version)?,
         Act::Put(_) | Act::Delete => answer.version?,

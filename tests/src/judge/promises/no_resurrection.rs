@@ -1,8 +1,8 @@
 //! NO-RESURRECTION: a deleted key stays deleted.
 //!
-//! A read that finds a value which was surely there before an acknowledged delete began, though the
-//! delete had ended before the read began, has found a dead record: from a copy that the tombstone
-//! did not reach.
+//! A read violates this if it starts after an acknowledged delete ended, and returns a value that was
+//! certainly written before that delete started. The value then came from a replica that missed the
+//! tombstone.
 
 use std::collections::HashMap;
 
@@ -20,7 +20,7 @@ pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
 }
 
 fn judge_key(operations: &[&Operation], report: &mut Report<'_>) {
-    // Each value, and since when it was surely there.
+    // For each value, the earliest time by which it had certainly been written.
     let mut there: HashMap<Value, Moment> = HashMap::new();
     let mut deletes: Vec<&Operation> = Vec::new();
     let mut reads = Vec::new();
@@ -44,7 +44,7 @@ fn judge_key(operations: &[&Operation], report: &mut Report<'_>) {
         *since = operation.span.end.min(*since);
     }
     report.judged(deletes.len());
-    // For each delete, by begin: the one that ended first of it and all later ones.
+    // With deletes sorted by start time, `first_end[i]` is the earliest to end among `deletes[i..]`.
     deletes.sort_by_key(|delete| delete.span.begin);
     let mut first_end = deletes.clone();
     for at in (1..first_end.len()).rev() {

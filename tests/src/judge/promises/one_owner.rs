@@ -1,9 +1,9 @@
-//! ONE-OWNER: at most one node acknowledges writes of a range in a reign, and a newer reign begins
-//! after the older is fenced.
+//! ONE-OWNER: at most one node acknowledges a slot's writes in an ownership term, and a new term begins
+//! only after the previous one is fenced.
 //!
-//! Seen from outside: every write of a range has a version of its own, versions rise as time does
-//! (a write of an older reign that begins after one of a newer reign was acknowledged betrays an owner
-//! that was not fenced), and whoever acknowledges is the one owner of that reign.
+//! Every write to a slot must have a unique version, and only the term's owner may acknowledge it.
+//! Versions must rise with real time: a write that succeeds in an old term, although it started after a
+//! newer term's write was acknowledged, reveals an unfenced owner.
 
 use std::collections::{BTreeMap, HashMap, hash_map::Entry};
 

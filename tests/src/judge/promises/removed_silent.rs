@@ -1,19 +1,20 @@
-//! REMOVED-SILENT: a removed incarnation serves nothing once it knows; nobody serves by an epoch in
-//! which it is no member.
+//! REMOVED-SILENT: an incarnation serves nothing after it learns of its removal, and no node serves at an
+//! epoch in which it is not a member.
 
 use std::collections::HashMap;
 
 use crate::judge::{observation::Moment, seen::Seen, verdict::Report};
 
 pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
-    // Who acked an epoch without itself, and when first.
+    // For each incarnation, when it first acknowledged an epoch in which it is not a member.
     let mut knows: HashMap<_, Moment> = HashMap::new();
     for acked in &seen.acked {
         let who = (acked.node.clone(), acked.incarnation);
         let Some(members) = seen.meanings.members(acked.stamp.epoch) else {
             continue;
         };
-        // One that waits to join has acked epochs without itself too, and serves nothing either.
+        // A node that is waiting to join also acknowledges epochs without itself, so joining clears the
+        // entry.
         if members.contains(&who) {
             knows.remove(&who);
         } else {

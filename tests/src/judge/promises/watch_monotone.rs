@@ -1,5 +1,5 @@
-//! WATCH-MONOTONE: an observer's epochs only rise, across reconnects and servers; a stream begins
-//! above what its reader has, and never says that its reader is current before it has shown all.
+//! WATCH-MONOTONE: a watcher's epoch only rises, across reconnects and servers. A stream starts above the
+//! watcher's epoch, and reports the watcher as up to date only after delivering the newest epoch.
 
 use crate::judge::{
     observation::Stamp,
@@ -12,7 +12,7 @@ pub(super) fn judge(seen: &Seen<'_>, report: &mut Report<'_>) {
         let mut held: Option<Stamp> = None;
         for one in streamed {
             match one {
-                // Without anything: a new life of the observer.
+                // A stream that starts without a snapshot means that the watcher has restarted.
                 Streamed::Watching(watching) => held = watching.held,
                 Streamed::Shown(shown) => {
                     report.judged(1);
