@@ -9,7 +9,7 @@ use annulus_client::Client;
 use annulus_kv::KvClient;
 use annulus_tests::{
     cluster::{CHANGE, SOON},
-    command::{self, Ran},
+    command::{self, CommandOutput},
     ports,
     process::Process,
     wait::until,
@@ -134,7 +134,7 @@ impl Fixture {
     }
 
     /// Runs a command against the fixture's server.
-    pub async fn annulus(&self, args: &[&str]) -> Ran {
+    pub async fn annulus(&self, args: &[&str]) -> CommandOutput {
         command::run(Path::new(crate::BINARY), &self.endpoints, args).await
     }
 

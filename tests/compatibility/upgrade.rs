@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use annulus_ring::{FeatureLevel, Step};
 use annulus_tests::{
     cluster::{CHANGE, Cluster, NodePlan, RingPlan, SOON, Setup, wide},
-    command::{self, Ran},
+    command::{self, CommandOutput},
     files::copy_dir,
     history::servers_agree,
     layout::TOKENS,
@@ -91,7 +91,7 @@ async fn a_level_two_cluster_keeps_its_level_until_finalize_and_its_keys_after_i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_does_not_pretend_to_lower_the_level_of_an_existing_cluster() {
+async fn cluster_init_rejects_a_lower_feature_level_for_an_existing_cluster() {
     let cluster = Cluster::start(BINARY).await;
     cluster
         .annulus(&["cluster", "init", "--feature-level", "1"])
@@ -201,26 +201,26 @@ async fn nightly_rolling_upgrade_with_a_rollback_loses_nothing() {
     old_binary_is_refused(&mut cluster, &load, old, &newer_directory).await;
 
     let outcome = load.stop().await;
-    let keys = outcome.read_everything_back().await;
+    let keys = outcome.read_back_and_check().await;
     let _ = cluster
         .annulus(&["ring", "pause", RING, "--reason", "test"])
         .await
         .done();
     let epochs = servers_agree(&cluster.endpoints, RING).await;
     timeline.compare_with(&cluster.endpoints, RING).await;
-    timeline.rose();
+    timeline.check_history();
     let _ = new_cli(&cluster, VERIFY).await.done();
     old_clients_work(&cluster, &release, RING).await;
     old_clients_route_a_token_ring(&mut cluster, &release).await;
     old_clients_follow_a_repartition(&mut cluster, &release).await;
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
     println!(
         "{}; {keys} keys read back; {epochs} epochs equal on all servers",
         outcome.figures()
     );
 }
 
-async fn new_cli(cluster: &Cluster, args: &[&str]) -> Ran {
+async fn new_cli(cluster: &Cluster, args: &[&str]) -> CommandOutput {
     command::run(Path::new(BINARY), &cluster.endpoints, args).await
 }
 

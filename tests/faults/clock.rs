@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use annulus_tests::{cluster::RingPlan, history::Shelf, wait::by_night};
+use annulus_tests::{cluster::RingPlan, history::SnapshotStore, wait::scale_for_nightly};
 
-use crate::scene::{GUEST, RING, Scene, lasts};
+use crate::setup::{self, RING, SPARE, hold_fault_for};
 
 /// Clock offsets in seconds, for a normal run and a nightly run.
 const STEPS: (&[i64], &[i64]) = (
@@ -30,15 +30,15 @@ fn step(file: &Path, seconds: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root and faketime"]
-async fn smoke_a_stepped_wall_clock_decides_nothing() {
+async fn smoke_wall_clock_jumps_cause_no_failover_or_early_deletion() {
     let library = library().expect("this test needs faketime");
     // The grace period is one hour. A clock step must not make the retained replicas expire early.
     let ring = RingPlan {
         grace: "1h",
         ..RingPlan::small(RING)
     };
-    let mut scene = Scene::set_up("", ring).await;
-    let file = scene.cluster.dir().join("clock");
+    let mut fixture = setup::start_with("", ring).await;
+    let file = fixture.cluster.dir().join("clock");
     step(&file, 0);
     let words = [
         "env".to_owned(),
@@ -49,27 +49,27 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
     ];
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     for at in 0..3 {
-        let server = &mut scene.cluster.servers[at];
+        let server = &mut fixture.cluster.servers[at];
         server.kill().await;
-        server.run_by(&words);
+        server.set_wrapper(&words);
         server.start();
-        scene.catches_up(at).await;
+        fixture.wait_for_catch_up(at).await;
     }
-    scene.guest().await;
-    scene.cluster.change_to_its_end("join", RING, GUEST).await;
-    scene.is_well().await;
-    let calm = scene.timeline.newest(&scene.cluster).await;
-    let kept = scene.cluster.show(RING).await["retained_copies"].clone();
+    fixture.add_spare(SPARE, "z2", None).await;
+    fixture.cluster.change_to_its_end("join", RING, SPARE).await;
+    fixture.wait_until_healthy().await;
+    let calm = fixture.timeline.newest(&fixture.cluster).await;
+    let kept = fixture.cluster.show(RING).await["retained_copies"].clone();
     assert!(kept.as_u64() > Some(0), "{kept}");
 
     let mut stamps = vec![calm.created_at_ms];
-    for seconds in by_night(STEPS.0, STEPS.1) {
+    for seconds in scale_for_nightly(STEPS.0, STEPS.1) {
         step(&file, *seconds);
         // Wait for longer than the down time and than one tick of ring time.
-        lasts(Duration::from_secs(15)).await;
-        let made = scene.changes_for(Duration::from_secs(1)).await;
+        hold_fault_for(Duration::from_secs(15)).await;
+        let made = fixture.commit_changes_for(Duration::from_secs(1)).await;
         assert!(made.0 > 0, "{made:?}");
-        let now = scene.timeline.newest(&scene.cluster).await;
+        let now = fixture.timeline.newest(&fixture.cluster).await;
         assert_eq!(
             now.layout.slots, calm.layout.slots,
             "lists changed at {seconds:+} s"
@@ -78,20 +78,20 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
             now.members.iter().all(is_up),
             "somebody is down at {seconds:+} s"
         );
-        let show = scene.cluster.show(RING).await;
+        let show = fixture.cluster.show(RING).await;
         assert_eq!(show["retained_copies"], kept, "given up at {seconds:+} s");
         // A new ring's first snapshot gets its timestamp from the stepped clock.
         let name = format!("at{}", stamps.len());
-        scene.cluster.create_ring(RingPlan::small(&name)).await;
-        let mut shelf = Shelf::at(&scene.cluster.endpoints[0], &name);
-        while let Err(unknown) = shelf.epochs().await {
+        fixture.cluster.create_ring(RingPlan::small(&name)).await;
+        let mut store = SnapshotStore::at(&fixture.cluster.endpoints[0], &name);
+        while let Err(unknown) = store.epochs().await {
             // The ring is committed, but this server may not have applied it yet.
             assert!(unknown.contains(&name), "{unknown}");
-            scene.catches_up(0).await;
+            fixture.wait_for_catch_up(0).await;
         }
-        let made = shelf.all().await;
+        let made = store.all().await;
         stamps.extend(made.iter().map(|snapshot| snapshot.created_at_ms));
-        scene.note(&format!(
+        fixture.note(&format!(
             "stepped by {seconds:+} s: nothing moved, stamps {stamps:?}"
         ));
     }
@@ -102,7 +102,7 @@ async fn smoke_a_stepped_wall_clock_decides_nothing() {
         stepped > 80_000_000,
         "the clock was never stepped: {stamps:?}"
     );
-    scene.judge().await;
+    setup::finish(fixture).await;
 }
 
 fn is_up(member: &annulus_ring::Member) -> bool {

@@ -10,10 +10,11 @@ use std::{
 use annulus_tests::{
     cluster::{CHANGE, SOON},
     entries,
+    loaded_cluster::{LoadedCluster, server_name},
     wait::until,
 };
 
-use crate::scene::{RING, Scene, owned};
+use crate::setup::{self, RING, owned};
 
 const FILLER: &str = "filler";
 
@@ -39,13 +40,13 @@ const REASON: &str = "No space left on device";
 
 /// Fills the disk of server `at`. The server must log the cause and exit while the others continue, and
 /// must catch up once space is freed.
-async fn server_is_full(scene: &mut Scene, at: usize) {
-    let disk = scene.cluster.network().disk(&Scene::server(at));
+async fn fill_server_disk(fixture: &mut LoadedCluster, at: usize) {
+    let disk = fixture.cluster.network().disk(&server_name(at));
     fill(&disk);
     // The log store reuses its free segments first, so it takes many entries to need more space.
     until(CHANGE, "the full disk to be met", || async {
-        entries::write(&scene.cluster.endpoints[(at + 1) % 3], RING, 200).await;
-        let server = &scene.cluster.servers[at];
+        entries::write(&fixture.cluster.endpoints[(at + 1) % 3], RING, 200).await;
+        let server = &fixture.cluster.servers[at];
         if server.log().contains(REASON) {
             Ok(())
         } else {
@@ -53,49 +54,49 @@ async fn server_is_full(scene: &mut Scene, at: usize) {
         }
     })
     .await;
-    let ended = scene.cluster.servers[at].ends(SOON).await;
+    let ended = fixture.cluster.servers[at].ends(SOON).await;
     assert!(!ended.success(), "it ended as if all were well");
-    let (made, failed) = scene.changes_for(Duration::from_secs(5)).await;
-    scene.note(&format!(
+    let (made, failed) = fixture.commit_changes_for(Duration::from_secs(5)).await;
+    fixture.note(&format!(
         "s{} is full: {made} changes made, {failed} not",
         at + 1
     ));
     assert!(made > 0, "the others stand still");
-    scene.goes_on(100, "with a full server").await;
+    fixture.wait_for_writes(100, "with a full server").await;
 
     // Restarting the server while the disk is still full must not damage its data.
     for _ in 0..3 {
-        scene.cluster.servers[at].start_if_ended();
-        scene.changes_for(Duration::from_secs(1)).await;
+        fixture.cluster.servers[at].start_if_ended();
+        fixture.commit_changes_for(Duration::from_secs(1)).await;
     }
     free(&disk);
-    scene.server_recovers(at).await;
+    fixture.wait_for_server_recovery(at).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
-async fn smoke_c29_a_full_disk_stops_one_process_and_nobody_else() {
-    let mut scene = Scene::start().await;
-    let leader = scene.cluster.leader().await;
-    server_is_full(&mut scene, (leader + 1) % 3).await;
-    let leader = scene.cluster.leader().await;
-    server_is_full(&mut scene, leader).await;
+async fn smoke_a_full_disk_stops_only_the_affected_process() {
+    let mut fixture = setup::start().await;
+    let leader = fixture.cluster.leader().await;
+    fill_server_disk(&mut fixture, (leader + 1) % 3).await;
+    let leader = fixture.cluster.leader().await;
+    fill_server_disk(&mut fixture, leader).await;
 
-    let disk = scene.cluster.network().disk("n1");
+    let disk = fixture.cluster.network().disk("n1");
     fill(&disk);
-    let status = scene.node("n1").ends(CHANGE).await;
+    let status = fixture.node("n1").ends(CHANGE).await;
     assert!(!status.success(), "it ended as if all were well");
-    assert!(scene.node("n1").log().contains(REASON));
-    scene
+    assert!(fixture.node("n1").log().contains(REASON));
+    fixture
         .timeline
         .until(CHANGE, "other owners of everything", |snapshot| {
             owned(snapshot, "n1") == 0
         })
         .await;
-    scene.goes_on(100, "without the full node").await;
-    scene.node("n1").start_if_ended();
+    fixture.wait_for_writes(100, "without the full node").await;
+    fixture.node("n1").start_if_ended();
     free(&disk);
-    scene.node_recovers("n1").await;
-    scene.is_well().await;
-    scene.judge().await;
+    fixture.wait_for_node_recovery("n1").await;
+    fixture.wait_until_healthy().await;
+    setup::finish(fixture).await;
 }

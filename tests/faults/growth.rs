@@ -11,17 +11,17 @@ use annulus_ring::NodeId;
 use annulus_tests::{
     cluster::{CHANGE, Cluster, NodePlan, RingPlan, Setup},
     entries,
-    history::Shelf,
+    history::SnapshotStore,
     timeline::Timeline,
     wait::{night_percent, until},
 };
 use tonic::transport::Endpoint;
 
-use crate::scene::{GUEST, NODES, RING};
+use crate::setup::{NODES, RING, SPARE};
 
-/// The number of log entries between two measurements. `LOOKS` is the number of measurements.
-const A_LOOK: usize = 8_000;
-const LOOKS: (usize, usize) = (4, 28);
+/// The number of log entries between two measurements. `SAMPLES` is the number of measurements.
+const ENTRIES_PER_SAMPLE: usize = 8_000;
+const SAMPLES: (usize, usize) = (4, 28);
 /// The number of epochs between two measurements. The total exceeds the `KEPT` epochs that a ring stores.
 const EPOCHS: usize = 350;
 const KEPT: usize = 1_000;
@@ -43,7 +43,7 @@ fn bytes(dir: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn c28_disk_and_restart_level_off_whoever_is_down() {
+async fn server_disk_use_and_restart_time_stay_bounded_while_a_node_is_down() {
     let setup = Setup {
         config: CONFIG.to_owned(),
         ..Setup::default()
@@ -65,17 +65,17 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
     let unread = unread.expect("a stream");
     cluster.add_node(&NodePlan {
         ring: RING,
-        name: GUEST,
+        name: SPARE,
         zone: "z2",
         throttle: Some(1),
         ..NodePlan::default()
     });
-    cluster.registered(RING, &[GUEST]).await;
+    cluster.registered(RING, &[SPARE]).await;
     let _ = cluster
         .annulus(&["kv", "load", RING, "--count", "500"])
         .await
         .done();
-    cluster.change("join", RING, GUEST).await;
+    cluster.change("join", RING, SPARE).await;
     timeline.at_step(CHANGE, annulus_ring::Step::Copying).await;
     let node = cluster.nodes.get_mut("n4").expect("it was added");
     node.process.kill().await;
@@ -85,13 +85,13 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
     let mut restarts = Vec::new();
     // Take the long series only in a run that has time to reach the plateau.
     let looks = if night_percent() < 50 {
-        LOOKS.0
+        SAMPLES.0
     } else {
-        LOOKS.1
+        SAMPLES.1
     };
     for look in 1..=looks {
         let leader = cluster.leader().await;
-        entries::write(&cluster.endpoints[leader], RING, A_LOOK).await;
+        entries::write(&cluster.endpoints[leader], RING, ENTRIES_PER_SAMPLE).await;
         let before = timeline.snapshot();
         let down = before.member(&down).expect("it is a member");
         until(CHANGE, "so many epochs", || async {
@@ -124,14 +124,14 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
         disks.push(disk.max().expect("three servers"));
         println!(
             "{} entries: {} bytes, a restart for {:?} of processor time",
-            look * A_LOOK,
+            look * ENTRIES_PER_SAMPLE,
             disks[look - 1],
             restarts[look - 1]
         );
     }
     // The log keeps 10,000 entries and the state keeps `ANSWERS` responses. The plateau starts once both
     // are full, which only long nightly runs reach.
-    let full = (ANSWERS / A_LOOK + 1).min(disks.len() / 2 - 1);
+    let full = (ANSWERS / ENTRIES_PER_SAMPLE + 1).min(disks.len() / 2 - 1);
     let (early, last) = (disks[full], disks[disks.len() - 1]);
     assert!(last <= early * 3 / 2, "{disks:?}");
     let (early, last) = (restarts[full], restarts[restarts.len() - 1]);
@@ -140,10 +140,10 @@ async fn c28_disk_and_restart_level_off_whoever_is_down() {
     let running = timeline.snapshot().transition.is_some();
     assert!(running, "the join did not last as long as this");
     for endpoint in &cluster.endpoints {
-        let kept = Shelf::at(endpoint, RING).epochs().await;
+        let kept = SnapshotStore::at(endpoint, RING).epochs().await;
         let kept = kept.expect("it answers").len();
         assert_eq!(kept, KEPT, "epochs at {endpoint}");
     }
     drop(unread);
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
 }

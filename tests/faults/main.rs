@@ -6,16 +6,16 @@
 //! every push.
 
 mod clock;
-mod cuts;
+mod disk_damage;
 mod disk_full;
-mod disk_lost;
+mod failed_sync;
 mod growth;
 mod half_open;
-mod processes;
+mod kill_and_freeze;
+mod partitions;
 mod restarts;
-mod scene;
+mod setup;
 mod slow_link;
-mod syncs;
 
 /// The binary under test; cargo builds it for this package's tests.
 const BINARY: &str = env!("CARGO_BIN_EXE_annulus-under-test");

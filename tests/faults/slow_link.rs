@@ -10,10 +10,10 @@ use annulus_tests::{
     cluster::{Cluster, RingPlan, Setup, wide},
     entries,
     proxy::{Link, Proxy},
-    wait::{by_night, night_percent, until},
+    wait::{night_percent, scale_for_nightly, until},
 };
 
-use crate::scene::{GUEST, RING};
+use crate::setup::{RING, SPARE};
 
 /// 5 Mbit/s with a 200 ms round trip and 2% loss.
 const LINK: Link = Link {
@@ -34,7 +34,7 @@ const RINGS: (usize, usize) = (1, 4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
+async fn a_large_log_snapshot_reaches_a_follower_over_a_slow_lossy_link() {
     let setup = Setup {
         config: CONFIG.to_owned(),
         ..Setup::default()
@@ -49,13 +49,13 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
     .await;
     cluster.servers[2].set_option("--advertise", &link.endpoint);
     let direct = std::mem::replace(&mut cluster.endpoints[2], link.endpoint.clone());
-    let mut cluster = Cluster::found(cluster).await;
+    let mut cluster = Cluster::initialize(cluster).await;
     let slot_bits = if night_percent() < 100 { 15 } else { 16 };
-    let rings: Vec<String> = (0..by_night(RINGS.0, RINGS.1))
+    let rings: Vec<String> = (0..scale_for_nightly(RINGS.0, RINGS.1))
         .map(|at| format!("{RING}-{at}"))
         .collect();
     for ring in &rings {
-        let [n1, n2, n3, guest] = ["n1", "n2", "n3", GUEST].map(|name| format!("{ring}-{name}"));
+        let [n1, n2, n3, guest] = ["n1", "n2", "n3", SPARE].map(|name| format!("{ring}-{name}"));
         let plan = RingPlan {
             slot_bits,
             ..RingPlan::small(ring)
@@ -69,8 +69,8 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
     let leader = cluster.leader().await;
     let near = [cluster.endpoints[leader].clone()];
     for ring in &rings {
-        let guest = format!("{ring}-{GUEST}");
-        for weight in 0..by_night(PLANS.0, PLANS.1) {
+        let guest = format!("{ring}-{SPARE}");
+        for weight in 0..scale_for_nightly(PLANS.0, PLANS.1) {
             let weight = format!("{ring}-n1={}", 200 + weight * 10);
             let plan = [
                 "plan",
@@ -133,7 +133,7 @@ async fn c26_a_log_snapshot_larger_than_any_timeout_arrives() {
     );
     let now = wide(&status(&cluster, &near[0]).await["term"]);
     assert_eq!(now, term, "the leader was unseated by a slow follower");
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
 }
 
 async fn carries(link: &Proxy, bytes: u64) {

@@ -1,5 +1,8 @@
-//! The shipped alert rules, Grafana dashboard and metrics reference, against real daemons.
+//! Health checks, the web dashboard, and the shipped alert rules, Grafana dashboard and metrics reference,
+//! against real daemons.
 
+mod check;
+mod dashboard;
 mod live;
 mod prometheus;
 mod reference;
@@ -23,7 +26,7 @@ const RULES: &str = "deploy/prometheus/alerts.yml";
 const DASHBOARD: &str = "deploy/grafana/annulus.json";
 
 fn read(path: &str) -> String {
-    std::fs::read_to_string(crate::shipped::root().join(path)).expect(path)
+    std::fs::read_to_string(crate::guides::documentation::root().join(path)).expect(path)
 }
 
 /// Returns the first capture group of every match.
@@ -34,7 +37,7 @@ fn captures(pattern: &str, text: &str) -> BTreeSet<String> {
 }
 
 fn get(address: &str, path: &str) -> Result<String, String> {
-    let response = crate::daemons::get_as(address, path, "text/plain, application/json")
+    let response = crate::cli::daemons::get_as(address, path, "text/plain, application/json")
         .map_err(|error| error.to_string())?;
     match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),

@@ -1,10 +1,11 @@
 //! TLS, roles, revocation and limits on real processes. `nodes::join_and_drain` rotates the CA during a
 //! rebalance.
 
-mod c58_expiry;
-mod c60_limits;
+mod cert_commands;
 pub mod deployment;
+mod expiry;
 mod http2;
+mod limits;
 mod matrix;
 mod migration;
 mod revocation;

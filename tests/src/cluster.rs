@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::{
     admin::Admin,
-    command::{self, Ran},
+    command::{self, CommandOutput},
     judge::Recorder,
     network::{Network, Place},
     pki::{self, Pki},
@@ -141,7 +141,7 @@ impl Cluster {
 
     /// Like [`Self::start`], with custom settings.
     pub async fn start_with(binary: &str, setup: Setup) -> Self {
-        Self::found(Self::set_up(binary, 3, setup)).await
+        Self::initialize(Self::set_up(binary, 3, setup)).await
     }
 
     /// Like [`Self::start`], with a minimum time between two epochs of a ring, so that each transition
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     /// Starts the servers that [`Self::set_up`] prepared, runs `cluster init` and waits for a leader.
-    pub async fn found(mut cluster: Self) -> Self {
+    pub async fn initialize(mut cluster: Self) -> Self {
         cluster.start_servers();
         let mut args = vec!["cluster".to_owned(), "init".to_owned()];
         args.extend(
@@ -294,12 +294,12 @@ impl Cluster {
     }
 
     /// Runs a command against all servers.
-    pub async fn annulus(&self, args: &[&str]) -> Ran {
+    pub async fn annulus(&self, args: &[&str]) -> CommandOutput {
         command::run(&self.binary, &self.endpoints, args).await
     }
 
     /// Runs a command against these endpoints.
-    pub async fn annulus_at(&self, endpoints: &[String], args: &[&str]) -> Ran {
+    pub async fn annulus_at(&self, endpoints: &[String], args: &[&str]) -> CommandOutput {
         command::run(&self.binary, endpoints, args).await
     }
 
@@ -580,7 +580,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If a log reports either.
-    pub fn nobody_panicked(&self) {
+    pub fn assert_no_panics(&self) {
         for process in self.processes() {
             let log = process.log();
             assert!(

@@ -14,7 +14,7 @@ const HARD_LIMIT: Duration = Duration::from_secs(90);
 
 /// The result of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The command line, for failure messages.
     pub line: String,
     /// The exit code, or -1 if a signal ended the command.
@@ -27,7 +27,7 @@ pub struct Ran {
     pub took: Duration,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts that the command succeeded.
     ///
     /// # Panics
@@ -89,7 +89,7 @@ impl Ran {
 ///
 /// # Panics
 /// If the command cannot be started or times out.
-pub async fn run(binary: &Path, endpoints: &[String], args: &[&str]) -> Ran {
+pub async fn run(binary: &Path, endpoints: &[String], args: &[&str]) -> CommandOutput {
     run_with_input(binary, endpoints, args, b"").await
 }
 
@@ -102,7 +102,7 @@ pub async fn run_with_input(
     endpoints: &[String],
     args: &[&str],
     input: &[u8],
-) -> Ran {
+) -> CommandOutput {
     let line = format!("annulus {}", args.join(" "));
     let start = Instant::now();
     let mut command = Command::new(binary);
@@ -132,7 +132,7 @@ pub async fn run_with_input(
         Ok(output) => output.unwrap_or_else(|error| panic!("{line}: {error}")),
         Err(_) => panic!("{line}: no end after {HARD_LIMIT:?}"),
     };
-    Ran {
+    CommandOutput {
         line,
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

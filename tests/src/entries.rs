@@ -11,9 +11,9 @@ use tonic::{Code, transport::Endpoint};
 use crate::{cluster::SOON, wait::until};
 
 /// The number of concurrent requests.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 /// An auto-remove delay, in milliseconds, that is far longer than any test.
-const HOURS: u64 = 1_000 * 3_600_000;
+const AUTO_REMOVE_MS: u64 = 1_000 * 3_600_000;
 
 /// Appends `count` Raft log entries by repeatedly changing a setting that has no effect on the test.
 ///
@@ -29,7 +29,7 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
                 let request = AutoRemoveRequest {
                     request_id: fastrand::u128(..).to_be_bytes().to_vec().into(),
                     ring: ring.to_owned(),
-                    after_ms: Some(HOURS + number as u64),
+                    after_ms: Some(AUTO_REMOVE_MS + number as u64),
                 };
                 // Retry after a stall or an election. The request ID makes the retry safe.
                 until(SOON, "an entry to be committed", || async {
@@ -48,7 +48,7 @@ pub async fn write(endpoint: &str, ring: &str, count: usize) {
                 .await
             }
         })
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(CONCURRENCY)
         .try_for_each(|_| async { Ok(()) })
         .await;
     written.expect("the control plane takes changes");

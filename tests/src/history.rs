@@ -14,12 +14,12 @@ use crate::judge::{Kept, Meanings, Observation, Recorder, Stamp, insist};
 
 /// A client for one server's snapshot store.
 #[derive(Debug)]
-pub struct Shelf {
+pub struct SnapshotStore {
     admin: AdminClient<Channel>,
     ring: RingName,
 }
 
-impl Shelf {
+impl SnapshotStore {
     /// Connects lazily to the server at `endpoint`, to read the snapshots of `ring`.
     ///
     /// # Panics
@@ -114,20 +114,20 @@ impl Shelf {
 /// If two servers differ, or the chain is broken.
 pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
     use crate::{cluster::SOON, wait::until};
-    let shelves = until(
+    let stores = until(
         SOON,
         "all servers to have applied the same epochs",
         || async {
-            let mut shelves = Vec::new();
+            let mut stores = Vec::new();
             for endpoint in endpoints {
-                shelves.push(Shelf::at(endpoint, ring).epochs().await?);
+                stores.push(SnapshotStore::at(endpoint, ring).epochs().await?);
             }
-            let newest: Vec<_> = shelves
+            let newest: Vec<_> = stores
                 .iter()
-                .map(|shelf| shelf.keys().last().copied())
+                .map(|store| store.keys().last().copied())
                 .collect();
             if newest.iter().all(|at| *at == newest[0]) {
-                Ok(shelves)
+                Ok(stores)
             } else {
                 Err(format!("{newest:?}"))
             }
@@ -135,18 +135,18 @@ pub async fn servers_agree(endpoints: &[String], ring: &str) -> usize {
     )
     .await;
     let seen = Recorder::default();
-    note_kept(endpoints, ring, &seen).await;
+    record_stored_epochs(endpoints, ring, &seen).await;
     insist("servers", &seen.so_far());
-    shelves[0].len()
+    stores[0].len()
 }
 
 /// Records every epoch that these servers store, with its members and replica sets.
 ///
 /// # Panics
 /// If a server does not respond.
-pub async fn note_kept(endpoints: &[String], ring: &str, seen: &Recorder) {
+pub async fn record_stored_epochs(endpoints: &[String], ring: &str, seen: &Recorder) {
     // Layouts and previous checksums come from the first server's verified snapshots.
-    let snapshots = Shelf::at(&endpoints[0], ring).all().await;
+    let snapshots = SnapshotStore::at(&endpoints[0], ring).all().await;
     let mut meanings = Meanings::default();
     for snapshot in &snapshots {
         seen.note(meanings.next(snapshot));
@@ -158,7 +158,7 @@ pub async fn note_kept(endpoints: &[String], ring: &str, seen: &Recorder) {
         Some(snapshot.previous_checksum)
     };
     for endpoint in endpoints {
-        let kept = Shelf::at(endpoint, ring).epochs().await;
+        let kept = SnapshotStore::at(endpoint, ring).epochs().await;
         let at = seen.now();
         for ((generation, epoch), checksum) in kept.unwrap_or_else(|error| panic!("{error}")) {
             seen.note(Observation::Kept(Kept {

@@ -4,12 +4,12 @@
 //! `/proc`. It stops every process that it started, even if a test fails.
 //!
 //! ```text
-//!   a test --> Cluster --> Process x n     servers and data nodes: kill, pause, start again
-//!         \--> Timeline                    every epoch as clients saw it, and what each means
-//!         \--> Load --> Ledger             writers, readers, and the judge of every answer
-//!         \--> probe, prober               one node asked directly, past all routing
-//!         \--> Admin                       an operator, whose requests and lists are judged too
-//!   Cluster --> Network --> Machine x n    where each process has a machine of its own (root)
+//!   LoadedCluster --> Cluster --> Process x n   servers and data nodes: kill, pause, restart
+//!                \--> Timeline                  watchers that record every epoch
+//!                \--> Load --> Ledger           writers that record every response
+//!   probe, prober                               direct reads from one node, without routing
+//!   Admin                                       an admin client that records its requests
+//!   Cluster --> Network --> Machine x n         namespaces for each process (needs root)
 //! ```
 //!
 //! Tests wait for conditions ([`wait::until`]) and use durations only as timeouts.
@@ -19,13 +19,14 @@ pub mod cluster;
 pub mod command;
 pub mod dial;
 pub mod entries;
+pub mod fake_agent;
 pub mod files;
 pub mod history;
 pub mod judge;
 pub mod layout;
 pub mod ledger;
-pub mod liar;
 pub mod load;
+pub mod loaded_cluster;
 pub mod machine;
 pub mod network;
 pub mod pki;

@@ -58,11 +58,11 @@ const FRESH_ONE_IN: u32 = 8;
 /// One in this many writes is followed by a linearizable read of one of the writer's keys.
 const READ_ONE_IN: u32 = 8;
 /// How many keys a writer samples to find one in a moving slot, before it accepts any key.
-const AIM: usize = 4;
+const AIM_ATTEMPTS: usize = 4;
 /// The deadline of one operation.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of concurrent reads in the final read-back.
-const READS_AT_ONCE: usize = 64;
+const CONCURRENT_READS: usize = 64;
 
 /// A running load.
 #[derive(Debug)]
@@ -117,7 +117,7 @@ impl Load {
     #[must_use]
     pub fn start(client: Client, plan: Plan) -> Self {
         let config = KvClientConfig {
-            deadline: PATIENCE,
+            deadline: REQUEST_TIMEOUT,
             ..KvClientConfig::default()
         };
         let kv = KvClient::with_config(client.clone(), config);
@@ -193,11 +193,16 @@ impl Load {
     }
 
     /// Stops the writers and waits for their in-flight operations.
-    pub async fn stop(self) -> Outcome {
+    pub async fn stop(mut self) -> Outcome {
+        self.stop_in_place().await
+    }
+
+    /// Like [`Self::stop`], for a load that is a field of a fixture. Call it only once.
+    pub(crate) async fn stop_in_place(&mut self) -> Outcome {
         self.shared.stop.store(true, Ordering::Release);
         let seconds = self.start.elapsed().as_secs_f64();
         let mut keys = Vec::new();
-        for writer in self.writers {
+        for writer in self.writers.drain(..) {
             keys.extend(writer.await.expect("a writer does not panic"));
         }
         let shared = &self.shared;
@@ -223,13 +228,13 @@ impl Outcome {
     ///
     /// # Panics
     /// If the history violates NO-LOST-WRITE, NO-RESURRECTION or ONE-OWNER.
-    pub async fn read_everything_back(&self) -> usize {
+    pub async fn read_back_and_check(&self) -> usize {
         stream::iter(&self.keys)
-            .for_each_concurrent(READS_AT_ONCE, |key| async move {
+            .for_each_concurrent(CONCURRENT_READS, |key| async move {
                 let what = format!("an exact read of {}", String::from_utf8_lossy(&key.bytes));
                 let begin = self.ledger.seen.now();
                 // Retry failed reads, because the owner may still be starting.
-                let answer = until(PATIENCE * 2, what, || async {
+                let answer = until(REQUEST_TIMEOUT * 2, what, || async {
                     let found = self.kv.get(&key.bytes).await;
                     found.map_err(|error| error.to_string())
                 })
@@ -363,7 +368,7 @@ impl Writer {
     }
 
     fn fresh_key(&mut self) -> usize {
-        for _ in 1..AIM {
+        for _ in 1..AIM_ATTEMPTS {
             self.fresh += 1;
             let key = self.key("fresh", self.fresh);
             if self.aims_at(key.slot) {
@@ -378,7 +383,7 @@ impl Writer {
 
     fn any_key(&self) -> Option<usize> {
         let mut any = None;
-        for _ in 0..AIM {
+        for _ in 0..AIM_ATTEMPTS {
             let at = fastrand::usize(..self.again);
             if self.keys[at].is_retired() {
                 continue;

@@ -11,14 +11,14 @@ use std::{
 };
 
 /// The keeper's script. `$1` is the disk's mount point, or empty for no disk, and `$2` is its size.
-const KEEP: &str = r#"ip link set lo up || exit 1
+const KEEPER_SCRIPT: &str = r#"ip link set lo up || exit 1
 if [ -n "$1" ]; then mount -t tmpfs -o "size=$2" tmpfs "$1" || exit 1; fi
 echo up
 exec cat"#;
 
 /// Returns the reason why namespaces cannot be created here, or `None` if they can.
 #[must_use]
-pub fn why_not() -> Option<String> {
+pub fn unavailable_reason() -> Option<String> {
     let tried = Command::new("unshare")
         .args(["--net", "--mount", "ip", "link", "set", "lo", "up"])
         .output();
@@ -51,12 +51,12 @@ impl Machine {
     /// Creates the namespaces. `disk` is an empty directory to mount a tmpfs on, and its size in bytes.
     ///
     /// # Panics
-    /// If the namespaces cannot be created. Call [`why_not`] first.
+    /// If the namespaces cannot be created. Call [`unavailable_reason`] first.
     #[must_use]
     pub fn start(disk: Option<(&Path, u64)>) -> Self {
         let (at, bytes) = disk.map_or((Path::new(""), 0), |disk| disk);
         let mut keeper = Command::new("unshare")
-            .args(["--net", "--mount", "sh", "-c", KEEP, "sh"])
+            .args(["--net", "--mount", "sh", "-c", KEEPER_SCRIPT, "sh"])
             .arg(at)
             .arg(bytes.to_string())
             .stdin(Stdio::piped())

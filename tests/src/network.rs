@@ -31,7 +31,7 @@ const SUBNETS: u32 = 512;
 /// The last octet of the test process's address.
 const TEST_NUMBER: u8 = 1;
 /// A MAC address that no interface has, so packets sent to it are lost.
-const NOBODY: &str = "02:00:00:00:ff:ff";
+const UNUSED_MAC: &str = "02:00:00:00:ff:ff";
 
 /// A bridge and the hosts attached to it, which are all removed on drop.
 #[derive(Debug)]
@@ -72,11 +72,11 @@ impl Network {
     /// Creates a bridge with only the test process attached. Each later host gets a disk of `disk_bytes`.
     ///
     /// # Panics
-    /// If namespaces are unavailable (see [`crate::machine::why_not`]) or the setup fails.
+    /// If namespaces are unavailable (see [`crate::machine::unavailable_reason`]) or the setup fails.
     #[must_use]
     pub fn new(disk_bytes: u64) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
-        if let Some(reason) = crate::machine::why_not() {
+        if let Some(reason) = crate::machine::unavailable_reason() {
             panic!("this test cannot run here: {reason}");
         }
         let switch = Machine::start(None);
@@ -179,7 +179,7 @@ impl Network {
 
     /// Drops all packets from `from` to `to`. The opposite direction is unaffected.
     pub fn cut(&self, from: &str, to: &str) {
-        self.send(from, to, NOBODY);
+        self.send(from, to, UNUSED_MAC);
     }
 
     /// Drops all packets between two hosts, in both directions.
@@ -189,7 +189,7 @@ impl Network {
     }
 
     /// Restores both directions between two hosts.
-    pub fn mend(&self, one: &str, other: &str) {
+    pub fn heal(&self, one: &str, other: &str) {
         for (from, to) in [(one, other), (other, one)] {
             self.send(from, to, &card_address(self.number(to)));
         }

@@ -10,9 +10,9 @@ use tonic::transport::Channel;
 use crate::{dial, ledger::Ack, wait::until};
 
 /// How long to retry a node that is lagging or busy.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of keys that are probed concurrently.
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// A connection to each member of a ring.
 #[derive(Clone, Debug, Default)]
@@ -31,11 +31,11 @@ pub struct Answer {
 }
 
 /// Acknowledged writes that too few replicas hold, each with the nodes that do hold it.
-pub type Short = Vec<(Ack, Vec<NodeId>)>;
+pub type UnderReplicated = Vec<(Ack, Vec<NodeId>)>;
 
 /// Formats the first few under-replicated writes for a failure message.
 #[must_use]
-pub fn show(short: &Short) -> String {
+pub fn show(short: &UnderReplicated) -> String {
     const SHOWN: usize = 5;
     let mut lines = vec![format!("{} held by too few:", short.len())];
     for (ack, holders) in short.iter().take(SHOWN) {
@@ -135,7 +135,7 @@ impl Probe {
                 .member_by_handle(*handle)
                 .expect("a checked snapshot");
             let what = format!("{} to answer for its copy", member.node_id);
-            let version = until(PATIENCE, what, || async {
+            let version = until(REQUEST_TIMEOUT, what, || async {
                 let mode = pb::ReadMode::Any;
                 let answer = self.read(&member.node_id, snapshot, &ack.key, mode).await?;
                 answer
@@ -153,14 +153,18 @@ impl Probe {
 
     /// Returns the writes in `acks` that fewer than w members of the read set hold. A quorum read of r
     /// replicas could miss such a write, so it counts as lost (NO-LOST-WRITE).
-    pub async fn short_of_quorum(&self, snapshot: &Arc<Snapshot>, acks: Vec<Ack>) -> Short {
+    pub async fn under_replicated(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        acks: Vec<Ack>,
+    ) -> UnderReplicated {
         let w = usize::from(snapshot.layout.replication.w);
         stream::iter(acks)
             .map(|ack| async move {
                 let holders = self.holders(snapshot, &ack).await;
                 (ack, holders)
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY)
             .filter(|(_, holders)| {
                 let short = holders.len() < w;
                 async move { short }

@@ -14,7 +14,7 @@ use crate::{
     slots::same_slots,
 };
 
-const PATIENCE: Duration = Duration::from_millis(800);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A background reader that records which nodes answer which reads.
 #[derive(Clone, Debug)]
@@ -83,7 +83,7 @@ impl Prober {
                 timeout_ms: 500,
             };
             let begin = self.seen.now();
-            let answer = timeout(PATIENCE, kv.clone().get(request)).await;
+            let answer = timeout(REQUEST_TIMEOUT, kv.clone().get(request)).await;
             let end = self.seen.now();
             let Ok(Ok(answer)) = answer else { continue };
             let answer = answer.into_inner();

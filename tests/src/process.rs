@@ -74,7 +74,7 @@ impl Process {
 
     /// Sets a wrapper command, such as `strace -D`, for later starts. The wrapper must preserve the
     /// process's PID. An empty list removes the wrapper.
-    pub fn run_by(&mut self, words: &[&str]) {
+    pub fn set_wrapper(&mut self, words: &[&str]) {
         self.wrap = words.iter().map(|&word| word.to_owned()).collect();
     }
 
@@ -239,7 +239,7 @@ impl Process {
     ///
     /// # Panics
     /// If the log file cannot be written.
-    pub fn forget_log(&self) {
+    pub fn clear_log(&self) {
         std::fs::write(&self.log, "").unwrap_or_else(|error| panic!("{}: {error}", self.name));
     }
 

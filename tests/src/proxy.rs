@@ -24,11 +24,11 @@ use tokio::{
 };
 
 /// The largest chunk that is forwarded as one unit, in bytes.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// The maximum number of chunks in flight in one direction of a connection.
-const ON_THE_WAY: usize = 1_024;
+const MAX_IN_FLIGHT: usize = 1_024;
 /// Linux's minimum TCP retransmission timeout.
-const SENT_AGAIN: Duration = Duration::from_millis(200);
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
 /// The properties of a simulated network link, in each direction.
 #[derive(Clone, Copy, Debug)]
@@ -144,9 +144,9 @@ async fn carry(near: TcpStream, to: String, line: Arc<Line>) {
 
 /// Forwards one direction of a connection until the sender closes it.
 async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, line: &Line, way: usize) {
-    let (on_the_way, mut arriving) = mpsc::channel::<(Instant, Vec<u8>)>(ON_THE_WAY);
+    let (on_the_way, mut arriving) = mpsc::channel::<(Instant, Vec<u8>)>(MAX_IN_FLIGHT);
     let sends = async move {
-        let mut piece = vec![0; PIECE];
+        let mut piece = vec![0; CHUNK_BYTES];
         while let Ok(count @ 1..) = from.read(&mut piece).await {
             let leaves = line.turn(count, way);
             sleep_until(leaves).await;
@@ -193,7 +193,7 @@ impl Line {
         let sent = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
         // `sent` is positive, so this never holds if `loses_one_in` is 0.
         if sent.is_multiple_of(loses_one_in) {
-            delay + SENT_AGAIN
+            delay + RETRANSMIT_DELAY
         } else {
             delay
         }
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_takes_its_time_and_may_forget() {
+    async fn the_proxy_adds_latency_and_can_stall_open_connections() {
         let (at, _echo) = echo().await;
         let delay = Duration::from_millis(40);
         let link = Link { delay, ..FAST };
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_lost_comes_late_and_holds_up_its_own_connection_alone() {
+    async fn a_lost_chunk_delays_only_its_own_connection() {
         let (at, _echo) = echo().await;
         let link = Link {
             loses_one_in: 3,
@@ -264,12 +264,12 @@ mod tests {
         says(&mut stream).await.expect("an answer");
         let (one, two) = tokio::join!(says(&mut stream), says(&mut other));
         let (one, two) = (one.expect("an answer"), two.expect("an answer"));
-        assert!(one.max(two) >= SENT_AGAIN, "{one:?}, {two:?}");
-        assert!(one.min(two) < SENT_AGAIN, "{one:?}, {two:?}");
+        assert!(one.max(two) >= RETRANSMIT_DELAY, "{one:?}, {two:?}");
+        assert!(one.min(two) < RETRANSMIT_DELAY, "{one:?}, {two:?}");
     }
 
     #[tokio::test]
-    async fn a_link_carries_no_more_than_it_can() {
+    async fn the_proxy_limits_bandwidth() {
         let (at, _echo) = echo().await;
         let link = Link {
             bytes_per_s: 1 << 20,

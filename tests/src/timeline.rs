@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use crate::{
     cluster::{CHANGE, Cluster},
-    history::{self, Shelf},
+    history::{self, SnapshotStore},
     judge::{Observation, Recorder, Shown, Stamp, insist},
     layout::check_settled,
     wait::until,
@@ -157,7 +157,7 @@ impl Timeline {
     /// Records the epochs that the servers store, so that the checker compares the watchers' epochs with
     /// them.
     pub async fn compare_with(&self, endpoints: &[String], ring: &str) {
-        history::note_kept(endpoints, ring, &self.seen).await;
+        history::record_stored_epochs(endpoints, ring, &self.seen).await;
     }
 
     /// Checks the recorded history, and returns the total number of epochs that the watchers received.
@@ -165,7 +165,7 @@ impl Timeline {
     /// # Panics
     /// If the history violates an invariant, such as WATCH-MONOTONE or EPOCH-UNIQUE, or a watcher
     /// detected a fork.
-    pub fn rose(&self) -> usize {
+    pub fn check_history(&self) -> usize {
         let seen = self.seen.so_far();
         for watcher in &self.watchers {
             assert_eq!(watcher.client.status().fork, None, "FORK");
@@ -194,7 +194,7 @@ fn describe(snapshot: &Snapshot) -> String {
 
 /// The snapshots that one server stores, by epoch.
 #[derive(Debug)]
-pub struct Meaning {
+pub struct StoredEpochs {
     snapshots: BTreeMap<Epoch, Arc<Snapshot>>,
 }
 
@@ -207,10 +207,10 @@ pub struct Stage {
     pub step: u8,
 }
 
-impl Meaning {
+impl StoredEpochs {
     /// Fetches all snapshots that one server stores.
     pub async fn read(endpoint: &str, ring: &str) -> Self {
-        let all = Shelf::at(endpoint, ring).all().await;
+        let all = SnapshotStore::at(endpoint, ring).all().await;
         Self {
             snapshots: all
                 .into_iter()

@@ -5,7 +5,7 @@ use std::{fmt::Display, future::Future, time::Duration};
 use tokio::time::Instant;
 
 /// The interval between two polls.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Polls `look` until it returns `Ok`, and returns that value.
 ///
@@ -25,7 +25,7 @@ where
             Err(seen) if start.elapsed() >= limit => {
                 panic!("waited {limit:?} in vain for {what}; last seen: {seen}")
             }
-            Err(_) => tokio::time::sleep(LOOK_EVERY).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -59,13 +59,13 @@ pub fn night_percent() -> u32 {
 
 /// Whether this is a nightly run of any length, in which tests cover every combination of their cases.
 #[must_use]
-pub fn is_night() -> bool {
+pub fn is_nightly_run() -> bool {
     night_percent() > 0
 }
 
 /// Interpolates between a test parameter's normal value (`day`) and its value in a full nightly run.
 #[must_use]
-pub fn by_night<T: Nightly>(day: T, night: T) -> T {
+pub fn scale_for_nightly<T: Nightly>(day: T, night: T) -> T {
     T::between(day, night, night_percent())
 }
 
@@ -104,7 +104,7 @@ mod tests {
     use super::Nightly;
 
     #[test]
-    fn a_short_night_is_a_little_more_than_a_day() {
+    fn test_parameters_scale_linearly_with_the_nightly_percentage() {
         let seconds = Duration::from_secs;
         assert_eq!(
             [0, 25, 100].map(|percent| usize::between(2, 10, percent)),

@@ -60,7 +60,7 @@ async fn every_dashboard_query_has_data_and_a_killed_node_fires_its_alert() {
     for rule in items(&groups["groups"]).flat_map(|group| items(&group["rules"])) {
         assert_eq!(rule["health"], "ok", "{rule}");
     }
-    cluster.nobody_panicked();
+    cluster.assert_no_panics();
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::{RULES, get};
-use crate::{security::deployment::Deployment, shipped::root};
+use crate::{guides::documentation::root, security::deployment::Deployment};
 
 /// Runs in the workspace root.
 pub fn promtool(args: &[&str], input: &str) -> Output {

@@ -8,7 +8,7 @@ use std::{
 use annulus_tests::{cluster::SOON, wait::until};
 
 use super::{captures, exercise, get, read};
-use crate::{security::deployment::Deployment, shipped::root};
+use crate::{guides::documentation::root, security::deployment::Deployment};
 
 const PAGE: &str = "docs/reference/metrics.md";
 const INTRODUCTION: &str = "# Metrics reference

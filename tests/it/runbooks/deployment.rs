@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use annulus_client::admin::Read;
 use annulus_tests::{
     cluster::{Cluster, RingPlan, SOON, Setup},
-    command::Ran,
+    command::CommandOutput,
     judge::Recorder,
     process::Process,
     wait::until,
@@ -13,7 +13,7 @@ use annulus_tests::{
 use serde_json::Value;
 
 use super::{RING, procedure};
-use crate::daemons::check;
+use crate::cli::daemons::check;
 
 const HOSTS: usize = 9;
 
@@ -68,7 +68,7 @@ impl Deployment {
         if line.starts_with("serve ") {
             self.spawn(line).await;
         } else {
-            let Ran {
+            let CommandOutput {
                 stdout,
                 stderr,
                 took,
@@ -78,7 +78,7 @@ impl Deployment {
         }
     }
 
-    pub async fn run(&self, line: &str) -> Ran {
+    pub async fn run(&self, line: &str) -> CommandOutput {
         let args = self.localize(line);
         let args: Vec<_> = args.iter().map(String::as_str).collect();
         let endpoints = match &self.cluster.endpoints[..] {

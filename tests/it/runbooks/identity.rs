@@ -11,7 +11,7 @@ use super::{
     restore::recover_ring,
     traffic::Traffic,
 };
-use crate::daemons::check;
+use crate::cli::daemons::check;
 
 /// Every node names both clusters, points to restore and stays ready.
 async fn nodes_reject(site: &Deployment, own: &str, other: &str) {
@@ -55,7 +55,7 @@ async fn servers_started_from_old_copies_freeze_the_ring_until_it_is_recovered()
     site.cluster.change_to_its_end("drain", RING, "n1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,8 +83,8 @@ async fn nodes_keep_serving_when_another_cluster_takes_over_a_server_address() {
     site.start(1).await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
-    other.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
+    other.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +106,7 @@ async fn nodes_of_a_reinitialized_cluster_point_to_a_restore_that_works() {
     site.follow("Restore a backup", &[]).await;
     recover_ring(&mut site, &traffic, &before).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -132,5 +132,5 @@ async fn a_wiped_server_cannot_start_a_second_cluster_but_can_be_replaced_in_pla
         .json("cluster status --local --endpoints cp3:7400")
         .await;
     assert_eq!(status["cluster_id"], id);
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }

@@ -7,7 +7,7 @@ use super::{RING, deployment::Deployment};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow: waits for a safety window to expire"]
-async fn reports_renew_safety_windows_and_old_stamps_work_after_adoption() {
+async fn a_client_with_an_old_epoch_can_write_during_and_after_ring_recovery() {
     let mut site = Deployment::bootstrap(1).await;
     site.execute("ring create orders --slot-bits 4 --safety-window 5s")
         .await;
@@ -60,5 +60,5 @@ async fn reports_renew_safety_windows_and_old_stamps_work_after_adoption() {
     let new = site.cluster.client(RING).await.held().expect("a snapshot");
     assert!(new.generation > old.generation && new.epoch > old.epoch);
     assert_eq!(write().await, Ok(()));
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }

@@ -2,7 +2,7 @@
 
 use regex::{Captures, Regex};
 
-use crate::shipped::shell_blocks;
+use crate::guides::documentation::shell_blocks;
 
 const PAGES: [&str; 2] = [
     include_str!("../../../docs/operations/servers.md"),

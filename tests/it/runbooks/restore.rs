@@ -104,7 +104,7 @@ async fn a_cluster_is_recovered_from_one_survivor_and_grows_again() {
     site.join("n4", "z1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +142,7 @@ async fn a_backup_from_before_a_join_and_a_drain_is_restored_twice() {
     assert_eq!(site.cluster_id().await, id);
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,7 +189,7 @@ async fn a_ring_newer_than_the_backup_is_recovered_from_restarted_nodes_with_one
         site.run("kv get orders key").await.done().stdout.trim(),
         "new"
     );
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,7 +35,7 @@ async fn nodes_relays_and_clients_survive_the_replacement_of_every_server() {
     site.join("n4", "z1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,7 +81,7 @@ async fn a_cluster_grows_from_one_server_to_five_shrinks_to_three_and_moves_one(
     site.join("n4", "z1").await;
     traffic.checkpoint(&site.cluster).await;
     traffic.verify().await;
-    site.cluster.nobody_panicked();
+    site.cluster.assert_no_panics();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,7 +96,7 @@ async fn add_waits_for_a_starting_server_until_the_timeout() {
 
     let mut late = site.cluster.servers.remove(1);
     let leader = &site.cluster.servers[0];
-    leader.forget_log();
+    leader.clear_log();
     let start_late = async {
         until_true(SOON, "the command to retry", || {
             leader.log().matches("received server change").count() > 1

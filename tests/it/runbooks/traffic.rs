@@ -10,7 +10,7 @@ use annulus_client::Client;
 use annulus_ring::{Checksum, Epoch};
 use annulus_tests::{
     cluster::{Cluster, SOON},
-    history::Shelf,
+    history::SnapshotStore,
     load::{Load, Plan},
     ports,
     process::Process,
@@ -94,7 +94,7 @@ impl Traffic {
         for endpoint in &cluster.endpoints {
             until(SOON, format!("epoch {current} on {endpoint}"), || async {
                 let mut newest = None;
-                for ((_, epoch), checksum) in Shelf::at(endpoint, RING).epochs().await? {
+                for ((_, epoch), checksum) in SnapshotStore::at(endpoint, RING).epochs().await? {
                     self.checksums.record(epoch, checksum);
                     newest = Some(epoch);
                 }
@@ -122,7 +122,7 @@ impl Traffic {
         let outcome = self.load.stop().await;
         let figures = outcome.figures();
         println!("{figures}");
-        outcome.read_everything_back().await;
+        outcome.read_back_and_check().await;
         assert_eq!((outcome.refused, outcome.unknown), (0, 0), "{figures}");
         let ended = self.lookups.try_join_next();
         assert!(ended.is_none(), "{ended:?}");

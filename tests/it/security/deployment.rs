@@ -36,7 +36,7 @@ impl Daemon {
 
     /// The sum of the series that start with `annulus_{prefix}`.
     pub fn metric(&self, prefix: &str) -> u64 {
-        let page = crate::daemons::get(&self.metrics, "/metrics").expect("a metrics page");
+        let page = crate::cli::daemons::get(&self.metrics, "/metrics").expect("a metrics page");
         page.lines()
             .filter_map(|line| {
                 line.strip_prefix("annulus_")?
@@ -61,7 +61,7 @@ impl Daemon {
 
     pub async fn ready(&self) {
         until(SOON, format!("{} to be ready", self.identity), || async {
-            match crate::daemons::get(&self.metrics, "/readyz") {
+            match crate::cli::daemons::get(&self.metrics, "/readyz") {
                 Ok(page) if page.split(' ').nth(1) == Some("200") => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -92,7 +92,7 @@ impl Deployment {
                 server,
             ));
         }
-        let mut cluster = Cluster::found(cluster).await;
+        let mut cluster = Cluster::initialize(cluster).await;
         cluster.create_ring(RingPlan::small(RING)).await;
         for name in NODES {
             let mut node = cluster.plan(&NodePlan {
@@ -213,7 +213,7 @@ impl Deployment {
 
     /// Checks that no daemon panicked or logged key material.
     pub fn check_logs(&self) {
-        self.cluster.nobody_panicked();
+        self.cluster.assert_no_panics();
         for (daemon, process) in self.daemons.iter().zip(self.processes()) {
             let tls = self.cluster.pki().tls(&daemon.identity);
             let key = std::fs::read_to_string(&tls.files().key).expect("a key");

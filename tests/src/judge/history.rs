@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_reads_as_it_was_written() {
+    fn a_saved_history_loads_unchanged() {
         let recorder = Recorder::of("seed 7");
         one_of_each().into_iter().for_each(|it| recorder.note(it));
         let history = recorder.so_far();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_makes_no_sense_is_named() {
+    fn loading_a_malformed_history_reports_the_line_number() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("history.jsonl");
         std::fs::write(&path, "{\"annulus_history\":1,\"about\":\"\"}\n{}\n").unwrap();

@@ -4,7 +4,7 @@
 //!   clients, watchers,       Recorder --> History --> judge() --> Verdict
 //!   operators, data nodes                    |  ^
 //!                                            v  |
-//!                                          a file, judged again by `cargo x judge FILE`
+//!                                          a file, rechecked by `cargo x judge FILE`
 //! ```
 //!
 //! The simulation and the process tests both record the same [`Observation`]s. The checker uses no
@@ -12,21 +12,21 @@
 //! any later time, or never. Each invariant has its own file, with passing and failing examples.
 
 mod history;
-mod keep;
+mod invariants;
 mod observation;
 mod order;
-mod promises;
 mod register;
+mod save;
 mod seen;
 mod verdict;
 
 pub use history::{History, Meanings, Recorder};
-pub use keep::insist;
 pub use observation::{
     Accepted, Acked, Act, Answer, Copied, CopyState, Current, Kept, Listed, Meaning, Moment,
     Observation, Operation, Outcome, Range, Request, Served, Service, Shown, Span, Stamp, Value,
     Watching,
 };
+pub use save::insist;
 pub use verdict::{Finding, Verdict};
 
 /// Checks a history against every invariant that is observable from outside the servers.
@@ -35,5 +35,5 @@ pub use verdict::{Finding, Verdict};
 /// reports that, beyond 128 concurrent operations or 200,000 candidate states.
 #[must_use]
 pub fn judge(history: &History) -> Verdict {
-    promises::judge(&seen::Seen::of(history))
+    invariants::judge(&seen::Seen::of(history))
 }

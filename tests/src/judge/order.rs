@@ -58,13 +58,13 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_after_the_end_of_another_has_no_lower_place() {
+    fn a_later_operation_with_a_lower_position_is_a_contradiction() {
         assert_eq!(found(&[(1, 2, 10), (3, 4, 11), (5, 6, 11)]), []);
         assert_eq!(found(&[(5, 6, 10), (1, 2, 11)]), [(11, 10)]);
     }
 
     #[test]
-    fn at_the_same_time_any_order_is_right() {
+    fn concurrent_operations_may_have_any_order() {
         assert_eq!(found(&[(1, 5, 11), (4, 6, 10)]), []);
         assert_eq!(found(&[(1, 5, 11), (5, 6, 10)]), [], "one moment");
     }

@@ -25,11 +25,11 @@ use std::collections::{HashMap, HashSet};
 use super::observation::{Act, Moment, Operation, Outcome, Value};
 
 /// The checker gives up if one operation leads to more states than this, which take about 10 MB.
-const MOST_STATES: usize = 200_000;
+const MAX_STATES: usize = 200_000;
 
 /// Why a key's history did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum Failure {
     /// The history is not linearizable.
     Broken(String),
     /// The checker gave up without a result.
@@ -63,7 +63,7 @@ struct State {
 
 /// An operation that is known to have taken effect.
 #[derive(Clone, Copy, Debug)]
-struct Sure<'a> {
+struct Definite<'a> {
     operation: &'a Operation,
     begin: Moment,
     end: Moment,
@@ -73,8 +73,8 @@ struct Sure<'a> {
 }
 
 /// Checks the operations on one key, which is absent before the first of them.
-pub(super) fn judge(operations: &[&Operation]) -> Result<(), Trouble> {
-    let (sure, maybe_deleted) = sort_out(operations)?;
+pub(super) fn judge(operations: &[&Operation]) -> Result<(), Failure> {
+    let (sure, maybe_deleted) = classify(operations)?;
     let mut events: Vec<(Moment, Event)> = Vec::with_capacity(2 * sure.len());
     for (at, one) in sure.iter().enumerate() {
         events.push((one.begin, Event::Begin(at)));
@@ -102,7 +102,7 @@ enum Event {
 }
 
 /// Returns the operations that certainly took effect, and the start times of deletes that may have.
-fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Moment>), Trouble> {
+fn classify<'a>(operations: &[&'a Operation]) -> Result<(Vec<Definite<'a>>, Vec<Moment>), Failure> {
     // For each value, the earliest end of a read that returned it. The value was written by then.
     let mut found: HashMap<Content, Moment> = HashMap::new();
     for operation in operations {
@@ -118,7 +118,7 @@ fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Mome
     for operation in operations {
         let span = operation.span;
         let mut is_sure = |end, content, is_read| {
-            sure.push(Sure {
+            sure.push(Definite {
                 operation,
                 begin: span.begin,
                 end,
@@ -130,7 +130,7 @@ fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Mome
             && writers.insert(value, operation).is_some()
         {
             let text = format!("{} was put twice as value {}", operation.key, value.0);
-            return Err(Trouble::TooMuch(text));
+            return Err(Failure::TooMuch(text));
         }
         match (operation.act, &operation.outcome) {
             (Act::Get, Outcome::Ok(answer)) => is_sure(span.end, answer.value, true),
@@ -157,13 +157,13 @@ fn sort_out<'a>(operations: &[&'a Operation]) -> Result<(Vec<Sure<'a>>, Vec<Mome
             }
             Some(_) => continue,
         };
-        return Err(Trouble::Broken(format!("{}, {why}", show(one.operation))));
+        return Err(Failure::Broken(format!("{}, {why}", show(one.operation))));
     }
     Ok((sure, maybe_deleted))
 }
 
 struct Search<'a> {
-    sure: &'a [Sure<'a>],
+    sure: &'a [Definite<'a>],
     states: Vec<State>,
     /// Maps each bit position to the index of its in-flight operation.
     open: Vec<Option<usize>>,
@@ -181,7 +181,7 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn new(sure: &'a [Sure<'a>]) -> Self {
+    fn new(sure: &'a [Definite<'a>]) -> Self {
         let mut readers = HashMap::new();
         for one in sure.iter().filter(|one| one.is_read) {
             *readers.entry(one.content).or_default() += 1;
@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn begin(&mut self, at: usize) -> Result<(), Trouble> {
+    fn begin(&mut self, at: usize) -> Result<(), Failure> {
         let one = &self.sure[at];
         let free = self.open.iter().position(Option::is_none);
         let place = free.unwrap_or(self.open.len());
@@ -213,7 +213,7 @@ impl<'a> Search<'a> {
                 "{}: more than {place} operations at once",
                 one.operation.key
             );
-            return Err(Trouble::TooMuch(text));
+            return Err(Failure::TooMuch(text));
         }
         if place == self.open.len() {
             self.open.push(None);
@@ -232,19 +232,19 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    fn end(&mut self, at: usize) -> Result<(), Trouble> {
+    fn end(&mut self, at: usize) -> Result<(), Failure> {
         let one = &self.sure[at];
         let bit: Open = 1 << self.bits.remove(&at).expect("it began before it ended");
         let (mut reached, todo): (Vec<State>, Vec<State>) =
             self.states.iter().partition(|state| state.done & bit != 0);
         if !todo.is_empty() {
-            self.look_around();
-            self.go_on(todo, bit, &mut reached).map_err(|()| {
-                Trouble::TooMuch(format!("too much at once: {}", show(one.operation)))
+            self.prepare_step();
+            self.explore(todo, bit, &mut reached).map_err(|()| {
+                Failure::TooMuch(format!("too much at once: {}", show(one.operation)))
             })?;
         }
         if reached.is_empty() {
-            return Err(Trouble::Broken(self.explain(one)));
+            return Err(Failure::Broken(self.explain(one)));
         }
         let place = bit.trailing_zeros() as usize;
         self.open[place] = None;
@@ -268,7 +268,7 @@ impl<'a> Search<'a> {
     }
 
     /// Computes `unnoticed` and `deletes`, which all states share while one operation ends.
-    fn look_around(&mut self) {
+    fn prepare_step(&mut self) {
         self.unnoticed = 0;
         self.deletes.clear();
         let mut deletes = Vec::new();
@@ -306,13 +306,13 @@ impl<'a> Search<'a> {
 
     /// Adds to `reached` every state in which operation `bit` has just taken effect, after any in-flight
     /// writes.
-    fn go_on(&self, mut todo: Vec<State>, bit: Open, reached: &mut Vec<State>) -> Result<(), ()> {
+    fn explore(&self, mut todo: Vec<State>, bit: Open, reached: &mut Vec<State>) -> Result<(), ()> {
         let mut seen = HashSet::new();
         while let Some(state) = todo.pop() {
             if !seen.insert(state) {
                 continue;
             }
-            if seen.len() > MOST_STATES {
+            if seen.len() > MAX_STATES {
                 return Err(());
             }
             if let Held::Awaited(value @ Some(_)) = state.held {
@@ -361,7 +361,7 @@ impl<'a> Search<'a> {
     }
 
     /// Describes why an operation cannot have taken effect in any state.
-    fn explain(&self, one: &Sure<'_>) -> String {
+    fn explain(&self, one: &Definite<'_>) -> String {
         let writes = || self.sure.iter().filter(|write| !write.is_read);
         if one.is_read {
             let before = writes().filter(|write| write.end < one.begin);
@@ -372,7 +372,7 @@ impl<'a> Search<'a> {
             };
         }
         // A write is impossible if a later read returned the content that it would have overwritten.
-        let held = |read: &&Sure<'_>| {
+        let held = |read: &&Definite<'_>| {
             read.is_read
                 && self
                     .states
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn it_agrees_with_the_definition_on_short_histories() {
+    fn the_linearizability_check_agrees_with_brute_force_on_short_histories() {
         let (mut right, mut wrong) = (0, 0);
         for seed in 0..6_000 {
             let mut rng = fastrand::Rng::with_seed(seed);
@@ -543,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_operations_of_many_clients_on_one_key_are_judged_to_the_end() {
+    fn the_checker_handles_ten_thousand_operations_on_one_key_without_giving_up() {
         for clients in [1, 8, 32] {
             let history = random(&mut fastrand::Rng::with_seed(1), clients, 10_000);
             let history: Vec<&Operation> = history.iter().collect();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 /// How many violations of each invariant are listed. Further ones are only counted.
-const MOST_TOLD: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// A violation of an invariant, or a part of the history that was too complex to check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl<'a> Report<'a> {
     /// Records a violation.
     pub(super) fn broken(&mut self, text: String) {
         self.told += 1;
-        if self.told <= MOST_TOLD {
+        if self.told <= MAX_LISTED {
             let promise = self.promise;
             self.verdict.violations.push(Finding { promise, text });
         }
@@ -110,7 +110,7 @@ impl<'a> Report<'a> {
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
-        if let Some(untold @ 1..) = self.told.checked_sub(MOST_TOLD) {
+        if let Some(untold @ 1..) = self.told.checked_sub(MAX_LISTED) {
             self.verdict.violations.push(Finding {
                 promise: self.promise,
                 text: format!("and {untold} more"),

@@ -69,9 +69,9 @@ const LONG_FORMS: &[(&str, u64, u64)] = &[
     ("ANNULUS_SEEDS", 60, 2_000),
     ("ANNULUS_POWER_CUT_ROUNDS", 1, 10),
     ("ANNULUS_STORM_SECONDS", 30, 120),
-    ("ANNULUS_C21_ROUNDS", 10, 200),
-    ("ANNULUS_C24_ROUNDS", 3, 50),
-    ("ANNULUS_C25_SECONDS", 20, 600),
+    ("ANNULUS_RESTART_ROUNDS", 10, 200),
+    ("ANNULUS_OLD_VOTER_ROUNDS", 3, 50),
+    ("ANNULUS_NO_QUORUM_SECONDS", 20, 600),
     // Run one seed here, because `Part::Seeds` runs the long sweep.
     ("ANNULUS_SIM_SEEDS", 1, 1),
 ];

@@ -1,0 +1,237 @@
+//! Corrupted, read-only and deleted data directories.
+
+use std::{
+    fs::OpenOptions,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use annulus_tests::{
+    cluster::{CHANGE, SOON, wide},
+    files::copy_dir,
+    loaded_cluster::{LoadedCluster, server_name},
+    process::Process,
+    wait::{scale_for_nightly, until, until_true},
+};
+
+use crate::setup::{self, RING};
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)
+        .expect("a directory of the test")
+        .flatten()
+    {
+        match entry.path() {
+            path if path.is_dir() => found.extend(files(&path)),
+            path => found.push(path),
+        }
+    }
+    found
+}
+
+fn size(file: &Path) -> u64 {
+    file.metadata().map_or(0, |data| data.len())
+}
+
+fn largest(dir: &Path) -> PathBuf {
+    files(dir)
+        .into_iter()
+        .max_by_key(|file| size(file))
+        .expect("a file")
+}
+
+/// Flips one bit in each of `count` places of the largest file.
+fn flip(dir: &Path, count: u64) {
+    let file = largest(dir);
+    let open = OpenOptions::new().read(true).write(true).open(&file);
+    let open = open.expect("a file of the test");
+    let length = size(&file);
+    let mut byte = [0];
+    let mut flipped = 0;
+    while flipped < count {
+        let at = fastrand::u64(..length);
+        open.read_exact_at(&mut byte, at).expect("it is that long");
+        // Skip zero bytes, which are mostly space that was never written.
+        if byte[0] != 0 {
+            open.write_all_at(&[byte[0] ^ 1 << fastrand::u32(..8)], at)
+                .expect("it can be written");
+            flipped += 1;
+        }
+    }
+}
+
+/// Starts the process and waits until it listens or exits. Returns `true` if it exited, in which case its
+/// error must name the data directory.
+async fn starts_or_refuses(process: &mut Process) -> bool {
+    let before = process.log().matches("listening on").count();
+    process.start();
+    let mut refused = false;
+    until_true(SOON, "it to listen or to refuse", || {
+        refused = !process.is_running();
+        refused || process.log().matches("listening on").count() > before
+    })
+    .await;
+    if refused {
+        let log = process.log();
+        let why = log.lines().rfind(|line| line.contains("failed:"));
+        let why = why.unwrap_or_else(|| panic!("no word on it: {}", process.tail()));
+        assert!(why.contains("/data"), "it does not name the place: {why}");
+        println!("{why}");
+        // The storage engine may have panicked on the corrupt data. Keep that out of the final log check.
+        process.clear_log();
+    }
+    refused
+}
+
+/// Damage done to a data directory while its process is down.
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    /// This many bits of the largest file are flipped.
+    Flipped(u64),
+    /// The largest file lost its second half.
+    Truncated,
+    /// The largest file is deleted.
+    Removed,
+    /// The disk is mounted read-only.
+    ReadOnly,
+}
+
+impl Damage {
+    fn apply_to(self, folder: &Path) {
+        match self {
+            Self::Flipped(count) => flip(folder, count),
+            Self::Truncated => {
+                let file = largest(folder);
+                let open = OpenOptions::new().write(true).open(&file);
+                let half = size(&file) / 2;
+                open.and_then(|open| open.set_len(half))
+                    .expect("a file of the test");
+            }
+            Self::Removed => {
+                std::fs::remove_file(largest(folder)).expect("a file of the test");
+            }
+            Self::ReadOnly => {}
+        }
+    }
+}
+
+/// Damages a process's directory. The process must either refuse to start, naming the directory, or serve
+/// correct data, which the load checks. `in_order` selects a clean shutdown instead of SIGKILL.
+async fn damage_and_restart(
+    fixture: &mut LoadedCluster,
+    name: &str,
+    damage: Damage,
+    in_order: bool,
+) {
+    let folder = fixture.data_dir(name);
+    let process = fixture.process(name);
+    if in_order {
+        process.stop().await;
+    } else {
+        process.kill().await;
+    }
+    let whole = fixture.cluster.dir().join("whole");
+    copy_dir(&folder, &whole);
+    damage.apply_to(&folder);
+    let read_only = matches!(damage, Damage::ReadOnly);
+    fixture.cluster.network().writable(name, !read_only);
+    let process = fixture.process(name);
+    let refused = starts_or_refuses(process).await;
+    fixture.note(&format!(
+        "{name}, {damage:?}, ended in order {in_order}: refused {refused}"
+    ));
+    fixture.wait_for_writes(100, "beside it").await;
+    if refused {
+        // The process has done nothing since the backup was taken, so restoring it loses nothing.
+        fixture.cluster.network().writable(name, true);
+        std::fs::remove_dir_all(&folder).expect("a directory of the test");
+        copy_dir(&whole, &folder);
+        fixture.process(name).start_if_ended();
+    }
+    std::fs::remove_dir_all(&whole).expect("a directory of the test");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn smoke_a_process_with_a_damaged_directory_refuses_to_start_or_serves_correct_data() {
+    let mut fixture = setup::start().await;
+    for _ in 0..scale_for_nightly(1, 10) {
+        for damage in [
+            Damage::Flipped(40),
+            Damage::Flipped(1),
+            Damage::Truncated,
+            Damage::Removed,
+            Damage::ReadOnly,
+        ] {
+            let at = (fixture.cluster.leader().await + 1) % 3;
+            damage_and_restart(&mut fixture, &server_name(at), damage, fastrand::bool()).await;
+            fixture.wait_for_catch_up(at).await;
+        }
+        for in_order in [false, true] {
+            damage_and_restart(&mut fixture, "n3", Damage::Flipped(2_000), in_order).await;
+            fixture.wait_until_healthy().await;
+        }
+    }
+    setup::finish(fixture).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn smoke_a_wiped_server_or_node_cannot_resume_its_old_identity() {
+    let mut fixture = setup::start().await;
+    // A server that has lost its Raft state could vote twice, so it must not rejoin.
+    let gone = (fixture.cluster.leader().await + 1) % 3;
+    let folder = fixture.data_dir(&server_name(gone));
+    fixture.cluster.servers[gone].kill().await;
+    std::fs::remove_dir_all(&folder).expect("a directory of the test");
+    fixture.cluster.servers[gone].start();
+    let endpoint = [fixture.cluster.endpoints[gone].clone()];
+    until(SOON, "the empty server to say what it is", || async {
+        let ran = fixture
+            .cluster
+            .annulus_at(&endpoint, &["status", "--local"])
+            .await;
+        if ran.stdout.contains("with its original data directory") {
+            Ok(())
+        } else {
+            Err(format!("{ran:?}"))
+        }
+    })
+    .await;
+
+    // A data node with an empty directory must not be accepted as the existing member.
+    let folder = fixture.data_dir("n4");
+    fixture.node("n4").kill().await;
+    std::fs::remove_dir_all(&folder).expect("a directory of the test");
+    fixture.node("n4").start();
+    until(CHANGE, "the emptied node to be refused", || async {
+        let process = &fixture.cluster.nodes["n4"].process;
+        if process.log().contains("this directory is new") {
+            Ok(())
+        } else {
+            Err(process.tail())
+        }
+    })
+    .await;
+    fixture.wait_for_writes(100, "beside both").await;
+    let remove = [
+        "node", "remove", RING, "n4", "--dead", "--detach", "-o", "json",
+    ];
+    let change = until(CHANGE, "n4 to be down", || async {
+        let ran = fixture.cluster.annulus(&remove).await;
+        if ran.code == 0 {
+            Ok(wide(&ran.json()["change_id"]))
+        } else {
+            Err(ran.stderr)
+        }
+    })
+    .await;
+    fixture.cluster.change_is(RING, change, "done").await;
+    fixture.node("n4").kill().await;
+    fixture.node("n4").start();
+    fixture.cluster.registered(RING, &["n4"]).await;
+    fixture.cluster.change_to_its_end("join", RING, "n4").await;
+    fixture.wait_until_healthy().await;
+    setup::finish_without(fixture, &[gone]).await;
+}

@@ -1,0 +1,8 @@
+//! The command line and the daemons: input, messages, exit codes and settings.
+
+mod bad_input;
+pub mod daemons;
+mod degraded_cluster;
+mod input_files;
+mod messages;
+mod scripting;

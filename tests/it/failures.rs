@@ -1,0 +1,10 @@
+//! Data nodes that die, freeze or lose their data.
+
+mod availability;
+mod dead_node_removal;
+mod failover;
+pub mod interrupted_copy;
+mod killed_at_each_step;
+mod lost_slots;
+mod old_directories;
+mod safety_window;

@@ -1,0 +1,316 @@
+//! A node that starts on an earlier copy of its directory serves no stale data, and is repaired. An
+//! ordinary restart is never mistaken for such a restore.
+
+use std::{path::PathBuf, time::Duration};
+
+use annulus_kv::{KvClient, KvClientConfig, pb::ReadMode};
+use annulus_ring::NodeId;
+use annulus_tests::{
+    cluster::{CHANGE, Cluster, Node, RingPlan},
+    files::copy_dir,
+    probe::Probe,
+    wait::{until, until_true},
+};
+use bytes::Bytes;
+
+use crate::rings::disk_space::{keys, write};
+
+const RING: &str = "users";
+const ALARM: &str = "is older than";
+const REPAIRED: &str = "old replicas were repaired";
+
+struct Ring {
+    cluster: Cluster,
+    kv: KvClient,
+    keys: Vec<Bytes>,
+}
+
+impl Ring {
+    async fn start() -> Self {
+        Self::start_with(RingPlan::small(RING)).await
+    }
+
+    async fn start_with(plan: RingPlan<'_>) -> Self {
+        let mut cluster = Cluster::start(crate::BINARY).await;
+        let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+        cluster.founded_ring(plan, &nodes).await;
+        let kv = KvClient::new(cluster.client(RING).await);
+        let keys = (0..100).map(|at| Bytes::from(format!("k{at}"))).collect();
+        let ring = Self { cluster, kv, keys };
+        ring.put("old").await;
+        ring
+    }
+
+    fn node(&mut self, name: &str) -> &mut Node {
+        self.cluster.nodes.get_mut(name).expect("a node")
+    }
+
+    async fn put(&self, value: &'static str) {
+        write(&self.kv, &self.keys, Some(&Bytes::from(value))).await;
+    }
+
+    async fn back_up(&mut self, name: &str) -> PathBuf {
+        let backup = self.cluster.dir().join(format!("backup-{name}"));
+        let node = self.node(name);
+        node.process.kill().await;
+        copy_dir(&node.data_dir, &backup);
+        node.process.start();
+        backup
+    }
+
+    async fn restore(&mut self, name: &str, backup: &std::path::Path) {
+        let node = self.node(name);
+        node.process.kill().await;
+        std::fs::remove_dir_all(&node.data_dir).expect("a directory");
+        copy_dir(backup, &node.data_dir);
+        node.process.start();
+    }
+
+    async fn logs(&self, name: &str, words: &str) {
+        let process = &self.cluster.nodes[name].process;
+        until_true(CHANGE, format!("{name} to log {words:?}"), || {
+            process.log().contains(words)
+        })
+        .await;
+    }
+
+    async fn run(&self, line: &str) {
+        let args = Vec::from_iter(line.split(' '));
+        let _ = self.cluster.annulus(&args).await.done();
+    }
+
+    async fn owns_slots(&self, name: &str, owns: bool) {
+        let node = NodeId::new(name).expect("a name");
+        until_true(CHANGE, format!("{name} to own slots: {owns}"), || {
+            let ring = self.kv.ring().current().expect("a ring");
+            let snapshot = ring.snapshot();
+            let handle = snapshot.member(&node).map(|member| member.handle);
+            let mut slots = snapshot.layout.slots.slots();
+            slots.any(|slot| snapshot.sets(slot).owner() == handle) == owns
+        })
+        .await;
+    }
+
+    /// Asserts that the first successful read of each key returns `value`.
+    async fn reads(&self, value: &'static str) {
+        for key in &self.keys {
+            let found = until(CHANGE, "a read", || async {
+                self.kv.get(key).await.map_err(|error| error.to_string())
+            });
+            assert_eq!(found.await.value, Some(Bytes::from(value)), "{key:?}");
+        }
+    }
+
+    /// Waits until node `name` holds the same version of every key as the key's owner.
+    async fn holds_everything(&self, name: &str) {
+        let node = NodeId::new(name).expect("a name");
+        let probe = Probe::of(self.kv.ring().current().expect("a ring").snapshot());
+        for key in &self.keys {
+            until(CHANGE, format!("{name} to hold {key:?}"), || async {
+                let now = self.kv.ring().current().expect("a ring");
+                let wanted = self.kv.get(key).await.map_err(|error| error.to_string())?;
+                let answer = probe
+                    .read(&node, now.snapshot(), key, ReadMode::Any)
+                    .await?;
+                (answer.found == Ok(wanted.version))
+                    .then_some(())
+                    .ok_or(format!("{answer:?}"))
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_owner_serves_nothing_old_even_after_another_restart() {
+    let mut ring = Ring::start().await;
+    let backup = ring.back_up("n1").await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    // Without n2 its slots cannot fail over, so n1 restarts as their owner.
+    ring.node("n2").process.kill().await;
+    ring.restore("n1", &backup).await;
+    ring.logs("n1", ALARM).await;
+    ring.node("n1").process.kill().await;
+    ring.node("n3").process.kill().await;
+    ring.node("n1").process.start();
+    until(CHANGE, "n1 to report its stored verdict", || async {
+        let status = ring.cluster.annulus(&["status", RING]).await.done().stdout;
+        status
+            .contains("restored from an older copy")
+            .then_some(())
+            .ok_or(status)
+    })
+    .await;
+    ring.node("n2").process.start();
+    ring.node("n3").process.start();
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_restored_from_before_a_doubling_is_repaired_and_healthy_nodes_raise_no_alarm()
+{
+    let mut ring = Ring::start().await;
+    let backup = ring.back_up("n1").await;
+    ring.reads("old").await;
+    until(CHANGE, "the doubling", || async {
+        let ran = ring
+            .cluster
+            .annulus(&["ring", "convert", RING, "--double"])
+            .await;
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    })
+    .await;
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    for name in ["n2", "n3"] {
+        ring.node(name).process.kill().await;
+        ring.node(name).process.start();
+        ring.reads("new").await;
+    }
+    assert!(
+        !ring
+            .cluster
+            .processes()
+            .any(|one| one.log().contains(ALARM))
+    );
+    ring.restore("n1", &backup).await;
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_restored_from_before_a_drain_rebuilds_its_missing_replicas() {
+    let mut ring = Ring::start().await;
+    ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
+    ring.cluster.change_to_its_end("join", RING, "n4").await;
+    let backup = ring.back_up("n1").await;
+    ring.cluster.change_to_its_end("drain", RING, "n4").await;
+    ring.put("new").await;
+    ring.holds_everything("n2").await;
+    // Freeze n3, so that one of the peers that can detect the old directory responds late.
+    ring.node("n3").process.pause();
+    ring.restore("n1", &backup).await;
+    ring.logs("n1", ALARM).await;
+    ring.node("n3").process.resume();
+    ring.reads("new").await;
+    ring.logs("n1", REPAIRED).await;
+    ring.holds_everything("n1").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slots_with_two_of_three_replicas_restored_from_backups_stop_until_an_operator_accepts_them()
+ {
+    let mut ring = Ring::start().await;
+    let backups = [ring.back_up("n1").await, ring.back_up("n2").await];
+    ring.put("new").await;
+    ring.holds_everything("n3").await;
+    ring.node("n2").process.kill().await;
+    for (name, backup) in ["n1", "n2"].into_iter().zip(&backups) {
+        ring.restore(name, backup).await;
+        ring.logs(name, ALARM).await;
+    }
+    until(CHANGE, "check to report the stopped slots", || async {
+        let report = ring.cluster.annulus(&["check"]).await.stdout;
+        let advises = report.contains("accept-old-data") && !report.contains("wait for the repair");
+        (report.contains("slots_unavailable") && advises)
+            .then_some(())
+            .ok_or(report)
+    })
+    .await;
+    for name in ["n1", "n2"] {
+        let file = ring.node(name).data_dir.join("agent/accept-old-data");
+        std::fs::write(file, "").expect("a file of the test");
+    }
+    ring.reads("new").await;
+    ring.cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_old_owner_with_uncollected_tombstones_spoils_no_replica() {
+    let mut ring = Ring::start().await;
+    ring.run("ring hold users --reason backup").await;
+    write(&ring.kv, &keys("gone", 100), None).await;
+    ring.run("node maintain users n1 --for 10m").await;
+    ring.owns_slots("n1", false).await;
+    let backup = ring.back_up("n1").await;
+    ring.put("new").await;
+    ring.run("ring unhold users").await;
+    ring.run("node maintain users n1 --end").await;
+    ring.owns_slots("n1", true).await;
+    ring.holds_everything("n2").await;
+    ring.holds_everything("n3").await;
+
+    // With both peers frozen, n1 cannot confirm that its directory is current for longer than the grace
+    // period.
+    for name in ["n2", "n3"] {
+        ring.node(name).process.pause();
+    }
+    ring.restore("n1", &backup).await;
+    let impatient = KvClientConfig {
+        deadline: Duration::from_secs(2),
+        ..KvClientConfig::default()
+    };
+    let impatient = KvClient::with_config(ring.kv.ring().clone(), impatient);
+    assert!(impatient.get(&ring.keys[0]).await.is_err());
+    for name in ["n2", "n3"] {
+        ring.node(name).process.resume();
+    }
+    ring.logs("n1", REPAIRED).await;
+    ring.reads("new").await;
+    for name in ["n2", "n3"] {
+        let log = ring.node(name).process.log();
+        assert!(!log.contains("repaired divergent records"), "{log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_crash_just_after_a_handover_is_not_mistaken_for_a_restored_directory() {
+    let mut ring = Ring::start().await;
+    ring.run("node maintain users n1 --for 10m").await;
+    ring.owns_slots("n1", false).await;
+    ring.run("node maintain users n1 --end").await;
+    ring.owns_slots("n1", true).await;
+    ring.node("n1").process.kill().await;
+    ring.node("n1").process.start();
+    ring.put("new").await;
+    ring.reads("new").await;
+    assert!(!ring.node("n1").process.log().contains(ALARM));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_incoming_replica_that_is_restored_during_the_soak_is_repaired() {
+    let plan = RingPlan {
+        soak: "1h",
+        ..RingPlan::small(RING)
+    };
+    let mut ring = Ring::start_with(plan).await;
+    ring.cluster.add_nodes(RING, &[("n4", "z1")]).await;
+    let backup = ring.back_up("n4").await;
+    ring.cluster.change("join", RING, "n4").await;
+    ring.logs("n4", "promoted staging replicas").await;
+    // Peers witness a directory once a second.
+    let marks = ring.node("n4").data_dir.join("agent/marks");
+    for _ in 0..4 {
+        let before = std::fs::read(&marks).ok();
+        until_true(CHANGE, "a new mark", || {
+            std::fs::read(&marks).ok() != before
+        })
+        .await;
+    }
+    ring.restore("n4", &backup).await;
+    ring.logs("n4", REPAIRED).await;
+    // The new replica sets now need n4.
+    ring.node("n2").process.kill().await;
+    ring.put("new").await;
+    ring.reads("new").await;
+}

@@ -1,0 +1,152 @@
+//! A chain of two relays delivers the servers' epochs unchanged, and keeps serving when the servers are
+//! down.
+
+use annulus_client::Client;
+use annulus_tests::{
+    cluster::{Cluster, RingPlan, SOON},
+    history::SnapshotStore,
+    ports,
+    process::Process,
+    wait::until,
+};
+
+const RING: &str = "relayed";
+
+fn relay(cluster: &Cluster, name: &str, upstream: &[String]) -> (String, Process) {
+    let listen = ports::free_endpoint();
+    let args = [
+        "relay",
+        "--upstream",
+        &upstream.join(","),
+        "--listen",
+        &listen,
+        "--cache-dir",
+        &cluster.dir().join(name).display().to_string(),
+    ];
+    let args = args.map(str::to_owned).to_vec();
+    let process = Process::new(name, cluster.binary(), cluster.dir(), args);
+    (listen, process)
+}
+
+fn watching(endpoint: &str) -> Client {
+    let client = Client::builder(RING)
+        .endpoints([endpoint])
+        .name("behind relays");
+    client.connect_lazy().expect("the settings make sense")
+}
+
+async fn has(client: &Client, epoch: u64) {
+    until(SOON, format!("epoch {epoch}"), || async {
+        match client.held() {
+            Some(held) if held.epoch.0 >= epoch => Ok(()),
+            held => Err(format!("{held:?}, {:?}", client.status().last_error)),
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chained_relays_deliver_new_epochs_and_keep_serving_without_servers() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3"), ("n4", "z1")];
+    cluster
+        .founded_ring(RingPlan::small(RING), &nodes[..3])
+        .await;
+    let (first, mut near) = relay(&cluster, "relay-1", &cluster.endpoints);
+    near.start();
+    let (second, mut far) = relay(&cluster, "relay-2", &[first]);
+    far.start();
+
+    let client = watching(&second);
+    has(&client, cluster.epoch(RING).await).await;
+    cluster.add_nodes(RING, &nodes[3..]).await;
+    cluster.change_to_its_end("join", RING, "n4").await;
+    let last = cluster.epoch(RING).await;
+    has(&client, last).await;
+    let held = client.held().expect("waited for");
+    let kept = SnapshotStore::at(&cluster.endpoints[0], RING)
+        .epochs()
+        .await
+        .expect("it lives");
+    assert_eq!(
+        kept.get(&held.order()),
+        Some(&held.checksum),
+        "as the servers have it"
+    );
+    assert_eq!(client.status().refused_count, 0);
+
+    // The servers count all three watchers: both relays, and the client behind them.
+    until(SOON, "three who act by the newest epoch", || async {
+        let told = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
+        let told = told.json();
+        let servers = told["servers"].as_array().into_iter().flatten();
+        let adopted: u64 = servers.filter_map(|one| one["adopted"].as_u64()).sum();
+        if adopted == 3 {
+            Ok(())
+        } else {
+            Err(told.to_string())
+        }
+    })
+    .await;
+
+    // The servers' error for an unknown ring passes through both relays.
+    let stranger = Client::builder("nowhere")
+        .endpoints([&second])
+        .connect_lazy();
+    let stranger = stranger.expect("the settings make sense");
+    until(SOON, "upstream's word", || async {
+        let trouble = stranger.status().last_error.unwrap_or_default();
+        if trouble.contains("nowhere") {
+            Ok(())
+        } else {
+            Err(trouble)
+        }
+    })
+    .await;
+
+    // With the servers down, a restarted relay serves the snapshot from its cache directory.
+    cluster.kill_servers().await;
+    far.kill().await;
+    far.start();
+    let late = watching(&second);
+    has(&late, last).await;
+    assert_eq!(late.held(), client.held());
+    assert!(client.lookup(b"key").is_ok());
+    far.stop().await;
+    near.stop().await;
+    assert!(!far.log().contains("panicked"), "{}", far.tail());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_watchers_command_counts_clients_at_the_current_epoch() {
+    let mut cluster = Cluster::start(crate::BINARY).await;
+    let nodes = [("n1", "z1"), ("n2", "z2"), ("n3", "z3")];
+    cluster.founded_ring(RingPlan::small(RING), &nodes).await;
+    let mut clients = Vec::new();
+    for endpoint in &cluster.endpoints {
+        clients.push(watching(endpoint));
+    }
+    let epoch = cluster.epoch(RING).await.to_string();
+    until(SOON, "all to have said what they act by", || async {
+        let told = cluster.annulus(&["watchers", RING, "-o", "json"]).await;
+        let all = told.json();
+        if all["epoch"] == epoch && all["adopted"] == 3 && all["watchers"] == 3 {
+            Ok(())
+        } else {
+            Err(all.to_string())
+        }
+    })
+    .await;
+
+    // A client can route by an exported snapshot file without any server.
+    let file = cluster.dir().join("exported.snapshot");
+    let path = file.display().to_string();
+    let _ = cluster
+        .annulus(&["ring", "export", RING, &path])
+        .await
+        .done();
+    let alone = Client::builder(RING).file(&file).connect_lazy();
+    let alone = alone.expect("a good file");
+    assert_eq!(alone.held(), clients[0].held());
+    cluster.assert_no_panics();
+}

@@ -1,0 +1,184 @@
+//! `annulus agent` and `annulus haproxy`, with the example Python service.
+
+mod fleet;
+
+use std::{sync::mpsc, thread, time::Duration};
+
+use annulus_tests::{
+    cluster::{CHANGE, Cluster, SOON},
+    command::run_with_input,
+    ports,
+    wait::{until, until_true},
+};
+use serde_json::Value;
+
+use self::fleet::{Node, Proxy, RING, request, run};
+
+async fn bootstrap(flags: &str) -> (Cluster, [Node; 2]) {
+    let cluster = Cluster::start(crate::BINARY).await;
+    let _ = run(
+        &cluster,
+        &format!("ring create {RING} --kind cache --rf 1 {flags}"),
+    )
+    .await
+    .done();
+    let nodes =
+        ["n1", "n2"].map(|name| Node::start(&cluster, name, "--hooks /annulus --drain-on-exit"));
+    cluster.registered(RING, &["n1", "n2"]).await;
+    let _ = run(&cluster, &format!("ring bootstrap {RING} n1 n2"))
+        .await
+        .done();
+    until_true(SOON, "the first hooks", || {
+        nodes.iter().all(|node| node.calls("lost") > 0)
+    })
+    .await;
+    (cluster, nodes)
+}
+
+async fn wait_for(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) {
+    until(CHANGE, what, || async {
+        let show = cluster.show(RING).await;
+        holds(&show).then_some(()).ok_or(show.to_string())
+    })
+    .await;
+}
+
+async fn wait_until_active(cluster: &Cluster, node: &str) {
+    wait_for(cluster, "the join", |show| {
+        let mut nodes = show["nodes"].as_array().into_iter().flatten();
+        show["transition"].is_null()
+            && nodes.any(|found| found["node"] == node && found["state"] == "active")
+    })
+    .await;
+}
+
+async fn assert_routes(cluster: &Cluster, proxy: &Proxy, keys: &[String]) {
+    let args = ["lookup", RING, "--stdin", "--lines", "-o", "json"];
+    let input = keys.join("\n");
+    let found = run_with_input(
+        cluster.binary(),
+        &cluster.endpoints,
+        &args,
+        input.as_bytes(),
+    )
+    .await
+    .json();
+    for (index, key) in keys.iter().enumerate() {
+        let reply = request(proxy.port, "GET /", key).expect(key);
+        assert_eq!(
+            found[index]["replicas"][0]["service"],
+            format!("127.0.0.1:{}", reply["port"]),
+            "{key}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs haproxy and python3"]
+async fn state_survives_a_join_and_a_drain_behind_haproxy() {
+    let (cluster, [mut n1, _n2]) = bootstrap("--warm-up 10m --soak 5s").await;
+    let mut proxy = Proxy::start(&cluster).await;
+    let port = proxy.port;
+    let keys = Vec::from_iter((0..10_000).map(|index| format!("user:{index}")));
+    let counted = keys[..500].to_vec();
+    for key in &counted {
+        request(port, "POST /", key).expect(key);
+    }
+    let (stop, stopped) = mpsc::channel::<()>();
+    let reader = thread::spawn(move || {
+        loop {
+            let is_last = stopped.try_recv() != Err(mpsc::TryRecvError::Empty);
+            for key in &counted {
+                assert_eq!(request(port, "GET /", key).expect(key)["count"], 1, "{key}");
+                thread::sleep(Duration::from_millis(2));
+            }
+            if is_last {
+                return;
+            }
+        }
+    });
+
+    let n3 = Node::start(&cluster, "n3", "--hooks /annulus --join");
+    wait_until_active(&cluster, "n3").await;
+    assert!(
+        (2..=8).contains(&n3.calls("prepare")),
+        "5,461 slots come in a few batches"
+    );
+    let lost = n1.calls("lost");
+    n1.agent.signal("TERM");
+    assert!(n1.agent.ends(CHANGE).await.success(), "{}", n1.agent.tail());
+    assert!(n1.calls("lost") > lost);
+    n1.service = None;
+    drop(stop);
+    reader.join().expect("every request finds its state");
+    assert_routes(&cluster, &proxy, &keys).await;
+
+    // HAProxy can restart from the generated files alone, without the sync process.
+    assert!(proxy.sync.stop().await.success());
+    proxy.restart().await;
+    assert_routes(&cluster, &proxy, &keys[..100]).await;
+    assert!(
+        request(port, "POST /annulus/lost", "a")
+            .unwrap_err()
+            .contains("403")
+    );
+    cluster.assert_no_panics();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs haproxy and python3"]
+async fn haproxy_honors_hash_tags_and_the_seed() {
+    let flags = format!("--hash-tags --slot-bits 6 --seed {}", u64::MAX - 4);
+    let (cluster, _nodes) = bootstrap(&flags).await;
+    let proxy = Proxy::start(&cluster).await;
+    let shapes = ["#", "a{#}b", "{}{#}", "{{#}}", "}{#}{x}", "{#", "é, #"];
+    let keys = (0..20).flat_map(|index| shapes.map(|shape| shape.replace('#', &index.to_string())));
+    assert_routes(&cluster, &proxy, &Vec::from_iter(keys)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs python3"]
+async fn failures_show_in_status_and_hooks_are_replayed() {
+    let (cluster, [mut n1, mut n2]) = bootstrap("--warm-up 10m --slot-bits 6").await;
+    n1.agent.kill().await;
+    n1.agent.start();
+    until_true(SOON, "a replay", || {
+        n1.calls("gained") >= 2 && n1.calls("lost") >= 2
+    })
+    .await;
+
+    let mut n3 = Node::start(
+        &cluster,
+        "n3",
+        &format!("--join --hooks http://{}", ports::free_endpoint()),
+    );
+    wait_for(&cluster, "a waiting join", |show| {
+        show["warnings"]
+            .to_string()
+            .contains("the prepare hook failed")
+            && show["transition"].is_object()
+    })
+    .await;
+    n3.agent.kill().await;
+    n3.agent.set_option("--hooks", "/annulus");
+    n3.agent.start();
+    wait_until_active(&cluster, "n3").await;
+    assert_eq!(n3.calls("prepare"), 2, "one call per source");
+
+    n2.service = None;
+    wait_for(&cluster, "a failed check", |show| {
+        show["warnings"]
+            .to_string()
+            .contains("node n2: the health check failed")
+    })
+    .await;
+    n2.start_service();
+    until_true(SOON, "a replay", || n2.calls("gained") > 0).await;
+
+    // A drained node can come back with the same command.
+    n1.agent.signal("TERM");
+    assert!(n1.agent.ends(CHANGE).await.success(), "{}", n1.agent.tail());
+    n1.agent.start();
+    cluster.registered(RING, &["n1"]).await;
+    cluster.change_to_its_end("join", RING, "n1").await;
+}

@@ -1,0 +1,7 @@
+//! Crashes and outages of the control plane.
+
+mod crash_durability;
+mod full_restart;
+mod mass_reconnect;
+mod quorum_loss;
+mod routing_during_outage;
