@@ -1,4 +1,4 @@
-//! The agent as the user's program holds it.
+//! The handle through which a host program starts, observes and stops the agent.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     context::Shared,
-    control::{adopt::Adopter, load, monitor, stream::Link, tasks::Tasks, witness},
+    control::{adopt::Adopter, load, monitor, stream::ControlStream, tasks::Tasks, witness},
     guard::{EpochGuard, NodeView},
     identity::{IdentityError, IdentityFile, marks::MarkFile},
     peer::{
@@ -30,10 +30,10 @@ use crate::{
 /// Why an agent did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The settings do not go together.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Its directory cannot be used.
+    /// The agent's directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -47,11 +47,12 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Opens the agent's directory and begins to look for a leader. Returns at once; requests are
-    /// refused as `Behind` until the first view came. Call it within a tokio runtime.
+    /// Opens the agent's directory and connects to the leader in the background. Requests are rejected as
+    /// `Behind` until the first view arrives. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`AgentError`]: the settings, or the directory (in use, damaged, another node's).
+    /// [`AgentError`] if the configuration is invalid, or the directory is in use, damaged or another
+    /// node's.
     pub fn start(config: AgentConfig, store: Arc<dyn RangeStore>) -> Result<Self, AgentError> {
         Self::start_with_gate(config, store, Gate::default())
     }
@@ -88,11 +89,14 @@ impl Agent {
         );
         tasks.spawn(
             "control stream",
-            Link::new(shared.clone(), gate, views, directives, orders)
+            ControlStream::new(shared.clone(), gate, views, directives, orders)
                 .run()
                 .boxed(),
         );
-        tasks.spawn("repair", transfer::tend(shared.clone()).boxed());
+        tasks.spawn(
+            "repair",
+            transfer::maintain_replicas(shared.clone()).boxed(),
+        );
         tasks.spawn("witness", witness::run(shared.clone()).boxed());
         tasks.spawn("healing", transfer::heal(shared.clone()).boxed());
         tasks.spawn("cleanup", transfer::release(shared.clone()).boxed());
@@ -104,14 +108,14 @@ impl Agent {
             "catch-up",
             transfer::serve_catch_ups(shared.clone(), new_catch_ups).boxed(),
         );
-        tasks.spawn("disk usage", transfer::weigh(shared.clone()).boxed());
+        tasks.spawn("disk usage", transfer::report_usage(shared.clone()).boxed());
         tasks.spawn("load", load::sample(shared.clone()).boxed());
-        tasks.spawn("throttle", shared.clone().ease_off().boxed());
+        tasks.spawn("throttle", shared.clone().adapt_rate().boxed());
         tasks.spawn(
             "isolation",
             monitor::notice_isolation(shared.clone()).boxed(),
         );
-        tasks.spawn("hit rate", monitor::tell_hits(shared.clone()).boxed());
+        tasks.spawn("hit rate", monitor::report_hit_rate(shared.clone()).boxed());
         let (shadow, reads) = Shadow::new(shared.clone());
         tasks.spawn("shadow read", shadow::ask(shared.clone(), reads).boxed());
         Ok(Self {
@@ -121,25 +125,25 @@ impl Agent {
         })
     }
 
-    /// What judges every request; clone it into the store's services.
+    /// The guard that admits or rejects every request. Clone it into the store's services.
     #[must_use]
     pub fn guard(&self) -> EpochGuard {
         self.shared.guard.clone()
     }
 
-    /// The service that other data nodes copy from; add it to the store's own server, at the
-    /// endpoint of the configuration.
+    /// The gRPC service from which other nodes copy data. Add it to the store's own server, at
+    /// [`AgentConfig::endpoint`].
     #[must_use]
     pub fn peer_service(&self) -> PeerServer {
         peer::server(self.shared.clone())
     }
 
-    /// The store saw a hole in the live copy of a slot: it is repaired soon.
+    /// Reports a gap in the slot's live replica. The agent repairs it soon.
     pub fn needs_repair(&self, slot: Slot) {
         self.shared.want_repair(slot);
     }
 
-    /// The same, for the store's services to keep.
+    /// A handle with which the store's services can request repairs.
     #[must_use]
     pub fn repairer(&self) -> Repairer {
         Repairer {
@@ -147,19 +151,19 @@ impl Agent {
         }
     }
 
-    /// What the store tells of exact reads, where [`AgentConfig::shadow_reads`] asks for that.
+    /// A handle to which the store reports linearizable reads, for [`AgentConfig::shadow_reads`].
     #[must_use]
     pub fn shadow(&self) -> Shadow {
         self.shadow.clone()
     }
 
-    /// How it stands now.
+    /// The current status.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
         self.shared.status.borrow().clone()
     }
 
-    /// How it stands, with changes.
+    /// Subscribes to changes of the status.
     #[must_use]
     pub fn watch_status(&self) -> watch::Receiver<AgentStatus> {
         self.shared.status.subscribe()
@@ -198,14 +202,14 @@ impl Agent {
             .register_collector(Box::new(self.shared.telemetry.clone()));
     }
 
-    /// Its counters. Use [`Self::register_metrics`] to export them.
+    /// The agent's counters and gauges. Use [`Self::register_metrics`] to export them.
     #[must_use]
     pub fn metrics(&self) -> Arc<Metrics> {
         self.shared.metrics.clone()
     }
 
-    /// Stops, waits until its tasks are over, and frees the directory. Stop the server that holds
-    /// the peer service first: a read that it still serves may go on for a moment.
+    /// Stops the agent, waits for its tasks and unlocks the directory. Stop the server that hosts the
+    /// peer service first, because a read in progress there may continue briefly.
     pub async fn shutdown(&self) {
         self.shared.stop.cancel();
         self.tasks.wait().await;
@@ -226,7 +230,7 @@ pub struct Repairer {
 }
 
 impl Repairer {
-    /// The store saw a hole in the live copy of a slot: it is repaired soon.
+    /// Reports a gap in the slot's live replica. The agent repairs it soon.
     pub fn needs_repair(&self, slot: Slot) {
         self.shared.want_repair(slot);
     }

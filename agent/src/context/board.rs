@@ -1,7 +1,7 @@
-//! What this node has to say to the leader: durable facts, and which of them are news.
+//! The state that this node reports to the leader, and which parts of it are still unsent.
 //!
-//! Everything on the board was made durable before it was put there. A new link gets the whole
-//! board, an open one what changed.
+//! Progress is made durable before it is put on the board. A new control stream gets a full report, and
+//! later reports carry only the changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,30 +17,30 @@ use crate::{
     store::{DigestAt, Held},
 };
 
-/// The session that stands for live copies.
+/// The pseudo session ID under which live replicas are reported.
 pub(crate) const LIVE: SessionId = SessionId(0);
 
-/// One copy's standing.
+/// One replica's progress, as reported to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct ReplicaProgress {
     pub attempt: u32,
     pub staged: bool,
     pub copied: Option<Position>,
     pub watermark: Option<Position>,
     pub digest: Option<DigestAt>,
     pub joint: Option<Position>,
-    /// Records by which new writes outrun the comparison.
+    /// How many records the replica is behind, while new writes keep it from being verified.
     pub lag: Option<u64>,
 }
 
 /// This node's progress in running batches, by batch ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Batches {
-    /// As owner: F of each sealed and drained slot.
+    /// As owner: the final position (F) of each sealed and drained slot.
     pub sealed: BTreeMap<u64, Vec<Position>>,
-    /// As successor: the F positions that it holds.
+    /// As successor: the owner's final positions, up to which this node has caught up.
     pub confirmed: BTreeMap<u64, Vec<Position>>,
-    /// Failovers whose owner it has fenced, with no earlier request in flight.
+    /// Failovers in which this node has fenced the owner, with no earlier request in flight.
     pub fenced: BTreeSet<u64>,
     /// As successor in a failover: the nodes whose tails it has stored.
     pub succeeded: BTreeMap<u64, Vec<NodeId>>,
@@ -52,11 +52,11 @@ impl Batches {
     }
 }
 
-/// A report, whole or what changed.
+/// A full or incremental report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct ReportData {
     pub adopted: Epoch,
-    pub slots: Vec<((SessionId, Slot), Standing)>,
+    pub slots: Vec<((SessionId, Slot), ReplicaProgress)>,
     pub source_digests: Vec<((SessionId, Slot, NodeId), DigestAt)>,
     pub batches: Batches,
     pub released: Vec<(SessionId, Vec<Slot>)>,
@@ -73,9 +73,9 @@ pub(crate) struct News {
 }
 
 #[derive(Debug, Default)]
-struct Facts {
+struct BoardState {
     adopted: Epoch,
-    slots: BTreeMap<(SessionId, Slot), Standing>,
+    slots: BTreeMap<(SessionId, Slot), ReplicaProgress>,
     source_digests: BTreeMap<(SessionId, Slot, NodeId), DigestAt>,
     batches: Batches,
     released: BTreeMap<SessionId, BTreeSet<Slot>>,
@@ -89,27 +89,27 @@ struct Facts {
     unreached: Vec<Unreached>,
     hits: Option<(SessionId, u16)>,
     repartition: Option<RepartitionProgress>,
-    // What the open link has not been told.
+    // The changes that have not been sent on the current control stream.
     new_slots: BTreeSet<(SessionId, Slot)>,
     new_digests: BTreeSet<(SessionId, Slot, NodeId)>,
     news: bool,
-    /// Some of the news ends a time in which a range takes no writes.
-    pressing: bool,
+    /// Whether writes are paused until an unsent change reaches the leader.
+    urgent: bool,
 }
 
-/// The facts, shared by everyone who makes some and the link, which tells them.
+/// The reportable state. The agent's tasks update it, and the control stream sends it.
 #[derive(Debug, Default)]
 pub(crate) struct Board {
-    facts: Mutex<Facts>,
+    facts: Mutex<BoardState>,
     changed: Notify,
 }
 
 impl Board {
-    fn facts(&self) -> MutexGuard<'_, Facts> {
+    fn facts(&self) -> MutexGuard<'_, BoardState> {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Facts) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut BoardState) -> T) -> T {
         let done = {
             let mut facts = self.facts();
             facts.news = true;
@@ -119,17 +119,17 @@ impl Board {
         done
     }
 
-    /// Done when something changed since the last news was taken; with `known`, news that may
-    /// wait, when something changed that may not. Whether it may wait. One listener.
+    /// Waits for an unsent change, and returns whether its report may be delayed. With `known`, a report
+    /// is already scheduled, so this waits only for an urgent change. Supports one waiter.
     pub(crate) async fn changed(&self, known: bool) -> bool {
         loop {
             let changed = self.changed.notified();
-            let (news, pressing) = {
+            let (news, urgent) = {
                 let facts = self.facts();
-                (facts.news, facts.pressing)
+                (facts.news, facts.urgent)
             };
-            if pressing || (news && !known) {
-                return !pressing;
+            if urgent || (news && !known) {
+                return !urgent;
             }
             changed.await;
         }
@@ -144,8 +144,13 @@ impl Board {
         self.change(|facts| facts.adopted = facts.adopted.max(epoch));
     }
 
-    /// Changes one copy's standing; nothing is said when nothing changed.
-    pub(crate) fn stand(&self, session: SessionId, slot: Slot, change: impl FnOnce(&mut Standing)) {
+    /// Updates one replica's progress, and triggers a report if it changed.
+    pub(crate) fn update_replica(
+        &self,
+        session: SessionId,
+        slot: Slot,
+        change: impl FnOnce(&mut ReplicaProgress),
+    ) {
         let mut facts = self.facts();
         let standing = facts.slots.entry((session, slot)).or_default();
         let before = standing.clone();
@@ -175,7 +180,7 @@ impl Board {
     /// Records progress in batches. It is reported at once, because their slots take no writes.
     pub(crate) fn progress(&self, change: impl FnOnce(&mut Batches)) {
         self.change(|facts| {
-            facts.pressing = true;
+            facts.urgent = true;
             change(&mut facts.batches);
         });
     }
@@ -234,24 +239,24 @@ impl Board {
     }
 
     pub(crate) fn free_bytes(&self, bytes: u64) {
-        // Not news by itself: it goes along with the next report.
+        // This triggers no report, and is sent with the next one.
         self.facts().free_bytes = bytes;
     }
 
-    /// How fast this node copies at most; 0: as fast as it goes. Said once, at the start.
+    /// Sets this node's copy rate limit, once at startup. 0 means unlimited.
     pub(crate) fn limit(&self, copy_bytes_per_second: u64) {
         self.facts().copy_bytes_per_second = copy_bytes_per_second;
     }
 
-    /// What live copies hold, and the room beside them. Only the first is news.
-    pub(crate) fn weighed(&self, held: Option<Held>, free_bytes: u64) {
+    /// Records the size of the live replicas and the free disk space. Only the size triggers a report.
+    pub(crate) fn set_usage(&self, held: Option<Held>, free_bytes: u64) {
         self.free_bytes(free_bytes);
         if self.facts().held != held {
             self.change(|facts| facts.held = held);
         }
     }
 
-    /// Ranges that list this node and of which it holds no copy.
+    /// Records how many slots are assigned to this node but have no local replica.
     pub(crate) fn unheld(&self, ranges: u32) {
         let mut facts = self.facts();
         if facts.unheld != ranges {
@@ -262,7 +267,7 @@ impl Board {
         }
     }
 
-    /// Ranges that list this node, that another owns, and of which something is missing here.
+    /// Records how many of this node's replicas lag behind their owners.
     pub(crate) fn behind(&self, ranges: u32) {
         let mut facts = self.facts();
         if facts.behind != ranges {
@@ -277,7 +282,7 @@ impl Board {
         self.facts().behind
     }
 
-    /// Owners that this node cannot reach itself.
+    /// Records the owners that this node cannot reach directly.
     pub(crate) fn unreached(&self, nodes: Vec<Unreached>) {
         let mut facts = self.facts();
         if facts.unreached != nodes {
@@ -288,25 +293,24 @@ impl Board {
         }
     }
 
-    /// As gainer of a cache ring: hits of 1,000 lookups.
+    /// Records a warming cache's hits per 1,000 lookups.
     pub(crate) fn hits(&self, hits: Option<(SessionId, u16)>) {
         if self.facts().hits != hits {
             self.change(|facts| facts.hits = hits);
         }
     }
 
-    /// Records progress in a repartition. It is `pressing` while the ring is stopped.
-    pub(crate) fn repartition(&self, progress: Option<RepartitionProgress>, pressing: bool) {
+    /// Records progress in a repartition. It is urgent while the ring is stopped.
+    pub(crate) fn repartition(&self, progress: Option<RepartitionProgress>, urgent: bool) {
         if self.facts().repartition != progress {
             self.change(|facts| {
                 facts.repartition = progress;
-                facts.pressing |= pressing;
+                facts.urgent |= urgent;
             });
         }
     }
 
-    /// Forgets what was said of sessions that are over, so that memory stays bounded, and starts
-    /// the count of copied bytes anew.
+    /// Forgets the progress of ended sessions, to bound memory, and resets the count of copied bytes.
     pub(crate) fn session(&self, running: Option<SessionId>) {
         let mut facts = self.facts();
         let keep = |session: SessionId| session == LIVE || Some(session) == running;
@@ -320,9 +324,9 @@ impl Board {
         facts.hits = facts.hits.filter(|(session, _)| keep(*session));
     }
 
-    /// Comparisons of live copies made before an epoch that changed the slots: they prove nothing
-    /// of what came after, and would be taken for new ones by the next leader.
-    pub(crate) fn outlive(&self, changed: &BTreeSet<Slot>) {
+    /// Forgets the digest comparisons of live replicas in slots that a new epoch changed. They prove
+    /// nothing about that epoch, and the next leader would mistake them for fresh ones.
+    pub(crate) fn forget_comparisons(&self, changed: &BTreeSet<Slot>) {
         let mut facts = self.facts();
         let keep = |session: SessionId, slot| session != LIVE || !changed.contains(&slot);
         facts
@@ -339,7 +343,7 @@ impl Board {
             .retain(|(session, slot, _)| keep(*session, *slot));
     }
 
-    /// Slots have other names now: whatever was said of them is forgotten.
+    /// Forgets all per-slot state, after a conversion has renumbered the slots.
     pub(crate) fn forget_slots(&self) {
         self.change(|facts| {
             facts.slots.clear();
@@ -353,12 +357,12 @@ impl Board {
         });
     }
 
-    /// The adopted epoch that the next report speaks of.
+    /// The adopted epoch that the next report will carry.
     pub(crate) fn adopted_epoch(&self) -> Epoch {
         self.facts().adopted
     }
 
-    /// What is left of live comparisons that the leader no longer asks for.
+    /// Forgets the digest comparisons of live replicas that the leader no longer asks for.
     pub(crate) fn keep_live(&self, keep: impl Fn(Slot) -> bool) {
         let mut facts = self.facts();
         facts
@@ -369,11 +373,11 @@ impl Board {
             .retain(|(session, slot)| *session != LIVE || keep(*slot));
     }
 
-    /// The next report. `whole`: for a link that was just opened.
-    pub(crate) fn take(&self, whole: bool) -> News {
+    /// Builds the next report. Set `whole` for the first report on a new control stream.
+    pub(crate) fn take(&self, whole: bool) -> ReportData {
         let mut facts = self.facts();
         let facts = &mut *facts;
-        let mut news = News {
+        let mut news = ReportData {
             adopted: facts.adopted,
             batches: facts.batches.clone(),
             released: facts
@@ -391,16 +395,17 @@ impl Board {
             unreached: facts.unreached.clone(),
             repartition: facts.repartition.clone(),
             hits: facts.hits,
-            ..News::default()
+            ..ReportData::default()
         };
-        // Deletions were told once the link took the report; a lost one is made up for by the
-        // whole list of retained copies in every report.
+        // Deletions are reported only once. Losing that report is harmless, because every report lists
+        // all remaining retained replicas.
         facts.released.clear();
         let new_slots = std::mem::take(&mut facts.new_slots);
         let new_digests = std::mem::take(&mut facts.new_digests);
         facts.news = false;
-        facts.pressing = false;
-        let clone = |(key, standing): (&(SessionId, Slot), &Standing)| (*key, standing.clone());
+        facts.urgent = false;
+        let clone =
+            |(key, standing): (&(SessionId, Slot), &ReplicaProgress)| (*key, standing.clone());
         if whole {
             news.slots = facts.slots.iter().map(clone).collect();
             news.source_digests = facts
@@ -441,14 +446,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_link_is_told_everything_and_an_open_one_the_news() {
+    fn a_new_control_stream_gets_a_full_report_and_later_only_changes() {
         let board = Board::default();
         let session = SessionId(3);
-        board.stand(session, Slot(1), |standing| standing.staged = true);
+        board.update_replica(session, Slot(1), |standing| standing.staged = true);
         board.adopted(Epoch(5));
         assert_eq!(board.take(false).slots.len(), 1);
         assert_eq!(board.take(false).slots.len(), 0);
-        board.stand(session, Slot(2), |standing| standing.staged = true);
+        board.update_replica(session, Slot(2), |standing| standing.staged = true);
         let news = board.take(false);
         assert_eq!((news.adopted, news.slots.len()), (Epoch(5), 1));
         assert_eq!(board.take(true).slots.len(), 2);
@@ -457,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_a_pause_in_writes_does_not_wait_for_other_news() {
+    fn progress_that_unblocks_writes_is_reported_without_delay() {
         let board = Board::default();
         let now = |known| board.changed(known).now_or_never();
         assert_eq!(now(false), None);

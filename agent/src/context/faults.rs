@@ -19,7 +19,7 @@ pub(crate) struct Faults(Mutex<State>);
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// When the running write of the marks began.
+    /// When the write of the marks file began, if one is in progress.
     pub writing_since: Option<Instant>,
     /// Peers whose last `Witness` call failed.
     pub unanswered: BTreeSet<NodeId>,

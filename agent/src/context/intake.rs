@@ -6,7 +6,8 @@
 //!    '-------------------------------'<-- a new owner, or a restart -------'
 //! ```
 //!
-//! Only `Verified` vouches for the data, and it is never persisted. A mark merely saves resending.
+//! Only `Verified` proves that the data is complete, and it is never persisted. The saved position of
+//! each slot, its *mark*, only avoids resending records after a restart.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +36,8 @@ struct Received {
 }
 
 impl Received {
-    /// A new owner may lack unacknowledged records that its predecessor sent.
+    /// The state in `term`. A new term resets it, because the new owner may lack unacknowledged records
+    /// that its predecessor sent.
     fn check_in(&self, term: Epoch) -> Check {
         match self.mark {
             Some(mark) if mark.reign == term => self.check,
@@ -50,7 +52,7 @@ struct State {
     slots: Vec<Received>,
     marks_changed: bool,
     copied_bytes: u64,
-    /// The epoch under which this node's own streams are current.
+    /// The epoch under which this node's outgoing streams have caught up.
     sent: Epoch,
     send_error: String,
     verify_error: String,
@@ -63,8 +65,8 @@ pub(crate) struct Intake {
     pub target: Lookup,
     /// This node's slots, which are the same under both hashes.
     pub hosted: Vec<Slot>,
-    /// Held shared from the admission of records until they are stored. A verification takes it
-    /// once, so that no records of a former owner are still on their way.
+    /// Read-locked from the admission of records until they are stored. A verification briefly takes the
+    /// write lock, to wait for records of a former owner that are still being stored.
     pub writes: Arc<RwLock<()>>,
     pub claimed: Notify,
     state: Mutex<State>,
@@ -83,7 +85,7 @@ impl Intake {
             check: Check::Open,
         };
         let state = State {
-            // Differs between processes, and is never 0.
+            // The revision is random, so that senders notice a restart. It is never 0.
             revision: (simulated::unique() as u64 >> 1) + 1,
             slots: marks.into_iter().map(received).collect(),
             ..State::default()

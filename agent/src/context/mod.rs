@@ -1,4 +1,4 @@
-//! What all parts of one agent share.
+//! State shared by all tasks of one agent.
 
 use std::{
     collections::BTreeSet,
@@ -18,8 +18,8 @@ use tonic::transport::Channel;
 
 use crate::{
     context::{
-        board::Board, faults::Faults, intake::Intake, reachability::Detours, suspect::Doubts,
-        telemetry::Telemetry, throttle::Throttles,
+        board::Board, faults::Faults, intake::Intake, reachability::Detours,
+        suspect::SuspectReplicas, telemetry::Telemetry, throttle::Throttles,
     },
     guard::{EpochGuard, trust::shared_slots},
     identity::{IdentityFile, marks::MarkFile, view_log::ViewLog},
@@ -38,16 +38,16 @@ mod suspect;
 pub(crate) mod telemetry;
 pub(crate) mod throttle;
 
-/// Read transactions that this node keeps open for others at once.
+/// The maximum number of read transactions that are open for peers at once.
 const SERVED_AT_ONCE: usize = 16;
 /// Bytes of finished transfers that may wait for a sync.
 const UNSYNCED_BYTES: usize = 16 << 20;
-/// The least that one transfer counts for, so that at most 1,024 wait.
+/// The minimum size charged per transfer, so that at most 1,024 transfers wait for a sync.
 const TRANSFER_BYTES: usize = 16 << 10;
-/// Copies digested at once.
+/// The maximum number of replicas that are scanned for digests at once.
 const SCANS_AT_ONCE: usize = 2;
 
-/// The leader that the open link leads to.
+/// The leader at the other end of the open control stream.
 #[derive(Clone, Debug)]
 pub(crate) struct Leader {
     pub endpoint: Endpoint,
@@ -60,7 +60,7 @@ pub(crate) struct CatchUp {
     pub slots: Vec<Slot>,
     /// Also compare digests.
     pub verify: bool,
-    /// Receives the slots for which it succeeded.
+    /// Receives the slots that caught up.
     pub done: oneshot::Sender<Vec<Slot>>,
 }
 
@@ -83,22 +83,22 @@ pub(crate) struct Shared {
     /// The newest directive whose epoch this node has adopted.
     pub directive: watch::Sender<Arc<Directive>>,
     pub leader: watch::Sender<Option<Leader>>,
-    /// Live copies that the store asked to have repaired.
+    /// Slots whose live replica the store asked to have repaired.
     wanted: Mutex<BTreeSet<Slot>>,
     pub wanted_changed: Notify,
-    /// The node was a member and no longer is: the link says Hello again.
+    /// Makes the control stream repeat its handshake, after a loss of membership or a conversion.
     pub rejected: Notify,
-    /// The store is older than what this node acknowledged.
+    /// Signals that the store lacks a write that this node acknowledged.
     pub step_back: Notify,
-    /// The directory was found to be old, so missing replicas may be rebuilt.
-    pub condemned: Notify,
+    /// Signals that the directory was restored from an old copy, so missing replicas may be rebuilt.
+    pub found_old: Notify,
     pub status: watch::Sender<AgentStatus>,
     /// The error that epoch adoption is retrying, if any.
     pub adoption_error: watch::Sender<Option<String>>,
     pub stop: CancellationToken,
-    pub coordinates: Coordinates,
-    /// Hidden copies that would have answered a client wrongly.
-    pub doubts: Doubts,
+    pub numbering: SlotNumbering,
+    /// Staging replicas that failed a shadow read.
+    pub suspects: SuspectReplicas,
     pub detours: Detours,
     /// Set while this node takes part in a repartition.
     pub intake: ArcSwapOption<Intake>,
@@ -148,12 +148,12 @@ impl Shared {
             wanted_changed: Notify::new(),
             rejected: Notify::new(),
             step_back: Notify::new(),
-            condemned: Notify::new(),
+            found_old: Notify::new(),
             status: watch::Sender::new(status),
             adoption_error: watch::Sender::default(),
             stop: CancellationToken::new(),
-            coordinates: Coordinates::default(),
-            doubts: Doubts::default(),
+            numbering: SlotNumbering::default(),
+            suspects: SuspectReplicas::default(),
             detours: Detours::default(),
             intake: ArcSwapOption::empty(),
             catch_ups,
@@ -162,8 +162,8 @@ impl Shared {
     }
 
     /// Throttles transfers while they slow down this node's requests, until the agent stops.
-    pub(crate) async fn ease_off(self: Arc<Self>) {
-        let easing = self.throttles.ease_off(&self.guard, &self.metrics);
+    pub(crate) async fn adapt_rate(self: Arc<Self>) {
+        let easing = self.throttles.adapt_rate(&self.guard, &self.metrics);
         self.stop.run_until_cancelled(easing).await;
     }
 
@@ -179,7 +179,7 @@ impl Shared {
         }
     }
 
-    /// Syncs the marks, and returns this directory's new one.
+    /// Advances and syncs this directory's mark, and returns it.
     pub(crate) async fn save_marks(self: &Arc<Self>) -> Result<u64, String> {
         let shared = self.clone();
         let saved = simulated::blocking(move || shared.marks.advance()).await;
@@ -222,55 +222,55 @@ impl Shared {
     }
 }
 
-/// How keys find their slots, as a thing to hold on to: whoever names a slot in more than one step
-/// holds it, so that between two steps the name does not become another slot's.
+/// A lock on the slot numbering. A task that uses a slot number across awaits holds it, so that a
+/// conversion cannot renumber the slots in between.
 ///
 /// ```text
-///   hold() --> HeldNames: names stay      change() --> nobody holds; no call of the store runs
-///     '-- over(): give up, or they wait for you
+///   hold()   --> shared guard: the numbering stays; release it when over() is canceled
+///   change() --> cancels the holders, waits for them, and returns the exclusive guard
 /// ```
 #[derive(Debug, Default)]
-pub(crate) struct Coordinates {
+pub(crate) struct SlotNumbering {
     names: Arc<RwLock<()>>,
     over: Mutex<CancellationToken>,
 }
 
-/// While this lives, slots keep their names.
+/// Keeps the slots from being renumbered while it exists.
 #[derive(Debug)]
-pub(crate) struct HeldNames {
+pub(crate) struct NumberingGuard {
     _names: OwnedRwLockReadGuard<()>,
     over: CancellationToken,
 }
 
-impl HeldNames {
-    /// What is to be left half done when the names change.
+impl NumberingGuard {
+    /// Canceled when a conversion waits for the lock. The holder should then abandon its work.
     pub(crate) fn over(&self) -> &CancellationToken {
         &self.over
     }
 }
 
-impl Coordinates {
-    /// Waits while they change.
-    pub(crate) async fn hold(&self) -> HeldNames {
+impl SlotNumbering {
+    /// Takes a shared lock, waiting for any conversion in progress.
+    pub(crate) async fn hold(&self) -> NumberingGuard {
         let names = self.names.clone().read_owned().await;
-        HeldNames {
+        NumberingGuard {
             _names: names,
             over: self.over().clone(),
         }
     }
 
-    /// Runs `work` for as long as names stay; none if they changed first. `work` may be left at any
-    /// await, and a call of the store that it made is waited for by whoever changes them.
-    pub(crate) async fn meanwhile<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work` under a shared lock, and returns `None` if a conversion cancels it. `work` may be
+    /// dropped at any await. The conversion still waits for a store call that `work` has started.
+    pub(crate) async fn until_renumbered<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let held = self.hold().await;
         held.over.run_until_cancelled(work).await
     }
 
-    /// Has everybody let go, and keeps them out while the answer lives.
+    /// Cancels all holders and takes the exclusive lock.
     pub(crate) async fn change(&self) -> OwnedRwLockWriteGuard<()> {
         self.over().cancel();
         let alone = self.names.clone().write_owned().await;
-        // Not before: who got hold of the names just now must still see that it is to let go.
+        // Replace the token only now, so that a task that has just locked still sees the cancellation.
         *self.over() = CancellationToken::new();
         alone
     }
@@ -284,7 +284,7 @@ impl Coordinates {
 #[derive(Clone)]
 pub(crate) struct StoreHandle {
     store: Arc<dyn RangeStore>,
-    /// Held by every call while it runs, also when nobody waits for it any more.
+    /// Read-locked by every running store call, even after its caller was canceled.
     calls: Arc<RwLock<()>>,
     /// One permit per byte that may wait for a sync.
     unsynced: Arc<Semaphore>,
@@ -316,7 +316,7 @@ impl StoreHandle {
         }
     }
 
-    /// Runs one call (or several) on a blocking thread.
+    /// Runs `call` with the store on a blocking thread.
     pub(crate) async fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn RangeStore) -> Result<T, StoreError> + Send + 'static,
@@ -334,7 +334,7 @@ impl StoreHandle {
     pub(crate) async fn finish(
         &self,
         finish: Finish,
-        turn: Option<throttle::Turn>,
+        turn: Option<throttle::StreamPermit>,
     ) -> Result<(), StoreError> {
         let bytes: usize = finish.records.iter().map(Record::payload_bytes).sum();
         let room = self
@@ -371,13 +371,13 @@ impl StoreHandle {
         answer(simulated::blocking(call).await)
     }
 
-    /// For calls that name no slot.
+    /// The store without locking, for calls that cannot conflict with a conversion.
     pub(crate) fn inner(&self) -> Arc<dyn RangeStore> {
         self.store.clone()
     }
 
-    /// For calls on a blocking thread of the caller's own: the store, and what to keep until they are
-    /// over.
+    /// Returns the store for use on the caller's own blocking thread, and a guard to hold during the
+    /// calls.
     pub(crate) async fn borrow(&self) -> (Arc<dyn RangeStore>, OwnedRwLockReadGuard<()>) {
         (self.store.clone(), self.calls.clone().read_owned().await)
     }

@@ -11,23 +11,23 @@ use tokio::time::Instant;
 
 use crate::guard::NodeView;
 
-/// After so long the straight way is tried again.
-const AGAIN: Duration = Duration::from_secs(60);
+/// After this long, a direct connection is tried again.
+const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Nodes that this one could not reach lately.
+/// Nodes that this node recently failed to reach.
 #[derive(Debug, Default)]
 pub(crate) struct Detours(Mutex<BTreeMap<NodeId, Detour>>);
 
 #[derive(Debug)]
 pub(crate) struct Detour {
-    /// When the straight way failed.
+    /// When the direct connection failed.
     since: Instant,
-    /// How many ways failed: the straight one first, then through each other member in turn.
+    /// How many routes have failed: first the direct one, then each other replica as proxy.
     failed: usize,
     why: String,
 }
 
-/// A node that cannot be reached, for people.
+/// An unreachable node and the last error, for status reports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Unreached {
     pub node: NodeId,
@@ -39,11 +39,13 @@ impl Detours {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The member through which the slot's owner is to be asked; none: straight.
+    /// The member to use as a proxy for the slot's owner, or `None` to connect directly.
     pub(crate) fn through(&self, view: &NodeView, slot: Slot, owner: &NodeId) -> Option<NodeId> {
         let failed = {
             let all = self.all();
-            let detour = all.get(owner).filter(|one| one.since.elapsed() < AGAIN)?;
+            let detour = all
+                .get(owner)
+                .filter(|one| one.since.elapsed() < DIRECT_RETRY_INTERVAL)?;
             detour.failed
         };
         let snapshot = view.lookup.as_ref()?.snapshot();
@@ -56,7 +58,7 @@ impl Detours {
                 member.is_some_and(|member| member.availability == Availability::Up)
             })
             .collect();
-        // After all of them the straight way has its turn again.
+        // Cycle through the proxies, and then try the direct connection again.
         let turn = failed % (others.len() + 1);
         let at = turn.checked_sub(1)?;
         others.into_iter().nth(at).map(|peer| peer.node_id)
@@ -70,14 +72,14 @@ impl Detours {
             why: String::new(),
         };
         let detour = all.entry(source.clone()).or_insert_with(fresh);
-        if detour.since.elapsed() >= AGAIN {
+        if detour.since.elapsed() >= DIRECT_RETRY_INTERVAL {
             *detour = fresh();
         }
         detour.failed += 1;
         why.clone_into(&mut detour.why);
     }
 
-    /// Of the last time: who is asked no more is forgotten.
+    /// Lists the recently unreachable nodes, and forgets expired entries.
     pub(crate) fn unreached(&self, view: &NodeView) -> Vec<Unreached> {
         let mut all = self.all();
         // Failures to reach a node that is down say nothing about the network.
@@ -88,11 +90,13 @@ impl Detours {
                 .and_then(|lookup| lookup.snapshot().member(node));
             member.is_some_and(|member| member.availability == Availability::Down)
         };
-        all.retain(|node, detour| detour.since.elapsed() < 2 * AGAIN && !is_down(node));
-        let told = all.iter().map(|(node, detour)| Unreached {
+        all.retain(|node, detour| {
+            detour.since.elapsed() < 2 * DIRECT_RETRY_INTERVAL && !is_down(node)
+        });
+        let entries = all.iter().map(|(node, detour)| Unreached {
             node: node.clone(),
             why: detour.why.clone(),
         });
-        told.collect()
+        entries.collect()
     }
 }

@@ -5,23 +5,23 @@ use std::collections::BTreeSet;
 use annulus_ring::{SessionId, Slot};
 use tokio::sync::watch;
 
-/// Slots of the running session whose hidden copies are not what they should be.
+/// The running session's slots whose staging replica must be copied again.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts(watch::Sender<BTreeSet<(SessionId, Slot)>>);
+pub(crate) struct SuspectReplicas(watch::Sender<BTreeSet<(SessionId, Slot)>>);
 
-impl Doubts {
+impl SuspectReplicas {
     pub(crate) fn add(&self, session: SessionId, slot: Slot) {
-        self.0.send_modify(|doubts| {
-            doubts.retain(|(of, _)| *of == session);
-            doubts.insert((session, slot));
+        self.0.send_modify(|suspects| {
+            suspects.retain(|(of, _)| *of == session);
+            suspects.insert((session, slot));
         });
     }
 
-    /// Whether there was one about this copy; there is none any more.
+    /// Returns whether this replica failed a shadow read, and clears that flag.
     pub(crate) fn take(&self, session: SessionId, slot: Slot) -> bool {
         let mut taken = false;
-        self.0.send_if_modified(|doubts| {
-            taken = doubts.remove(&(session, slot));
+        self.0.send_if_modified(|suspects| {
+            taken = suspects.remove(&(session, slot));
             false
         });
         taken

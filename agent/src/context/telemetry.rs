@@ -14,7 +14,7 @@ use prometheus_client::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// `None` means unknown, and leaves out the series.
+/// One load sample. `None` means unknown, and omits the Prometheus series.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sample {
     pub load: v1::Load,

@@ -1,5 +1,5 @@
-//! How fast ranges move through a node: how many at once, and token buckets on payload bytes, which
-//! ease off while the node's own requests suffer.
+//! Limits a node's transfers by concurrent streams and by payload bytes per second. The rate drops
+//! further while transfers slow down the node's own requests.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use tokio::{
 use tracing::info;
 
 use crate::{
-    guard::{EpochGuard, strain::Strain},
+    guard::{EpochGuard, latency::LatencyMonitor},
     types::{config::CopyLimits, metrics::Metrics},
 };
 
@@ -24,13 +24,13 @@ pub(crate) mod reads;
 
 /// Bytes after which a batch of reads ends.
 const BATCH_BYTES: u64 = 512 << 10;
-/// Easing off ends here, or a change would never end beside a node that is always slow.
-const SLOWEST: u64 = 1 << 20;
-/// How often it is looked whether requests suffer.
-const LOOK: Duration = Duration::from_secs(1);
+/// The lowest adaptive rate in bytes per second, so that a transition ends even on a slow node.
+const MIN_ADAPTIVE_RATE: u64 = 1 << 20;
+/// How often request latency is checked.
+const LATENCY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A bucket that may be emptied ahead: whoever takes more than is in it waits until it is paid
-/// back. So a record larger than a second's worth passes too, and the rate holds on average.
+/// A token bucket that can go into debt, which the next caller waits out. A record larger than one
+/// second's budget therefore still passes, and the rate holds on average.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
     limit: Option<NonZeroU64>,
@@ -41,15 +41,15 @@ pub(crate) struct Throttle {
 struct State {
     free_at: Option<Instant>,
     eased: Option<Eased>,
-    /// Since the last look.
+    /// Bytes taken since the last latency check.
     taken: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Eased {
-    /// Bytes a second, for now.
+    /// The current reduced rate, in bytes per second.
     rate: u64,
-    /// What went before: there easing is over.
+    /// The rate before throttling began. Throttling ends when `rate` recovers to it.
     before: u64,
 }
 
@@ -65,14 +65,14 @@ impl Throttle {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until everything taken before is paid for, then takes `bytes`.
+    /// Waits until the rate limit has covered all earlier bytes, then takes `bytes`.
     pub(crate) async fn take(&self, bytes: usize) {
         if let Some(at) = self.book(bytes, Instant::now()) {
             tokio::time::sleep_until(at).await;
         }
     }
 
-    /// Books `bytes` and says when they may pass; none = now.
+    /// Reserves `bytes` and returns when they may pass. `None` means that there is no limit.
     fn book(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let mut state = self.state();
         state.taken = state.taken.saturating_add(bytes as u64);
@@ -86,20 +86,21 @@ impl Throttle {
         Some(start)
     }
 
-    /// Whether bytes passed since the last look.
+    /// Whether any bytes passed since the last latency check.
     fn moves(&self) -> bool {
         self.state().taken > 0
     }
 
-    /// Called at every look: half as fast while requests suffer and bytes pass, a quarter faster
-    /// again while they do not. The rate to go at, where easing begins or ends (none).
+    /// Adjusts the rate after a latency check: halves it while transfers slow requests down, and
+    /// otherwise raises it by a quarter. Returns `Some(Some(rate))` when throttling begins, and
+    /// `Some(None)` when it ends.
     fn ease(&self, strained: bool) -> Option<Option<u64>> {
         let mut state = self.state();
         let taken = std::mem::take(&mut state.taken);
         let was = state.eased;
-        let half = |rate: u64| (rate / 2).max(SLOWEST);
+        let half = |rate: u64| (rate / 2).max(MIN_ADAPTIVE_RATE);
         state.eased = match (was, strained) {
-            (None, true) if taken > SLOWEST => Some(Eased {
+            (None, true) if taken > MIN_ADAPTIVE_RATE => Some(Eased {
                 rate: half(taken),
                 before: taken,
             }),
@@ -118,23 +119,23 @@ impl Throttle {
     }
 }
 
-/// So many at once.
+/// A semaphore with `limit` permits, or an unlimited one.
 fn at_once(limit: Option<NonZeroUsize>) -> Arc<Semaphore> {
     let most = limit.map_or(Semaphore::MAX_PERMITS, NonZeroUsize::get);
     Arc::new(Semaphore::new(most.min(Semaphore::MAX_PERMITS)))
 }
 
-/// Held while a range is copied in or given out. The slots of a batch share one.
+/// A stream permit, held while a slot is sent or received. The slots of a batch share one.
 #[derive(Clone, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct StreamPermit {
     _permits: Arc<[OwnedSemaphorePermit]>,
 }
 
-impl Turn {
+impl StreamPermit {
     async fn of(limits: impl IntoIterator<Item = Arc<Semaphore>>) -> Self {
         let mut permits = Vec::new();
         for limit in limits {
-            // They are never closed.
+            // Acquiring cannot fail, because the semaphores are never closed.
             permits.extend(limit.acquire_owned().await);
         }
         Self {
@@ -150,11 +151,11 @@ pub(crate) struct Throttles {
     limits: CopyLimits,
     streams_in: Arc<Semaphore>,
     streams_out: Arc<Semaphore>,
-    /// In from one source each.
+    /// The limit on incoming streams from each source.
     sources: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     incoming: Throttle,
     outgoing: Throttle,
-    /// In from one other zone each.
+    /// The limit on incoming bytes from each other zone.
     zones: Mutex<BTreeMap<Zone, Arc<Throttle>>>,
 }
 
@@ -172,7 +173,7 @@ impl Throttles {
         }
     }
 
-    /// Bytes after which a batch ends. Throttled copies take 50 ms' worth, to avoid bursts.
+    /// The size limit of a batch. Throttled copies get 50 ms of their rate, to avoid bursts.
     pub(crate) fn batch_bytes(&self, copies: bool) -> u64 {
         let limits = self.limits;
         let rates = [
@@ -184,23 +185,23 @@ impl Throttles {
         slowest.map_or(BATCH_BYTES, |rate| BATCH_BYTES.min(rate.get() / 20))
     }
 
-    /// Waits until one more range may be copied from `source`.
-    pub(crate) async fn turn_in(&self, source: &NodeId) -> Turn {
+    /// Waits for a permit to receive one more stream from `source`.
+    pub(crate) async fn stream_permit_in(&self, source: &NodeId) -> StreamPermit {
         let from_it = {
             let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
             let fresh = || at_once(Some(self.limits.streams_per_source));
             sources.entry(source.clone()).or_insert_with(fresh).clone()
         };
-        // In this order: who waits here for one source keeps nobody from another.
-        Turn::of([from_it, self.streams_in.clone()]).await
+        // Take the per-source permit first, so that waiting for one source does not block the others.
+        StreamPermit::of([from_it, self.streams_in.clone()]).await
     }
 
-    /// Waits until one more range may be given out.
-    pub(crate) async fn turn_out(&self) -> Turn {
-        Turn::of([self.streams_out.clone()]).await
+    /// Waits for a permit to send one more stream.
+    pub(crate) async fn stream_permit_out(&self) -> StreamPermit {
+        StreamPermit::of([self.streams_out.clone()]).await
     }
 
-    /// Waits until a copy may bring in so many bytes, from another zone if one is named.
+    /// Waits until `bytes` may be received. `zone` is the source's, if it differs from this node's.
     pub(crate) async fn take_in(&self, zone: Option<&Zone>, bytes: usize) {
         if let (Some(zone), Some(limit)) = (zone, self.limits.bytes_between_zones) {
             let throttle = {
@@ -213,25 +214,25 @@ impl Throttles {
         self.incoming.take(bytes).await;
     }
 
-    /// Waits until a copy may be sent so many bytes.
+    /// Waits until `bytes` may be sent.
     pub(crate) async fn take_out(&self, bytes: usize) {
         self.outgoing.take(bytes).await;
     }
 
-    /// Has copies go slower while this node's own requests suffer from them.
-    pub(super) async fn ease_off(&self, guard: &EpochGuard, metrics: &Metrics) {
+    /// Slows transfers down while they raise the latency of this node's requests.
+    pub(super) async fn adapt_rate(&self, guard: &EpochGuard, metrics: &Metrics) {
         if !self.limits.eases {
             return;
         }
-        let mut strain = Strain::default();
+        let mut latency = LatencyMonitor::default();
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(LATENCY_CHECK_INTERVAL).await;
             let moves = self.incoming.moves() || self.outgoing.moves();
-            let strained = strain.look(guard.take_served(), moves);
+            let strained = latency.observe(guard.take_served(), moves);
             for (way, throttle) in [("in", &self.incoming), ("out", &self.outgoing)] {
                 match throttle.ease(strained) {
                     Some(Some(bytes_per_second)) => {
-                        let usual = strain.usual();
+                        let usual = latency.usual();
                         info!(
                             way,
                             bytes_per_second,
@@ -255,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_holds_over_many_takers() {
+    fn the_rate_limit_holds_across_many_callers() {
         let throttle = Throttle::new(NonZeroU64::new(1_000));
         let now = Instant::now();
         let last = (0..11)
@@ -263,20 +264,20 @@ mod tests {
             .last()
             .unwrap();
         assert_eq!(last - now, Duration::from_secs(1));
-        // Idle time is not saved up.
+        // Idle time earns no burst allowance.
         let later = now + Duration::from_secs(60);
         assert_eq!(throttle.book(100, later), Some(later));
     }
 
     #[test]
-    fn without_a_rate_nobody_waits() {
+    fn an_unlimited_throttle_never_waits() {
         assert_eq!(Throttle::new(None).book(usize::MAX, Instant::now()), None);
     }
 
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn a_strained_node_halves_down_to_the_slowest_and_comes_back() {
+    fn high_latency_halves_the_transfer_rate_down_to_the_minimum_until_it_recovers() {
         let throttle = Throttle::new(None);
         let now = Instant::now();
         let rate = || throttle.state().eased.map(|eased| eased.rate / MIB as u64);
@@ -299,19 +300,19 @@ mod tests {
             assert_eq!(throttle.ease(true), None);
         }
         assert_eq!(rate(), Some(1), "no slower");
-        let mut looks = 0;
+        let mut intervals = 0;
         while throttle.ease(false).is_none() {
-            looks += 1;
+            intervals += 1;
         }
         assert_eq!(
-            (looks, rate()),
+            (intervals, rate()),
             (9, None),
             "1.25 to the tenth is more than 8"
         );
     }
 
     #[test]
-    fn what_goes_slowly_by_itself_is_let_alone() {
+    fn a_transfer_below_the_minimum_rate_is_not_throttled_further() {
         let throttle = Throttle::new(NonZeroU64::new(1_000));
         throttle.book(1_000, Instant::now());
         assert_eq!(throttle.ease(true), None);
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_ranges_at_once_than_allowed_from_one_source_and_in_all() {
+    async fn concurrent_streams_are_limited_per_source_and_in_total() {
         let limits = CopyLimits {
             streams_in: NonZeroUsize::new(3),
             streams_out: NonZeroUsize::new(1),
@@ -328,21 +329,21 @@ mod tests {
         };
         let throttles = Throttles::new(limits);
         let [a, b] = ["a", "b"].map(|name| NodeId::new(name).unwrap());
-        let first = throttles.turn_in(&a).now_or_never().unwrap();
-        let _second = throttles.turn_in(&a).now_or_never().unwrap();
-        assert!(throttles.turn_in(&a).now_or_never().is_none());
-        let _third = throttles.turn_in(&b).now_or_never().unwrap();
-        assert!(throttles.turn_in(&b).now_or_never().is_none());
+        let first = throttles.stream_permit_in(&a).now_or_never().unwrap();
+        let _second = throttles.stream_permit_in(&a).now_or_never().unwrap();
+        assert!(throttles.stream_permit_in(&a).now_or_never().is_none());
+        let _third = throttles.stream_permit_in(&b).now_or_never().unwrap();
+        assert!(throttles.stream_permit_in(&b).now_or_never().is_none());
         drop(first);
-        assert!(throttles.turn_in(&b).now_or_never().is_some());
-        let out = throttles.turn_out().now_or_never().unwrap();
-        assert!(throttles.turn_out().now_or_never().is_none());
+        assert!(throttles.stream_permit_in(&b).now_or_never().is_some());
+        let out = throttles.stream_permit_out().now_or_never().unwrap();
+        assert!(throttles.stream_permit_out().now_or_never().is_none());
         drop(out);
-        assert!(throttles.turn_out().now_or_never().is_some());
+        assert!(throttles.stream_permit_out().now_or_never().is_some());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_other_zone_has_a_limit_of_its_own() {
+    async fn each_remote_zone_has_its_own_rate_limit() {
         let limits = CopyLimits {
             bytes_between_zones: NonZeroU64::new(1_000),
             ..CopyLimits::default()

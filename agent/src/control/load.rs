@@ -76,7 +76,7 @@ struct Reading {
     total: u64,
     /// Requests since the previous reading.
     slots: Vec<(Slot, u64)>,
-    /// The last conversion, which renumbered the slots.
+    /// The epoch of the last conversion, which renumbered the slots.
     converted: Epoch,
 }
 
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_slot_leads_a_bounded_list_and_ages_out() {
+    fn the_busiest_slot_is_reported_first_and_dropped_once_idle() {
         let mut slots = Vec::from_iter((0..1_000).map(|slot| (Slot(slot), 1)));
         slots.push((Slot(1_000), 500));
         let mut window = Window::default();

@@ -8,7 +8,7 @@ use tracing::{info, warn};
 
 use crate::context::Shared;
 
-/// Notes in the guard when no leader was linked for the link's silence, and when one is again.
+/// Marks the guard as isolated after `AgentConfig::silence` without a control stream, until one opens.
 pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
     let mut leader = shared.leader.subscribe();
     let silence = shared.config.silence;
@@ -52,8 +52,8 @@ pub(crate) async fn notice_isolation(shared: Arc<Shared>) {
     }
 }
 
-/// While a cache is warmed up: what share of the lookups at this gainer found their entry.
-pub(crate) async fn tell_hits(shared: Arc<Shared>) {
+/// Reports the hit rate of this node's staging replicas while a cache warms up.
+pub(crate) async fn report_hit_rate(shared: Arc<Shared>) {
     let pause = shared.config.tend.max(Duration::from_millis(10));
     loop {
         tokio::select! {

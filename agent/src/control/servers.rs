@@ -81,14 +81,16 @@ impl Servers {
             .expect("a valid configuration has an endpoint")
     }
 
-    /// Starts over after a stream to `last` has ended.
+    /// Restarts the dial order after a control stream to `last` has ended.
     pub(super) fn rewind(&mut self, last: &Endpoint) {
         let mut first = self.learned.endpoints.clone();
         if self.is_unlisted(last) {
-            // An alias may be the only way to reach the servers.
+            // `last` may be an alias or load balancer, and the only way to reach the servers, so retry it
+            // first.
             first = vec![last.clone()];
         } else {
-            // An extra round gives an election time before replaced servers cost a timeout each.
+            // Try the listed servers for an extra round. That leaves time for an election before dialing
+            // configured servers that may be gone, each of which costs a timeout.
             first.retain(|one| one != last);
             fastrand::shuffle(&mut first);
         }

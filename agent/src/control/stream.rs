@@ -1,7 +1,8 @@
-//! The one link to the leader: Hello, renewals and reports out; views and directives in.
+//! The control stream to the leader. It sends the handshake, heartbeats and reports, and receives views
+//! and directives.
 //!
-//! Nothing of the data path waits for it. Without a control plane the agent goes on obeying the
-//! last view; when a leader is back, it is told everything anew.
+//! The data path never waits for it. Without a control plane the agent keeps enforcing the last view, and
+//! it sends a full report when it reconnects.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,25 +41,26 @@ use crate::{
     types::{directive::Directive, simulated},
 };
 
-/// Pauses between tries, when nobody leads or nobody answers.
+/// The backoff range while there is no leader or no server responds.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// Pauses after a refusal that somebody must act on first.
-const REFUSED: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// The refusal of a node whose life in the ring has ended as it should.
-const LIFE_IS_OVER: &str = "RemovedIncarnation";
-/// Pause after it: only a restored backup could change the answer.
-const OVER: Duration = Duration::from_secs(60);
+/// The backoff range after a rejection that needs outside action.
+const REJECTED_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(10));
+/// The rejection that a node gets after it was drained and removed.
+const REMOVED_INCARNATION: &str = "RemovedIncarnation";
+/// The retry delay for a removed node. Only a restored backup could change the response.
+const REMOVED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The response of a leader whose cluster is still being initialized.
 const NO_CLUSTER: &str = "NotInitialised";
-/// Hints to another server followed in a row without a pause.
-const HOPS: u32 = 3;
-/// Most probes that run at once. The leader asks again for any that are dropped.
+/// How many redirects to another server are followed in a row without a delay.
+const MAX_REDIRECTS: u32 = 3;
+/// The maximum number of concurrent probes. The leader asks again for any that are dropped.
 const MAX_PROBES: usize = 64;
 /// Time between warnings about one server.
 const WARN_EVERY: Duration = Duration::from_secs(30);
 /// The longest pause between recovery reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Refusals which show that this node's view belongs to no current ring.
+/// Rejections which show that this node's view belongs to no current ring.
 const STOP_SERVING: [&str; 2] = ["RingDeleted", "AbandonedHistory"];
 
 /// Limits how often one kind of warning is logged for each server.
@@ -74,13 +76,13 @@ impl Warnings {
     }
 }
 
-pub(crate) struct Link {
+pub(crate) struct ControlStream {
     shared: Arc<Shared>,
     gate: Gate,
     views: watch::Sender<Option<View>>,
     directives: watch::Sender<Option<Arc<Directive>>>,
     orders: mpsc::Sender<Order>,
-    /// Drawn at each start: tells two processes of one directory apart.
+    /// A random ID for this process, which distinguishes two processes that use the same directory.
     boot: u128,
     held: Views,
     servers: Servers,
@@ -93,33 +95,33 @@ pub(crate) struct Link {
     stall_warned: Option<Instant>,
 }
 
-/// When the last renewals of a link were sent that are not confirmed yet.
+/// The sequence numbers and send times of this stream's unconfirmed heartbeats.
 #[derive(Default)]
-struct Renewals(VecDeque<(u64, Moment)>);
+struct PendingHeartbeats(VecDeque<(u64, Moment)>);
 
-/// Of more than so many the older ones are let go: they would be confirmed too late to serve.
-const RENEWALS: usize = 64;
+/// Older heartbeats are forgotten, because their confirmation would come too late to be useful.
+const MAX_PENDING_HEARTBEATS: usize = 64;
 
-impl Renewals {
+impl PendingHeartbeats {
     fn sent(&mut self, seq: u64, at: Moment) {
-        if self.0.len() == RENEWALS {
+        if self.0.len() == MAX_PENDING_HEARTBEATS {
             self.0.pop_front();
         }
         self.0.push_back((seq, at));
     }
 
-    /// When the one up to which all are confirmed was sent; none for one that is not known.
+    /// Drops the heartbeats up to `seq`, and returns when `seq` was sent. `None` if it is unknown.
     fn confirmed(&mut self, seq: u64) -> Option<Moment> {
         let at = self.0.iter().position(|(sent, _)| *sent == seq)?;
         self.0.drain(..=at).next_back().map(|(_, at)| at)
     }
 }
 
-/// How a try at a link ended.
+/// How a control stream, or an attempt to open one, ended.
 enum End {
-    /// Say Hello again at once.
+    /// Repeat the handshake at once.
     Again,
-    /// Another server leads, or none that is known.
+    /// This server is not the leader. Holds the leader's address, if it is known.
     LeaderAt(Option<Endpoint>),
     /// The ring is in recovery, and the leader has counted this node's report.
     Recovering {
@@ -127,7 +129,7 @@ enum End {
         ack: v1::RecoveryAck,
         outdated: bool,
     },
-    /// The control plane will not have this node.
+    /// The control plane rejected this node.
     Refused {
         name: String,
         message: String,
@@ -135,9 +137,9 @@ enum End {
     },
 }
 
-/// Why a link ended that should not have.
+/// Why a control stream failed.
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+enum StreamError {
     #[error(transparent)]
     Dial(#[from] annulus_client::DialError),
     #[error("{code:?}: {message}")]
@@ -169,7 +171,7 @@ enum LinkError {
     Stopping,
 }
 
-impl From<Status> for LinkError {
+impl From<Status> for StreamError {
     fn from(status: Status) -> Self {
         if annulus_client::explain::is_denied(&status)
             && let Some(cause) = annulus_proto::grpc::cause(&status)
@@ -183,7 +185,7 @@ impl From<Status> for LinkError {
     }
 }
 
-impl Link {
+impl ControlStream {
     pub(crate) fn new(
         shared: Arc<Shared>,
         gate: Gate,
@@ -210,11 +212,11 @@ impl Link {
 
     pub(crate) async fn run(mut self) {
         let stop = self.shared.stop.clone();
-        let _stopped = stop.run_until_cancelled(self.keep()).await;
+        let _stopped = stop.run_until_cancelled(self.reconnect_loop()).await;
         self.unlinked();
     }
 
-    async fn keep(&mut self) {
+    async fn reconnect_loop(&mut self) {
         let shared = self.shared.clone();
         self.held = simulated::blocking(move || Views::load(&shared))
             .await
@@ -222,15 +224,15 @@ impl Link {
         let mut hint = None;
         let mut hops = 0;
         let mut retry = Backoff::new(RETRY.0, RETRY.1);
-        let mut refused = Backoff::new(REFUSED.0, REFUSED.1);
-        let mut told = false;
+        let mut refused = Backoff::new(REJECTED_BACKOFF.0, REJECTED_BACKOFF.1);
+        let mut removal_logged = false;
         let [mut failing, mut foreign, mut recovering] = <[Warnings; 3]>::default();
         let mut linked_at = Instant::now();
         loop {
             let endpoint = hint.take().unwrap_or_else(|| self.servers.next());
             let mut welcomed = false;
             let sent_view = self.send_view;
-            let ended = self.once(&endpoint, &mut welcomed).await;
+            let ended = self.run_stream(&endpoint, &mut welcomed).await;
             self.unlinked();
             if welcomed {
                 linked_at = Instant::now();
@@ -254,7 +256,8 @@ impl Link {
                     hops = 0;
                     self.send_view = ack.send_view;
                     let at_once = ack.send_view && !sent_view;
-                    // Newer servers may be running at another address.
+                    // Do not stay with a server that predates a restore: newer ones may run at another
+                    // address.
                     hint = (at_once || !outdated).then_some(endpoint);
                     if at_once {
                         Duration::ZERO
@@ -262,7 +265,7 @@ impl Link {
                         self.shared.config.renew.min(REPORT_EVERY)
                     }
                 }
-                Ok(End::LeaderAt(Some(leader))) if hops < HOPS => {
+                Ok(End::LeaderAt(Some(leader))) if hops < MAX_REDIRECTS => {
                     hops += 1;
                     hint = Some(leader);
                     Duration::ZERO
@@ -282,29 +285,29 @@ impl Link {
                     message,
                     last,
                 }) => {
-                    if name == SECOND_PROCESS && self.order(Order::StandAside).await.is_ok() {
-                        // Two under one name would both be owner (ONE-OWNER).
+                    if name == SECOND_PROCESS && self.order(Order::StopServing).await.is_ok() {
+                        // Two processes with one node ID would both act as owner (invariant ONE-OWNER).
                         warn!(%endpoint, %epoch, "another process registered as this node, no longer serving requests");
                     }
                     if STOP_SERVING.contains(&name.as_str()) {
-                        let _stopping = self.order(Order::StandAside).await;
+                        let _stopping = self.order(Order::StopServing).await;
                     }
-                    let over = name == LIFE_IS_OVER;
+                    let over = name == REMOVED_INCARNATION;
                     let pause = match (over, last) {
-                        (true, _) => OVER,
+                        (true, _) => REMOVED_RETRY_DELAY,
                         (false, true) => refused.next_delay(),
                         (false, false) => retry.next_delay(),
                     };
                     if !over {
                         warn!(%endpoint, %epoch, name, reason = message, "the control plane rejected this node");
-                    } else if !told {
-                        // Nothing is wrong, and nothing will come of asking again.
+                    } else if !removal_logged {
+                        // Removal is the normal end of a drain, so log it once and not as a warning.
                         info!(
                             node = %self.shared.config.node_id, %epoch,
                             "drained and removed; this process can be stopped. To join again, start \
                              it with an empty directory"
                         );
-                        told = true;
+                        removal_logged = true;
                     }
                     // A server without a cluster is not this node's control plane. Its response
                     // counts as an outage, through which the node stays ready.
@@ -315,14 +318,14 @@ impl Link {
                     }
                     pause
                 }
-                Err(error @ (LinkError::Cluster { .. } | LinkError::Outdated)) => {
+                Err(error @ (StreamError::Cluster { .. } | StreamError::Outdated)) => {
                     if foreign.is_due(&endpoint) {
                         error!(%error, %endpoint, %epoch, "ignoring a server of another cluster or history");
                     }
                     retry.next_delay()
                 }
                 Err(error) => {
-                    if matches!(error, LinkError::Denied(_)) {
+                    if matches!(error, StreamError::Denied(_)) {
                         let status = &self.shared.status;
                         status.send_modify(|status| status.refused = Some(error.to_string()));
                     }
@@ -352,12 +355,12 @@ impl Link {
             .send_if_modified(|status| status.linked_to.take().is_some());
     }
 
-    async fn hello(&mut self) -> Result<v1::Hello, LinkError> {
+    async fn hello(&mut self) -> Result<v1::Hello, StreamError> {
         let known = self.shared.identity.get();
         let config = &self.shared.config;
         let holdings = self.shared.store.call(|store| store.holdings()).await;
         let held = Held::from(holdings.map_err(StepError::from)?);
-        // The first report lists them: a copy that it leaves out counts as deleted.
+        // The first report must list the retained replicas, because an omitted one counts as deleted.
         self.shared.board.retained(held.retained.clone());
         let hello = convert::Hello {
             ring: config.ring.clone(),
@@ -401,14 +404,18 @@ impl Link {
         })
     }
 
-    /// One link, from dialling to its end.
-    async fn once(&mut self, endpoint: &Endpoint, welcomed: &mut bool) -> Result<End, LinkError> {
+    /// Opens one control stream and runs it until it ends.
+    async fn run_stream(
+        &mut self,
+        endpoint: &Endpoint,
+        welcomed: &mut bool,
+    ) -> Result<End, StreamError> {
         let silence = self.shared.config.silence;
         let dial = self.shared.config.dial.clone().expecting(Expect::Server);
         let channel = dial.snapshot_channel(endpoint)?;
         let (out, outgoing) = mpsc::channel(16);
         let hello = from_agent::Message::Hello(self.hello().await?);
-        let greeted = Moment::now();
+        let hello_sent = Moment::now();
         send(&out, hello).await?;
         let mut client = LinkClient::new(channel.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -418,7 +425,9 @@ impl Link {
             .metadata_mut()
             .insert("annulus-probes", MetadataValue::from_static("1"));
         let open = timeout(silence, client.open(request)).await;
-        let mut incoming = open.map_err(|_| LinkError::Silence(silence))??.into_inner();
+        let mut incoming = open
+            .map_err(|_| StreamError::Silence(silence))??
+            .into_inner();
         match self.first(&mut incoming).await? {
             First::Welcome(welcome) => {
                 if self.welcome(welcome).await? {
@@ -427,14 +436,15 @@ impl Link {
             }
             First::End(end) => {
                 if matches!(&end, End::Recovering { ack, outdated: false, .. } if ack.renewed) {
-                    self.shared.guard.renewed(greeted);
+                    self.shared.guard.renewed(hello_sent);
                 }
                 return Ok(end);
             }
         }
         *welcomed = true;
-        // A majority confirmed the leader after it had read the greeting.
-        self.shared.guard.renewed(greeted);
+        // The welcome renews the safety window: a majority confirmed the leader after it read the
+        // `Hello`.
+        self.shared.guard.renewed(hello_sent);
         info!(%endpoint, epoch = %self.shared.guard.view().epoch(), "connected to the leader");
         self.shared.metrics.linked.set(1);
         self.shared.leader.send_replace(Some(Leader {
@@ -446,12 +456,12 @@ impl Link {
             status.refused = None;
         });
         self.report(&out, true).await?;
-        self.talk(&out, &mut incoming).await
+        self.exchange(&out, &mut incoming).await
     }
 
     /// Rejects a server of another cluster, and learns the server list from a current one. Returns
     /// whether the server predates a restore that this node has seen.
-    async fn check_origin(&mut self, origin: Option<&v1::Origin>) -> Result<bool, LinkError> {
+    async fn check_origin(&mut self, origin: Option<&v1::Origin>) -> Result<bool, StreamError> {
         let own = self.shared.identity.get().cluster_id;
         let history = self.servers.history(own);
         let Some((origin, found)) =
@@ -461,7 +471,7 @@ impl Link {
         };
         let found = convert::cluster_id("origin.cluster_id", found).map_err(WireError::from)?;
         if let Some(expected) = own.filter(|own| *own != found) {
-            return Err(LinkError::Cluster { found, expected });
+            return Err(StreamError::Cluster { found, expected });
         }
         let outdated = origin.history.max(origin.generation) < history;
         if !outdated {
@@ -473,13 +483,13 @@ impl Link {
         Ok(outdated)
     }
 
-    async fn first(&mut self, incoming: &mut Streaming<v1::ToAgent>) -> Result<First, LinkError> {
+    async fn first(&mut self, incoming: &mut Streaming<v1::ToAgent>) -> Result<First, StreamError> {
         let silence = self.shared.config.silence;
         let deadline = Instant::now() + silence;
         loop {
             let message = tokio::time::timeout_at(deadline, incoming.message()).await;
-            let message = message.map_err(|_| LinkError::Silence(silence))??;
-            let v1::ToAgent { message, origin } = message.ok_or(LinkError::Ended)?;
+            let message = message.map_err(|_| StreamError::Silence(silence))??;
+            let v1::ToAgent { message, origin } = message.ok_or(StreamError::Ended)?;
             let outdated = self.check_origin(origin.as_ref()).await?;
             // Above feature level 1, every server of this cluster identifies itself.
             let anonymous =
@@ -497,9 +507,11 @@ impl Link {
                     }));
                 }
                 Some(to_agent::Message::Refused(_)) if outdated || anonymous => {
-                    return Err(LinkError::Outdated);
+                    return Err(StreamError::Outdated);
                 }
-                Some(to_agent::Message::Welcome(_)) if outdated => return Err(LinkError::Outdated),
+                Some(to_agent::Message::Welcome(_)) if outdated => {
+                    return Err(StreamError::Outdated);
+                }
                 Some(to_agent::Message::Welcome(welcome)) => return Ok(First::Welcome(welcome)),
                 Some(to_agent::Message::Leader(leader)) => {
                     return Ok(First::End(leader_at(&leader)));
@@ -507,24 +519,24 @@ impl Link {
                 Some(to_agent::Message::Refused(refused)) => {
                     return Ok(First::End(refusal(refused)));
                 }
-                // Nothing that comes before the welcome is for this life.
+                // Ignore anything else before the welcome, which establishes the incarnation.
                 Some(_) | None => {}
             }
         }
     }
 
-    /// Makes the welcome durable. Whether Hello must be said again, as another life.
-    async fn welcome(&mut self, welcome: v1::Welcome) -> Result<bool, LinkError> {
+    /// Persists the welcome. Returns whether the data was discarded, which requires a new handshake.
+    async fn welcome(&mut self, welcome: v1::Welcome) -> Result<bool, StreamError> {
         let found =
             convert::cluster_id("cluster_id", &welcome.cluster_id).map_err(WireError::from)?;
         let known = self.shared.identity.get();
         if let Some(expected) = known.cluster_id.filter(|expected| *expected != found) {
-            return Err(LinkError::Cluster { found, expected });
+            return Err(StreamError::Cluster { found, expected });
         }
         if welcome.discard {
             let (answer, done) = oneshot::channel();
             self.order(Order::Discard(answer)).await?;
-            done.await.map_err(|_| LinkError::Stopping)??;
+            done.await.map_err(|_| StreamError::Stopping)??;
             return Ok(true);
         }
         let incarnation = Incarnation(welcome.incarnation);
@@ -560,18 +572,18 @@ impl Link {
         Ok(false)
     }
 
-    async fn order(&self, order: Order) -> Result<(), LinkError> {
+    async fn order(&self, order: Order) -> Result<(), StreamError> {
         self.orders
             .send(order)
             .await
-            .map_err(|_| LinkError::Stopping)
+            .map_err(|_| StreamError::Stopping)
     }
 
-    async fn talk(
+    async fn exchange(
         &mut self,
         out: &mpsc::Sender<v1::FromAgent>,
         incoming: &mut Streaming<v1::ToAgent>,
-    ) -> Result<End, LinkError> {
+    ) -> Result<End, StreamError> {
         let shared = self.shared.clone();
         let silence = shared.config.silence;
         let mut renew = tokio::time::interval(shared.config.renew);
@@ -580,8 +592,8 @@ impl Link {
         let mut sent_tls = None;
         let mut sent_load = None;
         let mut probes = FuturesUnordered::new();
-        let mut renewals = Renewals::default();
-        let mut heard = Instant::now();
+        let mut renewals = PendingHeartbeats::default();
+        let mut last_message = Instant::now();
         let mut report_at: Option<Instant> = None;
         loop {
             let due = async {
@@ -593,9 +605,9 @@ impl Link {
             tokio::select! {
                 biased;
                 message = incoming.message() => {
-                    heard = Instant::now();
-                    let message = message?.ok_or(LinkError::Ended)?;
-                    shared.telemetry.leader_contact.send_replace(Some(heard));
+                    last_message = Instant::now();
+                    let message = message?.ok_or(StreamError::Ended)?;
+                    shared.telemetry.leader_contact.send_replace(Some(last_message));
                     if message.origin.is_some() {
                         self.check_origin(message.origin.as_ref()).await?;
                     }
@@ -606,7 +618,7 @@ impl Link {
                         let asked = ack.probes.iter().take(MAX_PROBES - probes.len());
                         probes.extend(asked.map(|asked| probe::run(&shared, asked.clone())));
                     }
-                    if let Some(end) = self.hear(message)? {
+                    if let Some(end) = self.handle_message(message)? {
                         return Ok(end);
                     }
                 }
@@ -638,28 +650,28 @@ impl Link {
                     if may_wait {
                         report_at = Some(Instant::now() + shared.config.debounce);
                     } else {
-                        // Not by way of the timer, which this news would set again and again.
+                        // Report directly, because an urgent change would keep resetting the timer.
                         report_at = None;
                         self.report(out, false).await?;
                     }
                 }
-                () = sleep_until(heard + silence) => {
-                    if heard.elapsed() <= silence + STALL {
-                        return Err(LinkError::Silence(silence));
+                () = sleep_until(last_message + silence) => {
+                    if last_message.elapsed() <= silence + STALL {
+                        return Err(StreamError::Silence(silence));
                     }
-                    warn!(stall = ?heard.elapsed(), "this node was stalled; check its CPU, memory and disk");
+                    warn!(stall = ?last_message.elapsed(), "this node was stalled; check its CPU, memory and disk");
                     return Ok(End::Again);
                 }
             }
         }
     }
 
-    /// Says what is new, or everything.
+    /// Sends an incremental report, or a full one if `everything` is set.
     async fn report(
         &mut self,
         out: &mpsc::Sender<v1::FromAgent>,
         everything: bool,
-    ) -> Result<(), LinkError> {
+    ) -> Result<(), StreamError> {
         let news = self.shared.board.take(everything);
         // Read second, so that progress never arrives ahead of a problem that preceded it.
         self.problem = problem::current(&self.shared);
@@ -685,7 +697,7 @@ impl Link {
         send(out, from_agent::Message::Report(report)).await
     }
 
-    fn hear(&mut self, message: v1::ToAgent) -> Result<Option<End>, LinkError> {
+    fn handle_message(&mut self, message: v1::ToAgent) -> Result<Option<End>, StreamError> {
         match message.message {
             Some(to_agent::Message::View(view)) => self.view(&view)?,
             Some(to_agent::Message::Directive(directive)) => {
@@ -694,13 +706,13 @@ impl Link {
             }
             Some(to_agent::Message::Leader(leader)) => return Ok(Some(leader_at(&leader))),
             Some(to_agent::Message::Refused(refused)) => return Ok(Some(refusal(refused))),
-            // An ack is a sign of life, and says which renewals are confirmed; that was read.
+            // The caller has already processed heartbeat acks.
             Some(to_agent::Message::RenewAck(_) | to_agent::Message::Welcome(_)) | None => {}
         }
         Ok(None)
     }
 
-    fn view(&mut self, message: &v1::View) -> Result<(), LinkError> {
+    fn view(&mut self, message: &v1::View) -> Result<(), StreamError> {
         match self.held.receive(&self.shared, message) {
             Ok(Some(view)) => {
                 self.views.send_replace(Some(view));
@@ -715,7 +727,7 @@ impl Link {
     }
 }
 
-/// The leader's name for a refusal because another process of this node is linked.
+/// The rejection that a node gets while another process is connected under its ID.
 const SECOND_PROCESS: &str = "SecondProcess";
 
 enum First {
@@ -738,9 +750,9 @@ fn refusal(refused: v1::LinkRefused) -> End {
 async fn send(
     out: &mpsc::Sender<v1::FromAgent>,
     message: from_agent::Message,
-) -> Result<(), LinkError> {
+) -> Result<(), StreamError> {
     let message = v1::FromAgent {
         message: Some(message),
     };
-    out.send(message).await.map_err(|_| LinkError::Ended)
+    out.send(message).await.map_err(|_| StreamError::Ended)
 }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_is_a_failure_and_a_clean_end_is_not() {
+    async fn a_task_panic_is_reported_as_a_failure_and_a_clean_exit_is_not() {
         let tasks = Tasks::default();
         tasks.spawn("throttle", async {}.boxed());
         tasks.wait().await;

@@ -6,7 +6,7 @@ use annulus_client::Dial;
 use annulus_proto::v1;
 use annulus_security::Gate;
 
-/// `None` without TLS.
+/// The TLS status to report to the leader, or `None` without TLS.
 pub(super) fn status(dial: &Dial, gate: &Gate) -> Option<v1::TlsStatus> {
     let tls = dial.credentials()?;
     Some(v1::TlsStatus {

@@ -11,8 +11,8 @@ use crate::context::Shared;
 pub(super) struct Views {
     /// The base of the next delta.
     received: Option<Viewed>,
-    /// Read from disk, until the leader sends one as new. It is reported but never served from,
-    /// because the ring may have changed while this node was down.
+    /// The view read from disk, kept until the leader sends one at least as new. It is reported for
+    /// recovery but never served from, because the ring may have changed while this node was down.
     stored: Option<Viewed>,
 }
 
@@ -57,7 +57,7 @@ impl Views {
             cluster,
             self.received.as_ref(),
         ) {
-            // A new stream starts with the current view, and does not repeat its manifest.
+            // A new stream resends the current view. Keep its manifest, which the stream will not repeat.
             Err(WireError::Decode(DecodeError::NotNewer { .. })) => {
                 if let (Some(received), Some(manifest)) = (&mut self.received, &message.manifest) {
                     received.manifest = manifest.clone();

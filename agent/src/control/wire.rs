@@ -1,4 +1,4 @@
-//! Between the link's messages and what the agent works with. Nothing deeper in knows protobuf.
+//! Converts between the control stream's protobuf messages and the agent's types.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,11 +15,11 @@ use annulus_ring::{
 use bytes::Bytes;
 
 use crate::{
-    context::board::News,
+    context::board::ReportData,
     store::DigestAt,
     types::{
         directive::{Directive, Wave},
-        policy::Terms,
+        policy::RingPolicy,
         repartition::{Cutover, Repartition},
     },
 };
@@ -31,14 +31,14 @@ pub(crate) struct View {
     pub lookup: Arc<Lookup>,
     pub reigns: Arc<[Epoch]>,
     pub last_changes: Arc<[Epoch]>,
-    pub terms: Terms,
-    /// Serve nobody: the ring is being converted.
+    pub terms: RingPolicy,
+    /// Whether the ring is being converted, during which no request is admitted.
     pub converting: bool,
-    /// The ring's last conversion.
+    /// The epoch of the ring's last conversion.
     pub converted: Epoch,
-    /// Ranges that lost every member and began anew, with the epoch in which they did.
+    /// Slots that lost all their replicas and restarted empty, with the epoch of the restart.
     pub begun_empty: Arc<BTreeMap<Slot, Epoch>>,
-    /// Copies that this node is to retain, or may delete.
+    /// The replicas that this node must retain until it may delete them.
     pub retained: Arc<Retained>,
     pub repartition: Option<Repartition>,
     pub cutover: Option<Cutover>,
@@ -57,7 +57,7 @@ impl View {
         (self.generation(), self.epoch())
     }
 
-    /// What it asks of the copies that are held.
+    /// The parts of the view that decide which replicas this node must hold.
     pub(crate) fn told(&self) -> Told<'_> {
         Told {
             snapshot: self.lookup.snapshot(),
@@ -105,7 +105,7 @@ impl Viewed {
     }
 }
 
-/// Why a message from the leader was refused; what was known stays in force.
+/// Why a message from the leader was rejected. The last valid state stays in force.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("view: the snapshot is missing")]
@@ -147,7 +147,7 @@ pub(crate) enum WireError {
     NoEpoch,
 }
 
-/// Checks and compiles a view; one that says what changed, together with the one before. O(slots x rf).
+/// Verifies and compiles a view. A delta is applied to `before`. O(slots x rf).
 pub(crate) fn view(
     message: &v1::View,
     ring: &RingName,
@@ -208,7 +208,7 @@ pub(crate) fn view(
         lookup: Arc::new(lookup.with_services(snapshot::services(&bytes)?)),
         reigns,
         last_changes,
-        terms: Terms::read(message.terms.as_ref())?,
+        terms: RingPolicy::read(message.terms.as_ref())?,
         converting: message.converting,
         converted: Epoch(message.converted_epoch),
         begun_empty: Arc::new(begun_empty.collect()),
@@ -232,21 +232,22 @@ pub(crate) fn view(
     })
 }
 
-/// One epoch for each slot: as said, or as before where the view says nothing of it. None if that cannot be.
+/// Builds a table of one epoch per slot, from a full list or by patching `before`. `None` if the lengths
+/// or slot numbers do not fit.
 fn epochs(
     message: &v1::View,
-    said: &[u64],
+    listed: &[u64],
     before: Option<&Arc<[Epoch]>>,
     slots: usize,
 ) -> Option<Arc<[Epoch]>> {
     let Some(before) = before else {
-        return (said.len() == slots).then(|| said.iter().copied().map(Epoch).collect());
+        return (listed.len() == slots).then(|| listed.iter().copied().map(Epoch).collect());
     };
-    if said.len() != message.changed.len() || before.len() != slots {
+    if listed.len() != message.changed.len() || before.len() != slots {
         return None;
     }
     let mut all = before.to_vec();
-    for (slot, epoch) in message.changed.iter().zip(said) {
+    for (slot, epoch) in message.changed.iter().zip(listed) {
         *all.get_mut(Slot(*slot).index())? = Epoch(*epoch);
     }
     Some(all.into())
@@ -338,8 +339,8 @@ fn digest(at: DigestAt, peer: String) -> v1::SlotDigest {
     }
 }
 
-impl From<News> for v1::Report {
-    fn from(news: News) -> Self {
+impl From<ReportData> for v1::Report {
+    fn from(news: ReportData) -> Self {
         let own = news
             .slots
             .into_iter()
@@ -350,7 +351,8 @@ impl From<News> for v1::Report {
                 staged: standing.staged,
                 copied: standing.copied.map(Into::into),
                 watermark: standing.watermark.map(Into::into),
-                // The peer is named at the source only: that is how the leader tells the two apart.
+                // Only the source's digest names a peer, which is how the leader tells the two reports
+                // apart.
                 digest: standing.digest.map(|at| digest(at, String::new())),
                 joint: standing.joint.map(Into::into),
                 lag: standing.lag,
@@ -441,7 +443,7 @@ mod tests {
         RingName::new("r").unwrap()
     }
 
-    /// 256 ranges of three members; of the first, another one is owner in a later epoch.
+    /// 256 slots on three members. Slot 0 changes its owner after epoch 1.
     fn snapshot(epoch: u64) -> Snapshot {
         let mut slots = SlotTable::empty(8, 3);
         for slot in slots.slots() {
@@ -494,7 +496,7 @@ mod tests {
         }
     }
 
-    /// What the leader sends to who has the first view.
+    /// The delta from the view of epoch 1 to that of epoch 2.
     fn changes() -> v1::View {
         let [(first, before), (second, now)] =
             [1, 2].map(|epoch| (whole(epoch).snapshot.unwrap(), snapshot(epoch)));
@@ -516,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_makes_the_same_view_as_the_whole_of_it() {
+    fn a_delta_produces_the_same_view_as_a_full_message() {
         let read = |message: &v1::View, before| view(message, &ring(), None, before);
         let first = read(&whole(1), None).unwrap();
         let made = read(&changes(), Some(&first)).unwrap();
@@ -528,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_refused_without_its_base_or_with_another_number_of_epochs() {
+    fn a_delta_with_a_wrong_base_or_mismatched_slot_tables_is_rejected() {
         let read = |message: &v1::View, before| view(message, &ring(), None, before);
         let first = read(&whole(1), None).unwrap();
         assert!(matches!(read(&changes(), None), Err(WireError::NoBase)));

@@ -22,9 +22,9 @@ pub const MISDIRECTED: &str = "Misdirected";
 /// What a service does with a request for another node of its own ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OtherNode {
-    /// Admission decides, because the response holds no matter which node gives it.
+    /// Leave the decision to admission, because the response is valid from any node that admits it.
     Serve,
-    /// The caller would take the response for the other node's.
+    /// Reject it, because the caller would attribute the response to the other node.
     Refuse,
 }
 

@@ -1,4 +1,4 @@
-//! What is in flight: tokens counted per slot, and waiting until they have landed.
+//! Counts the requests in flight on each slot, so that the agent can wait for them to finish.
 
 use std::{
     collections::BTreeMap,
@@ -18,21 +18,21 @@ use tokio::sync::Notify;
 
 use annulus_ring::admission::NodeView;
 
-use crate::guard::strain::Served;
+use crate::guard::latency::Served;
 
 type Counts = SmallVec<[(Tag, u32); 1]>;
 
-/// What tokens are counted by.
+/// The key by which a slot's requests are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
-    /// Sequence number of the view that admitted.
+    /// The sequence number of the view that admitted the request.
     pub seq: u64,
-    /// A request that only an unsealed owner is given: a seal waits for it whatever its view,
-    /// since what was admitted before the seal may be re-stamped after it.
+    /// Whether this is a write or linearizable read, which only an unsealed owner admits. A seal waits
+    /// for such requests of any view, because one admitted before the seal may be restamped after it.
     pub owned: bool,
 }
 
-/// Per slot: how many requests run, by view and by kind.
+/// The number of running requests per slot and tag.
 #[derive(Debug)]
 struct Table {
     running: Box<[Mutex<Counts>]>,
@@ -63,19 +63,19 @@ impl Table {
     }
 }
 
-/// The counts of one guard.
+/// One guard's requests in flight.
 #[derive(Debug)]
 pub(super) struct Flight {
     table: ArcSwap<Table>,
-    /// Woken when a token is dropped while somebody waits.
-    landed: Notify,
+    /// Notified when a token is dropped, if there are waiters.
+    finished: Notify,
     waiters: AtomicUsize,
-    /// Owned requests that landed, and the nanoseconds they took, since [`Flight::take_served`].
+    /// Writes and linearizable reads finished since [`Flight::take_served`], and their total time in ns.
     requests: AtomicU64,
     took: AtomicU64,
 }
 
-/// One request under way; it has landed when this is dropped.
+/// Counts one request as in flight until it is dropped.
 #[derive(Debug)]
 pub(super) struct Token {
     flight: Arc<Flight>,
@@ -98,7 +98,7 @@ impl Drop for Token {
     fn drop(&mut self) {
         if self.tag.owned {
             let took = u64::try_from(self.entered.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            // Apart from each other these may be off by a request, which nobody will notice.
+            // The two counters may briefly disagree by one request, which is harmless for an average.
             self.flight.requests.fetch_add(1, Ordering::Relaxed);
             self.flight.took.fetch_add(took, Ordering::Relaxed);
         }
@@ -111,7 +111,7 @@ impl Drop for Token {
             }
         }
         if self.flight.waiters.load(Ordering::SeqCst) > 0 {
-            self.flight.landed.notify_waiters();
+            self.flight.finished.notify_waiters();
         }
     }
 }
@@ -120,7 +120,7 @@ impl Flight {
     pub(super) fn of(slots: usize) -> Self {
         Self {
             table: ArcSwap::from(Table::of(slots)),
-            landed: Notify::new(),
+            finished: Notify::new(),
             waiters: AtomicUsize::new(0),
             requests: AtomicU64::new(0),
             took: AtomicU64::new(0),
@@ -143,13 +143,13 @@ impl Flight {
             .collect()
     }
 
-    /// The ring has another number of slots: a table of its own.
+    /// Replaces the table when the ring's number of slots changes.
     pub(super) fn resize(&self, slots: usize) {
         self.table.store(Table::of(slots));
     }
 
-    /// Counts a request and says by which view: the one that `load` gives under the slot's lock.
-    /// A slot that is not of the ring is not counted.
+    /// Counts a request under the view that `load` returns while the slot is locked, and returns that
+    /// view. A slot number outside the ring is not counted.
     pub(super) fn enter(
         self: &Arc<Self>,
         slot: Slot,
@@ -161,7 +161,7 @@ impl Flight {
             let counts = table.lock(slot);
             let view = load();
             if view.slot_count() != table.running.len() {
-                continue; // The table was replaced in between; the view and it go together.
+                continue; // The table was resized meanwhile, and must match the view.
             }
             let tag = Tag {
                 seq: view.seq,
@@ -184,7 +184,7 @@ impl Flight {
         }
     }
 
-    /// Slots with a request in flight that a view before theirs admitted.
+    /// The slots that still have a request from a view older than their sequence number in `changed`.
     pub(super) fn older(&self, changed: &BTreeMap<Slot, u64>) -> Vec<Slot> {
         let table = self.table.load_full();
         let older = changed
@@ -193,8 +193,8 @@ impl Flight {
         older.map(|(slot, _)| *slot).collect()
     }
 
-    /// Done when no token that `waits_for` names is left on the slots.
-    pub(super) fn landed<F: Fn(Slot, Tag) -> bool + Send>(
+    /// Resolves when the slots in `left` have no request in flight that matches `waits_for`.
+    pub(super) fn finished<F: Fn(Slot, Tag) -> bool + Send>(
         self: &Arc<Self>,
         mut left: Vec<Slot>,
         waits_for: F,
@@ -204,20 +204,20 @@ impl Flight {
             let table = flight.table.load_full();
             let _waiter = Waiter::of(&flight);
             loop {
-                let mut landed = pin!(flight.landed.notified());
-                // Listening first: a token dropped after the count is not missed.
-                landed.as_mut().enable();
+                let mut finished = pin!(flight.finished.notified());
+                // Register before checking, so that a token dropped in between is not missed.
+                finished.as_mut().enable();
                 left.retain(|slot| !table.none(*slot, |tag| waits_for(*slot, tag)));
                 if left.is_empty() {
                     return;
                 }
-                landed.await;
+                finished.await;
             }
         }
     }
 }
 
-/// Counts a waiter, also when its future is dropped half way.
+/// Counts a waiter until it is dropped, which also covers a canceled future.
 struct Waiter<'a>(&'a Flight);
 
 impl<'a> Waiter<'a> {

@@ -1,14 +1,14 @@
-//! The data node's half of a routed gRPC service: nothing reaches a handler that its node may not serve.
+//! Server middleware for a routed gRPC service. A handler sees only requests that its node may serve.
 //!
-//! [`Guarded`] stands before a generated service. It reads the stamp that `annulus_client::grpc` writes,
-//! asks the [`EpochGuard`], and refuses in a way that the client's half understands and acts on. The
+//! [`Guarded`] wraps a generated service. It reads the stamp that `annulus_client::grpc` writes and asks
+//! the [`EpochGuard`] for admission. A rejection carries the metadata that the client needs to retry. The
 //! handler finds its [`Admission`] in the request's extensions.
 //!
 //! ```no_run
 //! # use annulus_agent::{EpochGuard, Intent, grpc::Guarded};
 //! # use annulus_proto::v1::watch_server::{Watch as Greeter, WatchServer as GreeterServer};
 //! # fn serve(guard: EpochGuard, greeter: impl Greeter) {
-//! // Everything but reads by this name writes.
+//! // `Recall` is a linearizable read. All other methods are writes.
 //! let intent = |method: &str| match method {
 //!     "/hello.Greeter/Recall" => Intent::ReadExact,
 //!     _ => Intent::Write,
@@ -18,8 +18,8 @@
 //! # }
 //! ```
 //!
-//! With [`Guarded::forwarding`] a request that came to the wrong node is passed on to the owner, once,
-//! stamped anew: a client that hears late of a change has one hop more instead of a refusal.
+//! With [`Guarded::forwarding`], a request that reaches the wrong node is restamped and forwarded once to
+//! the owner. A client with an outdated snapshot then pays an extra hop instead of being rejected.
 
 use std::{
     collections::HashMap,
@@ -48,24 +48,24 @@ use crate::guard::{
     addressed::{self, OtherNode},
 };
 
-/// For requests that say no time of their own.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The forwarding timeout for a request without a `grpc-timeout` header.
+const DEFAULT_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a method does to its key, by the path that it is called by: `/package.Service/Method`.
+/// Maps a method's path, `/package.Service/Method`, to the kind of access that it needs.
 pub type IntentOf = fn(&str) -> Intent;
 
-/// A generated service behind the guard of its node.
+/// A generated gRPC service whose requests must pass the node's [`EpochGuard`].
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
     guard: EpochGuard,
     intent: IntentOf,
-    /// To the other nodes, if requests are passed on.
+    /// Channels to the other nodes, if forwarding is enabled.
     others: Option<Channels>,
 }
 
 impl<S> Guarded<S> {
-    /// `intent` decides what each method needs; the client has no say in it.
+    /// Wraps `inner`. `intent` decides what access each method needs, and clients cannot override it.
     pub fn new(inner: S, guard: EpochGuard, intent: IntentOf) -> Self {
         Self {
             inner,
@@ -75,12 +75,12 @@ impl<S> Guarded<S> {
         }
     }
 
-    /// Passes a request on to the owner where this node is not, instead of refusing it: once, stamped by what
-    /// this node knows, and within the time that the caller gave. Whoever passed it on already is refused.
+    /// Forwards a request to the slot's owner instead of rejecting it, with this node's stamp and within
+    /// the caller's deadline. A request that was already forwarded is rejected.
     ///
-    /// Such a request is held in memory, whole: for calls with one message of up to
-    /// [`annulus_client::grpc::MAX_REQUEST_BYTES`]. With TLS, pass the agent's own `dial`; the owner
-    /// then sees this node as the caller.
+    /// The whole request is buffered, so use this for calls with one message of up to
+    /// [`annulus_client::grpc::MAX_REQUEST_BYTES`]. With TLS, pass the agent's own `dial`; the owner then
+    /// sees this node as the caller.
     #[must_use]
     pub fn forwarding(mut self, dial: Dial) -> Self {
         self.others = Some(Channels::new(dial.for_nodes(&self.guard.view().ring)));
@@ -113,7 +113,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // The one that was ready goes; its clone stays.
+        // Use the instance that `poll_ready` prepared, and keep a clone for the next call.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         let (guard, intent) = (self.guard.clone(), (self.intent)(request.uri().path()));
@@ -138,7 +138,8 @@ where
                 };
                 request.extensions_mut().insert(Arc::clone(&admission));
                 let answer = inner.call(request).await?;
-                // What came too late was perhaps done: the client must not take it for refused.
+                // The handler ran but the safety window has expired, so the outcome is unknown, not
+                // rejected.
                 if intent != Intent::ReadAny
                     && let Err(refusal) = admission.may_answer()
                 {
@@ -150,7 +151,7 @@ where
     }
 }
 
-/// Asks the owner in the caller's place. `None`: nothing was done, and the refusal stands.
+/// Forwards the request to the owner. `None` means that nothing changed and the rejection stands.
 async fn pass_on(
     guard: &EpochGuard,
     others: &Channels,
@@ -161,13 +162,13 @@ async fn pass_on(
 ) -> Option<Response<Body>> {
     let view = guard.view();
     let hops = number(request.headers(), headers::HOPS).ok()?;
-    // Two nodes that take each other for the owner would send it to and fro.
+    // Without a hop limit, two nodes that each consider the other the owner would loop forever.
     if hops >= u64::from(MAX_HOPS) || owner.node_id == view.node {
         return None;
     }
     let asked = request.headers().get("grpc-timeout");
     let asked = asked.and_then(|asked| grpc_timeout(asked.to_str().ok()?));
-    let until = come.checked_add(asked.unwrap_or(PATIENCE))?;
+    let until = come.checked_add(asked.unwrap_or(DEFAULT_FORWARD_TIMEOUT))?;
     let addressee = Addressee::peer(&view, Some(&owner.node_id));
     let channel = others.addressed(&owner.endpoint, addressee).ok()?;
     let mut request = match Held::take(request).await {
@@ -186,7 +187,8 @@ async fn pass_on(
     guard.count_forwarded();
     let error = match timeout_at(until, request.send_over(channel)).await {
         Ok(Ok(mut answer)) => {
-            // The caller learns by it that it is late. A refusal has the owner's own.
+            // The epoch shows the caller that its snapshot is outdated. A rejection keeps the owner's
+            // epoch.
             let epoch = HeaderValue::from(view.epoch().0);
             answer.headers_mut().entry(headers::EPOCH).or_insert(epoch);
             return Some(answer);
@@ -195,12 +197,12 @@ async fn pass_on(
         Ok(Err(error)) => error.to_string(),
         Err(_) => "no response before the deadline".to_owned(),
     };
-    // To read twice is harmless. A write was perhaps done.
+    // A read can safely be retried. A write may have been applied, so its outcome is unknown.
     let text = format!("forwarded to {}: {error}", owner.node_id);
     (intent == Intent::Write).then(|| Status::unknown(text).into_http())
 }
 
-/// What is answered to a request that is not let through, and who would take it.
+/// The response to a rejected request, and the owner that could serve it.
 struct Refused {
     status: Status,
     owner: Option<Peer>,
@@ -224,7 +226,7 @@ async fn admit(
         generation: Generation(number(headers, headers::GENERATION)?),
         epoch: Epoch(number(headers, headers::EPOCH)?),
     };
-    // `addressed::check` has compared it.
+    // `addressed::check` has already checked the header's value.
     if !headers.contains_key(headers::RING) {
         return Err(missing(headers::RING).into());
     }
@@ -242,7 +244,7 @@ async fn admit(
             .into());
         };
         match guard.admit(place, stamp, intent).await {
-            // Its slot was named before the ring was cut anew: it is named again.
+            // A conversion renumbered the slots meanwhile, so locate the key again.
             Err(Refusal::Converted { .. }) => {}
             Err(refusal) => {
                 let status = status(&refusal);

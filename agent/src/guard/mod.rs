@@ -1,4 +1,4 @@
-//! Who may do what under which epoch: admission of requests, and what is still in flight.
+//! Admits or rejects requests under the current epoch, and tracks those in flight.
 //!
 //! ```text
 //!   admit(place, stamp, intent) --> Admission (holds a token) -- dropped when the request is over
@@ -6,8 +6,8 @@
 //!              '--> drained(): no token older than the view on the slots it changed
 //! ```
 //!
-//! A token is counted under the lock of its slot, in which the view is read too. So after a swap
-//! every token that was given by an older view is already counted, and "drained" means drained.
+//! A request reads the view and is counted under the same per-slot lock. After a view swap, every request
+//! admitted under an older view is therefore already counted, and draining cannot miss one.
 
 use std::{
     collections::BTreeMap,
@@ -26,18 +26,18 @@ use tokio::sync::watch;
 
 use crate::{
     guard::{
-        strain::Served,
+        latency::Served,
         trust::Trust,
         window::{Moment, Window},
     },
     store::Copy,
-    types::{metrics::Metrics, policy::Terms},
+    types::{metrics::Metrics, policy::RingPolicy},
 };
 
 pub(crate) mod addressed;
 mod flight;
 pub mod grpc;
-pub(crate) mod strain;
+pub(crate) mod latency;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trust;
@@ -52,75 +52,75 @@ pub use annulus_ring::admission::{
 /// How long a request waits for an epoch that its sender has seen and this node has not.
 pub const BEHIND_WAIT: Duration = Duration::from_millis(500);
 
-/// Leave to carry out one request, under one view. Keep it until the request is over (for a write:
-/// acknowledged or failed for good): while it lives, this node does not ack an epoch that changes
+/// Permission to run one request under one view. Keep it until the request ends, which for a write means
+/// acknowledged or finally failed. While it exists, this node does not acknowledge an epoch that changes
 /// the slot.
 #[derive(Debug)]
 pub struct Admission {
-    /// The generation admitted under.
+    /// The generation under which the request was admitted.
     pub generation: Generation,
-    /// The epoch admitted under: stamp what is sent to replicas with it.
+    /// The epoch under which the request was admitted. Stamp replicated writes with it.
     pub epoch: Epoch,
-    /// The owner's reign: that of positions to assign.
+    /// The slot's ownership term, in which the owner assigns positions.
     pub reign: Epoch,
-    /// Which slot.
+    /// The request's slot.
     pub slot: Slot,
-    /// This node.
+    /// This node's handle.
     pub own: Handle,
-    /// Everybody who must receive a write, **this node included**; owner first.
+    /// The nodes that must receive a write, **including this node**, owner first.
     pub write_set: Vec<Peer>,
-    /// The read set, **this node included**; owner first.
+    /// The nodes that serve reads, **including this node**, owner first.
     pub read_set: Vec<Peer>,
-    /// A write is acknowledged when every one of these is satisfied. One, or two while a
-    /// transition is joint or switched.
+    /// The write quorums. A write is acknowledged when all are satisfied. There are two during a
+    /// transition's joint step, soak and rollback, and otherwise one.
     pub groups: Vec<Group>,
-    /// Members of the read set, this node included, that must confirm the reign for an exact read:
-    /// w of the list that is read.
+    /// How many nodes of the read set, including this one, must confirm the ownership term for a
+    /// linearizable read. This is the read set's w.
     pub confirmations: usize,
     guard: EpochGuard,
     token: Token,
 }
 
 impl Admission {
-    /// The others who must receive a write.
+    /// The write set without this node.
     pub fn replicas(&self) -> impl Iterator<Item = &Peer> {
         self.write_set.iter().filter(|peer| peer.handle != self.own)
     }
 
-    /// The others of the read set.
+    /// The read set without this node.
     pub fn readers(&self) -> impl Iterator<Item = &Peer> {
         self.read_set.iter().filter(|peer| peer.handle != self.own)
     }
 
-    /// Whether these members, all of which hold the write durably, make it acknowledged.
+    /// Whether a write that `holders` have stored durably meets every write quorum.
     #[must_use]
     pub fn satisfied(&self, holders: &[Handle]) -> bool {
         self.groups.iter().all(|group| group.satisfied(holders))
     }
 
-    /// Whether this node may still answer: its safety window may have run out since it admitted the
-    /// request, and somebody else own the range. To be asked last, once enough members hold a write
-    /// or confirmed a read, right before the answer (story F11).
+    /// Checks that this node may still respond. Its safety window may have expired since admission, and
+    /// another node may own the slot by now. Call this just before responding, after a quorum has stored
+    /// the write or confirmed the read.
     ///
     /// # Errors
-    /// [`Refusal::WindowOver`]: whether a write counts is for the next owner to say.
+    /// [`Refusal::WindowOver`]. The outcome of a write is then unknown, and depends on the next owner.
     pub fn may_answer(&self) -> Result<(), Refusal> {
         let answer = self.guard.in_window(self.slot);
         answer.map_err(|refusal| self.guard.refused(refusal))
     }
 
-    /// Whether the guard's present view has changed the slot since: then `restamp`.
+    /// Whether the slot has changed since admission. If so, call [`Self::restamp`].
     #[must_use]
     pub fn outdated(&self) -> bool {
         self.guard.inner.view.load().last_change(self.slot) > self.epoch
     }
 
-    /// The same request under the present view: same position, new sets. The old admission is
-    /// dropped by the caller once the new one is in use. A seal does not hinder what was admitted
-    /// before it: it must finish, or the owner never drains.
+    /// Readmits the request under the current view, with the same position and the new replica sets. Drop
+    /// the old admission once the new one is in use. A seal does not block this, because requests
+    /// admitted before it must finish for the owner to drain.
     ///
     /// # Errors
-    /// [`Refusal`] if this node is no longer the owner in the same reign: the write is failed.
+    /// [`Refusal`] if this node is no longer the owner in the same ownership term. Fail the write then.
     pub fn restamp(&self) -> Result<Self, Refusal> {
         self.guard.locked(self.slot, true, |view, token| {
             view.judge_owner(self.slot, None, None)?;
@@ -139,21 +139,21 @@ impl Admission {
     }
 }
 
-/// Leave to store one replicated write in one copy. Keep it until the record is durable.
+/// Permission to store one replicated write in one replica. Keep it until the record is durable.
 #[derive(Debug)]
 pub struct ReplicaAdmission {
-    /// The epoch admitted under.
+    /// The epoch under which the write was admitted.
     pub epoch: Epoch,
-    /// The reign that runs.
+    /// The slot's current ownership term.
     pub reign: Epoch,
-    /// Which slot.
+    /// The write's slot.
     pub slot: Slot,
-    /// Into which copy.
+    /// The replica in which to store the write.
     pub copy: Copy,
     _token: Token,
 }
 
-/// Admits, refuses and counts. Cheap to clone; all clones are one guard.
+/// Admits or rejects requests, and tracks those in flight. Clones are cheap and share their state.
 #[derive(Clone, Debug)]
 pub struct EpochGuard {
     inner: Arc<Inner>,
@@ -165,8 +165,8 @@ struct Inner {
     changes: watch::Sender<Arc<NodeView>>,
     flight: Arc<Flight>,
     metrics: Arc<Metrics>,
-    terms: ArcSwap<Terms>,
-    /// Nothing was heard of the control plane for the link's silence.
+    terms: ArcSwap<RingPolicy>,
+    /// Whether the node has had no control stream for longer than `AgentConfig::silence`.
     isolated: AtomicBool,
     window: Window,
     trust: ArcSwap<Trust>,
@@ -175,7 +175,7 @@ struct Inner {
 }
 
 impl EpochGuard {
-    /// A guard that no agent drives: for a store's own tests. Views are given by [`Self::adopt`].
+    /// Creates a guard without an agent, for a store's own tests. Supply views with [`Self::adopt`].
     #[must_use]
     pub fn detached(view: NodeView) -> Self {
         Self::new(view, Arc::default())
@@ -189,7 +189,7 @@ impl EpochGuard {
             view: ArcSwap::from(view),
             flight,
             metrics,
-            terms: ArcSwap::from_pointee(Terms::default()),
+            terms: ArcSwap::from_pointee(RingPolicy::default()),
             isolated: AtomicBool::new(false),
             window: Window::default(),
             trust: ArcSwap::default(),
@@ -201,8 +201,8 @@ impl EpochGuard {
         }
     }
 
-    /// The ring's settings, as the adopted view brought them.
-    pub(crate) fn terms(&self) -> Terms {
+    /// The ring's policy, from the adopted view.
+    pub(crate) fn terms(&self) -> RingPolicy {
         **self.inner.terms.load()
     }
 
@@ -219,32 +219,32 @@ impl EpochGuard {
         self.terms().copies
     }
 
-    pub(crate) fn set_terms(&self, terms: Terms) {
+    pub(crate) fn set_terms(&self, terms: RingPolicy) {
         self.inner.terms.store(Arc::new(terms));
     }
 
-    /// The ring's safety window, for a store's own tests of [`Admission::may_answer`]: this node was
-    /// confirmed a moment ago, and a window of zero is over.
+    /// Starts a safety window of this length now, for a store's own tests of [`Admission::may_answer`]. A
+    /// window of zero has already expired.
     pub fn confirm_for(&self, window: Duration) {
         let safety_window = Some(window);
-        self.set_terms(Terms {
+        self.set_terms(RingPolicy {
             safety_window,
             ..self.terms()
         });
         self.renewed(Moment::now());
     }
 
-    /// Notes whether the control plane is heard; what was noted before.
+    /// Records whether the node is cut off from the control plane. Returns the previous value.
     pub(crate) fn isolate(&self, isolated: bool) -> bool {
         self.inner.isolated.swap(isolated, Ordering::Relaxed)
     }
 
-    /// A renewal that was sent then was confirmed: the safety window is counted anew.
+    /// Restarts the safety window from the time at which a confirmed heartbeat was sent.
     pub(crate) fn renewed(&self, sent: Moment) {
         self.inner.window.renewed(sent);
     }
 
-    /// Whether this node may still admit and acknowledge.
+    /// Fails if the safety window has expired.
     fn in_window(&self, slot: Slot) -> Result<(), Refusal> {
         let Some(window) = self.terms().safety_window else {
             return Ok(());
@@ -256,7 +256,7 @@ impl EpochGuard {
         Err(Refusal::WindowOver { epoch, slot })
     }
 
-    /// Clients are served while the control plane is heard, and beyond that if the ring says so.
+    /// Fails if the node is cut off from the control plane and the ring's policy forbids serving then.
     fn in_touch(&self, slot: Slot) -> Result<(), Refusal> {
         if self.terms().serves_when_isolated || !self.inner.isolated.load(Ordering::Relaxed) {
             return Ok(());
@@ -301,33 +301,33 @@ impl EpochGuard {
         Ok(())
     }
 
-    /// Done when all of `slots` are trusted.
+    /// Resolves when all of `slots` are trusted.
     pub(crate) fn trusted(&self, slots: Vec<Slot>) -> impl Future<Output = ()> + Send + use<> {
         let guard = self.clone();
         async move {
             let mut changes = guard.changes();
             while !slots.iter().all(|slot| guard.is_trusted(*slot)) {
-                // The guard holds the sender.
+                // Cannot fail, because `guard` keeps the sender alive.
                 drop(changes.changed().await);
             }
         }
     }
 
-    /// The view that requests are judged by now.
+    /// The current view, against which requests are checked.
     #[must_use]
     pub fn view(&self) -> Arc<NodeView> {
         self.inner.view.load_full()
     }
 
-    /// Every swap of the view, newest only: re-stamp what is in flight on slots with a newer
-    /// `last_change`, or this node never drains.
+    /// Subscribes to view changes; a slow receiver sees only the newest. Restamp requests in flight on
+    /// slots with a newer `last_change`, or this node never drains.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Arc<NodeView>> {
         self.inner.changes.subscribe()
     }
 
-    /// Swaps the view; its `seq` is given here. Only the agent calls this (and tests of a store,
-    /// on a detached guard). Await [`Self::drained`] with the view's own `seq` before acking it.
+    /// Swaps in `view` and assigns its `seq`. Only the agent calls this, apart from a store's tests on a
+    /// detached guard. Await [`Self::drained`] with the returned view's `seq` before acknowledging it.
     pub fn adopt(&self, mut view: NodeView) -> Arc<NodeView> {
         let mut adopted = None;
         self.inner.changes.send_modify(|slot| {
@@ -343,13 +343,13 @@ impl EpochGuard {
         adopted.expect("send_modify ran the closure")
     }
 
-    /// Done when nothing is in flight on `slots` that was admitted by a view before `seq`.
+    /// Resolves when `slots` have no request in flight that was admitted by a view before `seq`.
     pub fn drained(&self, slots: Vec<Slot>, seq: u64) -> impl Future<Output = ()> + Send + use<> {
         self.drained_of(slots.into_iter().map(|slot| (slot, seq)).collect())
     }
 
-    /// Done when nothing is in flight that was admitted before the view in which its slot changed.
-    /// What was admitted since has the present sets, and may wait for a quorum as long as it likes.
+    /// Like [`Self::drained`], with a separate `seq` per slot: that of the view that changed it. Later
+    /// requests already use the current replica sets, so they may wait for a quorum indefinitely.
     pub(crate) fn drained_of(
         &self,
         changed: BTreeMap<Slot, u64>,
@@ -357,33 +357,34 @@ impl EpochGuard {
         let slots = changed.keys().copied().collect();
         let older =
             move |slot: Slot, tag: Tag| changed.get(&slot).is_some_and(|seq| tag.seq < *seq);
-        self.inner.flight.landed(slots, older)
+        self.inner.flight.finished(slots, older)
     }
 
-    /// What [`Self::drained_of`] still waits for.
+    /// The slots that [`Self::drained_of`] still waits for.
     pub(crate) fn not_drained(&self, changed: &BTreeMap<Slot, u64>) -> Vec<Slot> {
         self.inner.flight.older(changed)
     }
 
-    /// Done when no write or exact read is in flight on `slots`. Ends only where no new one is
-    /// admitted: after a view with seals on them was adopted.
+    /// Resolves when no write or linearizable read is in flight on `slots`. Adopt a view that seals them
+    /// first, or new requests can delay this forever.
     pub fn quiet(&self, slots: Vec<Slot>) -> impl Future<Output = ()> + Send + use<> {
-        self.inner.flight.landed(slots, |_, tag| tag.owned)
+        self.inner.flight.finished(slots, |_, tag| tag.owned)
     }
 
-    /// Every slot of the present view.
+    /// Every slot of the current view.
     pub(crate) fn slots(&self) -> Vec<Slot> {
         let slots = (0..self.view().slot_count()).filter_map(|slot| u32::try_from(slot).ok());
         slots.map(Slot).collect()
     }
 
-    /// Admits a client's request; waits up to [`BEHIND_WAIT`] for an epoch that the client has.
+    /// Admits a client's request. Waits up to [`BEHIND_WAIT`] if the client has a newer epoch.
     ///
-    /// A client with an old epoch is served at the right owner: the answer's epoch tells it. Where a
-    /// conversion came between the view that named the slot and this, locate the key again.
+    /// The current owner also serves a client with an old epoch, which learns the new one from the
+    /// response. On [`Refusal::Converted`], the slots were renumbered since `place` was computed, so
+    /// locate the key again.
     ///
     /// # Errors
-    /// [`Refusal`]; nothing was counted then.
+    /// [`Refusal`]. The request then does not count as in flight.
     pub async fn admit(
         &self,
         place: Place,
@@ -437,14 +438,14 @@ impl EpochGuard {
                 Ok(self.admission(view, slot, token)?)
             })
         };
-        self.patiently(admit).await
+        self.admit_or_wait(admit).await
     }
 
-    /// Admits a write that an owner sends to this replica or gainer; waits up to [`BEHIND_WAIT`]
-    /// for an epoch that the owner has.
+    /// Admits a write that the owner replicates to this node's live or staging replica. Waits up to
+    /// [`BEHIND_WAIT`] if the owner has a newer epoch.
     ///
     /// # Errors
-    /// [`Refusal`]; a refusal for age is never simply retried by the owner, but re-stamped.
+    /// [`Refusal`]. If the stamp is stale, the owner must restamp the write instead of resending it.
     pub async fn admit_replica(
         &self,
         slot: Slot,
@@ -465,12 +466,12 @@ impl EpochGuard {
                 })
             })
         };
-        self.patiently(admit).await
+        self.admit_or_wait(admit).await
     }
 
-    /// Whether this member of the read set knows no newer reign than the asking owner's, under an
-    /// epoch that is not older than the slot's last change. What an exact read asks of w members
-    /// (the owner asks itself here too).
+    /// Confirms the owner's term for a linearizable read. Succeeds if this node is in the read set, knows
+    /// no newer term, has not sealed this one, and `epoch` is no older than the slot's last change. A
+    /// read needs w confirmations, including one from the owner's own guard.
     ///
     /// # Errors
     /// [`Refusal`].
@@ -484,17 +485,17 @@ impl EpochGuard {
             self.in_window(slot)?;
             self.inner.view.load().judge_voter(slot, reign, epoch)
         };
-        self.patiently(confirm).await
+        self.admit_or_wait(confirm).await
     }
 
-    /// Whether another node may have this one's records of a slot: only from the owner that serves
-    /// in the very reign that is asked for, and only for a member or the running session's gainer.
-    /// A sealed owner answers: its successor needs it to.
+    /// Admits a peer's read of a slot's records. This node must be the owner in the requested term, and
+    /// the peer must be a replica, or an incoming replica of the running session. A sealed owner still
+    /// serves these reads, because its successor needs them to catch up.
     ///
     /// # Errors
     /// [`Refusal`].
     pub async fn admit_source(&self, slot: Slot, stamp: SourceStamp) -> Result<(), Refusal> {
-        self.patiently(|| -> Result<(), Verdict> {
+        self.admit_or_wait(|| -> Result<(), Verdict> {
             let view = self.inner.view.load();
             view.await_epoch(stamp.generation, stamp.epoch)?;
             view.judge_source(slot, &stamp)?;
@@ -503,13 +504,13 @@ impl EpochGuard {
         .await
     }
 
-    /// Whether the successor of a failover may have this member's records of a slot: only while
-    /// this member refuses the owner's present reign.
+    /// Admits a read of a slot's tail by the successor in a failover. This node must have sealed the
+    /// slot's current ownership term.
     ///
     /// # Errors
     /// [`Refusal`].
     pub async fn admit_fenced(&self, slot: Slot, stamp: SourceStamp) -> Result<(), Refusal> {
-        self.patiently(|| -> Result<(), Verdict> {
+        self.admit_or_wait(|| -> Result<(), Verdict> {
             let view = self.inner.view.load();
             view.await_epoch(stamp.generation, stamp.epoch)?;
             view.judge_fenced(slot, &stamp)?;
@@ -520,7 +521,7 @@ impl EpochGuard {
 
     /// Waits up to [`BEHIND_WAIT`] for the epoch of a peer's request.
     pub(crate) async fn await_epoch(&self, stamp: &SourceStamp) -> Result<(), Refusal> {
-        self.patiently(|| {
+        self.admit_or_wait(|| {
             self.inner
                 .view
                 .load()
@@ -529,12 +530,12 @@ impl EpochGuard {
         .await
     }
 
-    /// Whether a slot's reign is still this one.
+    /// Whether `reign` is still the slot's ownership term.
     pub(crate) fn serves_reign(&self, slot: Slot, reign: Epoch) -> bool {
         self.inner.view.load().reign(slot) == reign
     }
 
-    /// Writes and exact reads that ended since this was last asked.
+    /// The number and total latency of the writes and linearizable reads that ended since the last call.
     pub(crate) fn take_served(&self) -> Served {
         self.inner.flight.take_served()
     }
@@ -554,8 +555,8 @@ impl EpochGuard {
         self.inner.metrics.forwarded.inc();
     }
 
-    /// Runs `judge` until it no longer says "later" or the wait is over.
-    async fn patiently<T>(&self, judge: impl Fn() -> Result<T, Verdict>) -> Result<T, Refusal> {
+    /// Repeats `judge` on every view change while it returns `Verdict::Later`, for up to [`BEHIND_WAIT`].
+    async fn admit_or_wait<T>(&self, judge: impl Fn() -> Result<T, Verdict>) -> Result<T, Refusal> {
         match judge() {
             Ok(done) => return Ok(done),
             Err(Verdict::No(refusal)) => return Err(self.refused(refusal)),
@@ -564,7 +565,7 @@ impl EpochGuard {
         let mut changes = self.changes();
         let deadline = tokio::time::Instant::now() + BEHIND_WAIT;
         loop {
-            // Judged again first: the view may have been swapped before the subscription.
+            // Check again before waiting, because the view may have changed before the subscription.
             let refusal = match judge() {
                 Ok(done) => return Ok(done),
                 Err(Verdict::No(refusal)) => return Err(self.refused(refusal)),
@@ -582,7 +583,7 @@ impl EpochGuard {
         refusal
     }
 
-    /// Judges under the slot's lock, with a token that is counted already.
+    /// Counts the request as in flight, then runs `judge` with the view under which it was counted.
     fn locked<T, E: From<Refusal>>(
         &self,
         slot: Slot,

@@ -14,8 +14,8 @@ const OTHER: Slot = Slot(1);
 const SESSION: SessionId = SessionId(7);
 const NODES: [&str; 4] = ["a", "b", "c", "g"];
 
-/// The view of one node: lists [a, b, c], on the way to [a, b, g] in slot 0 at the given step.
-struct Scene {
+/// Builds one node's view. Slots are on [a, b, c], and slot 0 moves to [a, b, g] if `step` is set.
+struct ViewBuilder {
     node: &'static str,
     epoch: u64,
     step: Option<Step>,
@@ -24,7 +24,7 @@ struct Scene {
     reign: u64,
 }
 
-impl Scene {
+impl ViewBuilder {
     fn of(node: &'static str, epoch: u64) -> Self {
         Self {
             node,
@@ -102,7 +102,7 @@ impl Scene {
     }
 }
 
-/// Before any conversion.
+/// The slot's place in a ring that was never converted.
 fn place(slot: Slot) -> Place {
     let converted = Epoch(0);
     Place { slot, converted }
@@ -124,9 +124,9 @@ fn replica(epoch: u64, reign: u64, session: Option<u64>) -> ReplicaStamp {
     }
 }
 
-/// Every step, node and intent: one line each, with who is admitted and why not.
+/// Checks admission for every combination of transition step, node and intent.
 #[tokio::test(start_paused = true)]
-async fn admission_follows_the_table_of_steps() {
+async fn admission_matches_the_read_and_write_sets_of_each_transition_step() {
     let steps = [
         (None, 1),
         (Some(Step::Prepared), 1),
@@ -137,10 +137,10 @@ async fn admission_follows_the_table_of_steps() {
     ];
     for (step, last_change) in steps {
         for node in NODES {
-            let guard = Scene {
+            let guard = ViewBuilder {
                 step,
                 last_change,
-                ..Scene::of(node, 9)
+                ..ViewBuilder::of(node, 9)
             }
             .guard();
             let seen = |done: Result<Admission, Refusal>| match done {
@@ -182,7 +182,7 @@ async fn admission_follows_the_table_of_steps() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stale_client_is_served_by_the_right_owner_and_refused_by_a_wrong_node() {
-    let owner = Scene::at("a", 9, Step::Joint, 9).guard();
+    let owner = ViewBuilder::at("a", 9, Step::Joint, 9).guard();
     let admission = owner
         .admit(place(SLOT), stamp(2), Intent::Write)
         .await
@@ -191,14 +191,14 @@ async fn a_stale_client_is_served_by_the_right_owner_and_refused_by_a_wrong_node
     assert_eq!(admission.groups.len(), 2);
     assert_eq!(admission.replicas().count(), 3);
 
-    let wrong = Scene::at("b", 9, Step::Joint, 9).guard();
+    let wrong = ViewBuilder::at("b", 9, Step::Joint, 9).guard();
     let refusal = wrong
         .admit(place(SLOT), stamp(2), Intent::Write)
         .await
         .unwrap_err();
     assert_eq!(refusal.kind(), "stale");
     assert_eq!(refusal.owner().unwrap().node_id.as_str(), "a");
-    // Not changed since: the client is simply at the wrong door.
+    // This slot has not changed since the client's epoch, so the client just chose the wrong node.
     let refusal = wrong
         .admit(place(OTHER), stamp(2), Intent::Write)
         .await
@@ -206,12 +206,12 @@ async fn a_stale_client_is_served_by_the_right_owner_and_refused_by_a_wrong_node
     assert_eq!(refusal.kind(), "not_owner");
 }
 
-/// While a transition changes w, each list is acknowledged by its own, and the list that is read
-/// confirms by its own.
+/// While a transition changes w, the old and the new replica set each use their own w for writes. Reads
+/// use the w of the current read set.
 #[tokio::test(start_paused = true)]
-async fn each_list_needs_its_own_w() {
+async fn old_and_new_replica_sets_use_their_own_write_quorums() {
     let of = |step| {
-        let mut view = Scene::at("a", 9, step, 9).view();
+        let mut view = ViewBuilder::at("a", 9, step, 9).view();
         let mut snapshot = (**view.lookup.as_ref().unwrap().snapshot()).clone();
         let transition = snapshot.transition.as_mut().unwrap();
         let rf = Replication { rf: 3, w: 3, r: 1 };
@@ -241,7 +241,7 @@ async fn each_list_needs_its_own_w() {
                 (found.as_slice(), admission.confirmations),
                 (needs, confirmations)
             );
-            // Two of the old list are enough for it alone.
+            // Two old replicas suffice only while the old replica set's quorum is the only one.
             let two = [Handle(0), Handle(1)];
             assert_eq!(admission.satisfied(&two), needs.len() == 1, "{step}");
             assert!(admission.satisfied(&[Handle(0), Handle(1), Handle(2), Handle(3)]));
@@ -250,10 +250,10 @@ async fn each_list_needs_its_own_w() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_judges_epoch_reign_set_and_session() {
-    let guard = Scene {
+async fn replicated_writes_are_checked_for_epoch_term_membership_and_session() {
+    let guard = ViewBuilder {
         reign: 4,
-        ..Scene::at("c", 9, Step::Writing, 6)
+        ..ViewBuilder::at("c", 9, Step::Writing, 6)
     }
     .guard();
     let kind = |stamp| {
@@ -271,7 +271,7 @@ async fn a_replica_judges_epoch_reign_set_and_session() {
     assert_eq!(kind(replica(9, 3, None)).await, "deposed");
     assert_eq!(kind(replica(9, 4, Some(6))).await, "session_closed");
 
-    let gainer = Scene::at("g", 9, Step::Writing, 6).guard();
+    let gainer = ViewBuilder::at("g", 9, Step::Writing, 6).guard();
     let late = gainer
         .admit_replica(SLOT, replica(9, 1, Some(SESSION.0 - 1)))
         .await
@@ -291,9 +291,9 @@ async fn a_replica_judges_epoch_reign_set_and_session() {
         "a gainer is not a member yet"
     );
     gainer.adopt(
-        Scene {
+        ViewBuilder {
             last_change: 10,
-            ..Scene::of("g", 10)
+            ..ViewBuilder::of("g", 10)
         }
         .view(),
     );
@@ -302,10 +302,10 @@ async fn a_replica_judges_epoch_reign_set_and_session() {
         .await
         .unwrap_err();
     assert_eq!(aborted.kind(), "session_closed", "aborted");
-    let settled = Scene {
+    let settled = ViewBuilder {
         settled: true,
         last_change: 11,
-        ..Scene::of("g", 11)
+        ..ViewBuilder::of("g", 11)
     }
     .view();
     gainer.adopt(settled);
@@ -322,11 +322,11 @@ async fn a_replica_judges_epoch_reign_set_and_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loser_and_a_stranger_are_no_members() {
-    let settled = |node| Scene {
+async fn former_replicas_and_non_members_reject_requests() {
+    let settled = |node| ViewBuilder {
         settled: true,
         last_change: 9,
-        ..Scene::of(node, 9)
+        ..ViewBuilder::of(node, 9)
     };
     let loser = settled("c").guard();
     assert_eq!(
@@ -351,7 +351,7 @@ async fn a_loser_and_a_stranger_are_no_members() {
         .unwrap_err();
     assert_eq!(refusal.kind(), "not_member");
 
-    let mut stranger = Scene::of("x", 9).view();
+    let mut stranger = ViewBuilder::of("x", 9).view();
     stranger.own = None;
     let guard = EpochGuard::detached(stranger);
     for intent in [Intent::Write, Intent::ReadExact, Intent::ReadAny] {
@@ -364,8 +364,8 @@ async fn a_loser_and_a_stranger_are_no_members() {
             "not_member"
         );
     }
-    // The id came back as another life: this one is over.
-    let mut over = Scene::of("a", 9).view();
+    // The node ID has rejoined with another incarnation, so this one counts as removed.
+    let mut over = ViewBuilder::of("a", 9).view();
     (over.own, over.incarnation) = (None, Some(Incarnation(0)));
     let guard = EpochGuard::detached(over);
     assert_eq!(
@@ -380,12 +380,12 @@ async fn a_loser_and_a_stranger_are_no_members() {
 
 #[tokio::test(start_paused = true)]
 async fn a_seal_stops_new_writes_and_lets_old_ones_finish() {
-    let guard = Scene::of("a", 9).guard();
+    let guard = ViewBuilder::of("a", 9).guard();
     let write = guard
         .admit(place(SLOT), stamp(9), Intent::Write)
         .await
         .unwrap();
-    let mut sealed = Scene::of("a", 9).view();
+    let mut sealed = ViewBuilder::of("a", 9).view();
     sealed.seals = Arc::new([(SLOT, Epoch(1))].into());
     guard.adopt(sealed);
     for intent in [Intent::Write, Intent::ReadExact] {
@@ -410,18 +410,18 @@ async fn a_seal_stops_new_writes_and_lets_old_ones_finish() {
             .await
             .is_ok()
     );
-    // Re-stamped under the sealed view, it still holds the seal up: F would not be final.
+    // A write that is restamped after the seal still blocks draining, because it has not finished.
     let again = write.restamp().unwrap();
     drop(write);
     let mut quiet = Box::pin(guard.quiet(vec![SLOT]));
     assert!(quiet.as_mut().now_or_never().is_none());
     drop(again);
     quiet.await;
-    // A seal is of one reign.
-    let mut next = Scene {
+    // A seal applies to one ownership term only.
+    let mut next = ViewBuilder {
         reign: 10,
         last_change: 10,
-        ..Scene::of("a", 10)
+        ..ViewBuilder::of("a", 10)
     }
     .view();
     next.seals = Arc::new([(SLOT, Epoch(1))].into());
@@ -435,8 +435,8 @@ async fn a_seal_stops_new_writes_and_lets_old_ones_finish() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drained_means_that_nothing_older_is_in_flight_on_what_changed() {
-    let guard = Scene::of("a", 5).guard();
+async fn draining_waits_only_for_older_requests_on_changed_slots() {
+    let guard = ViewBuilder::of("a", 5).guard();
     let write = guard
         .admit(place(SLOT), stamp(5), Intent::Write)
         .await
@@ -445,13 +445,13 @@ async fn drained_means_that_nothing_older_is_in_flight_on_what_changed() {
         .admit(place(OTHER), stamp(5), Intent::Write)
         .await
         .unwrap();
-    let view = guard.adopt(Scene::at("a", 6, Step::Writing, 6).view());
+    let view = guard.adopt(ViewBuilder::at("a", 6, Step::Writing, 6).view());
     let mut drained = Box::pin(guard.drained(vec![SLOT], view.seq));
     assert!(
         drained.as_mut().now_or_never().is_none(),
         "a write of epoch 5 is in flight"
     );
-    // A younger one and one on another range do not count.
+    // Draining does not wait for a write of the new epoch, or for one on another slot.
     let younger = guard
         .admit(place(SLOT), stamp(6), Intent::Write)
         .await
@@ -465,17 +465,17 @@ async fn drained_means_that_nothing_older_is_in_flight_on_what_changed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_in_flight_is_not_restamped_into_another_reign() {
-    let guard = Scene::of("a", 5).guard();
+async fn a_write_in_flight_is_not_restamped_into_another_ownership_term() {
+    let guard = ViewBuilder::of("a", 5).guard();
     let write = guard
         .admit(place(SLOT), stamp(5), Intent::Write)
         .await
         .unwrap();
     guard.adopt(
-        Scene {
+        ViewBuilder {
             reign: 6,
             last_change: 6,
-            ..Scene::of("a", 6)
+            ..ViewBuilder::of("a", 6)
         }
         .view(),
     );
@@ -483,8 +483,8 @@ async fn a_write_in_flight_is_not_restamped_into_another_reign() {
 }
 
 #[tokio::test]
-async fn no_admission_slips_between_swap_and_drain() {
-    let guard = Scene::of("a", 1).guard();
+async fn draining_misses_no_request_admitted_during_a_view_swap() {
+    let guard = ViewBuilder::of("a", 1).guard();
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
         .map(|_| {
@@ -502,14 +502,14 @@ async fn no_admission_slips_between_swap_and_drain() {
         .collect();
     for epoch in 2..200 {
         let view = guard.adopt(
-            Scene {
+            ViewBuilder {
                 last_change: epoch,
-                ..Scene::of("a", epoch)
+                ..ViewBuilder::of("a", epoch)
             }
             .view(),
         );
         guard.drained(vec![SLOT], view.seq).await;
-        // Whatever is counted now was admitted by this view.
+        // All requests in flight now were admitted by this view.
         assert!(guard.drained(vec![SLOT], view.seq).now_or_never().is_some());
     }
     stop.store(true, Ordering::Relaxed);
@@ -519,7 +519,7 @@ async fn no_admission_slips_between_swap_and_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_of_a_newer_epoch_waits_for_it_a_little() {
+async fn a_request_with_a_newer_epoch_waits_briefly_for_that_epoch() {
     let guard = EpochGuard::detached(NodeView::unknown(
         RingName::new("r").unwrap(),
         NodeId::new("a").unwrap(),
@@ -543,18 +543,18 @@ async fn a_request_of_a_newer_epoch_waits_for_it_a_little() {
         }
     });
     tokio::task::yield_now().await;
-    guard.adopt(Scene::of("a", 2).view());
+    guard.adopt(ViewBuilder::of("a", 2).view());
     tokio::task::yield_now().await;
-    guard.adopt(Scene::of("a", 3).view());
+    guard.adopt(ViewBuilder::of("a", 3).view());
     assert_eq!(waiting.await.unwrap(), Ok(Epoch(3)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reign_is_confirmed_by_members_that_know_no_newer_one() {
-    let member = Scene {
+async fn only_replicas_that_know_no_newer_term_confirm_an_ownership_term() {
+    let member = ViewBuilder {
         reign: 4,
         last_change: 6,
-        ..Scene::of("b", 9)
+        ..ViewBuilder::of("b", 9)
     }
     .guard();
     let ask = |reign, epoch| member.confirm_reign(SLOT, Epoch(reign), Epoch(epoch));
@@ -562,9 +562,9 @@ async fn a_reign_is_confirmed_by_members_that_know_no_newer_one() {
     assert_eq!(ask(3, 9).await.unwrap_err().kind(), "deposed");
     assert_eq!(ask(4, 5).await.unwrap_err().kind(), "stale");
     assert_eq!(ask(4, 10).await.unwrap_err().kind(), "behind");
-    let outsider = Scene {
+    let outsider = ViewBuilder {
         reign: 4,
-        ..Scene::of("g", 9)
+        ..ViewBuilder::of("g", 9)
     }
     .guard();
     let refusal = outsider
@@ -575,10 +575,10 @@ async fn a_reign_is_confirmed_by_members_that_know_no_newer_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_owner_of_that_reign_gives_records_and_only_to_whom_they_belong() {
-    let owner = Scene {
+async fn only_the_current_owner_serves_records_and_only_to_the_slots_replicas() {
+    let owner = ViewBuilder {
         reign: 4,
-        ..Scene::at("a", 9, Step::Copying, 6)
+        ..ViewBuilder::at("a", 9, Step::Copying, 6)
     }
     .guard();
     let asks = |node: &str, reign, session: Option<u64>| SourceStamp {
@@ -613,18 +613,18 @@ async fn only_the_owner_of_that_reign_gives_records_and_only_to_whom_they_belong
         ..asks("b", 4, None)
     };
     assert_eq!(kind(&owner, stranger).await, "not_member");
-    let replica = Scene {
+    let replica = ViewBuilder {
         reign: 4,
-        ..Scene::at("b", 9, Step::Copying, 6)
+        ..ViewBuilder::at("b", 9, Step::Copying, 6)
     }
     .guard();
     assert_eq!(
         kind(&replica, asks("g", 4, Some(SESSION.0))).await,
         "not_owner"
     );
-    let early = Scene {
+    let early = ViewBuilder {
         reign: 4,
-        ..Scene::at("a", 9, Step::Writing, 6)
+        ..ViewBuilder::at("a", 9, Step::Writing, 6)
     }
     .guard();
     assert_eq!(
@@ -635,8 +635,8 @@ async fn only_the_owner_of_that_reign_gives_records_and_only_to_whom_they_belong
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_lists_and_missing_copies_are_refused_by_name() {
-    let mut view = Scene::of("a", 9).view();
+async fn a_missing_replica_rejects_reads_and_joint_writes_need_both_quorums() {
+    let mut view = ViewBuilder::of("a", 9).view();
     view.unheld = Arc::new([SLOT].into());
     let guard = EpochGuard::detached(view);
     let refusal = guard
@@ -645,7 +645,7 @@ async fn short_lists_and_missing_copies_are_refused_by_name() {
         .unwrap_err();
     assert_eq!(refusal.kind(), "no_copy");
 
-    let admission = Scene::at("a", 9, Step::Joint, 9).guard();
+    let admission = ViewBuilder::at("a", 9, Step::Joint, 9).guard();
     let admission = admission
         .admit(place(SLOT), stamp(9), Intent::Write)
         .await
@@ -657,8 +657,8 @@ async fn short_lists_and_missing_copies_are_refused_by_name() {
 }
 
 #[tokio::test]
-async fn who_hears_nothing_serves_clients_as_the_ring_says() {
-    let guard = Scene::of("a", 9).guard();
+async fn an_isolated_node_serves_clients_only_if_the_ring_policy_allows() {
+    let guard = ViewBuilder::of("a", 9).guard();
     let kinds = async || {
         let mut kinds = Vec::new();
         for intent in [Intent::Write, Intent::ReadExact, Intent::ReadAny] {
@@ -673,9 +673,9 @@ async fn who_hears_nothing_serves_clients_as_the_ring_says() {
         (false, false, "yes"),
         (false, true, "isolated"),
     ] {
-        guard.set_terms(Terms {
+        guard.set_terms(RingPolicy {
             serves_when_isolated,
-            ..Terms::default()
+            ..RingPolicy::default()
         });
         guard.isolate(isolated);
         assert_eq!(
@@ -683,23 +683,23 @@ async fn who_hears_nothing_serves_clients_as_the_ring_says() {
             [answer; 3],
             "{serves_when_isolated} {isolated}"
         );
-        // What an owner sends is judged by its epoch and reign alone.
+        // Isolation does not affect replicated writes, which are checked by epoch and term.
         assert!(guard.admit_replica(SLOT, replica(9, 1, None)).await.is_ok());
     }
 }
 
 const LONG: Duration = Duration::from_secs(3_600);
 
-fn with_window(window: Duration) -> Terms {
-    Terms {
+fn with_window(window: Duration) -> RingPolicy {
+    RingPolicy {
         safety_window: Some(window),
-        ..Terms::default()
+        ..RingPolicy::default()
     }
 }
 
 #[tokio::test]
-async fn who_was_not_confirmed_for_its_safety_window_serves_old_reads_alone() {
-    let guard = Scene::of("a", 9).guard();
+async fn a_node_serves_only_stale_reads_after_its_safety_window_expires() {
+    let guard = ViewBuilder::of("a", 9).guard();
     let kinds = async || {
         let mut kinds = Vec::new();
         for intent in [Intent::ReadAny, Intent::ReadExact, Intent::Write] {
@@ -728,10 +728,10 @@ async fn who_was_not_confirmed_for_its_safety_window_serves_old_reads_alone() {
     assert_eq!(kinds().await, over, "long ago");
 }
 
-/// Somebody else may own by the time that w members hold the write.
+/// Another node may own the slot by the time that w replicas hold the write.
 #[tokio::test]
-async fn f11_what_was_admitted_in_the_window_is_not_acknowledged_after_it() {
-    let guard = Scene::of("a", 9).guard();
+async fn an_admitted_write_is_not_acknowledged_after_the_safety_window_expires() {
+    let guard = ViewBuilder::of("a", 9).guard();
     guard.set_terms(with_window(LONG));
     guard.renewed(Moment::now());
     let admission = guard.admit(place(SLOT), stamp(9), Intent::Write).await;
@@ -743,11 +743,11 @@ async fn f11_what_was_admitted_in_the_window_is_not_acknowledged_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_the_ring_is_converted_nobody_is_served_and_who_waits_goes_on_after_it() {
-    let guard = Scene::of("a", 5).guard();
+async fn a_conversion_blocks_all_requests_and_waiting_ones_proceed_afterward() {
+    let guard = ViewBuilder::of("a", 5).guard();
     let converting = NodeView {
         converting: true,
-        ..Scene::of("a", 6).view()
+        ..ViewBuilder::of("a", 6).view()
     };
     guard.adopt(converting);
     for intent in [Intent::Write, Intent::ReadExact, Intent::ReadAny] {
@@ -755,21 +755,21 @@ async fn while_the_ring_is_converted_nobody_is_served_and_who_waits_goes_on_afte
         let refused = refused.expect_err("nobody is served");
         assert!(matches!(refused, Refusal::Converting { .. }), "{refused:?}");
     }
-    // Given up: as if nothing had been.
+    // If the conversion is canceled, a waiting request proceeds normally.
     let waits = guard.admit(place(SLOT), stamp(5), Intent::Write);
     tokio::pin!(waits);
     assert!(waits.as_mut().now_or_never().is_none(), "it waits");
-    guard.adopt(Scene::of("a", 7).view());
+    guard.adopt(ViewBuilder::of("a", 7).view());
     assert_eq!(waits.await.expect("served").epoch, Epoch(7));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slot_that_was_named_before_a_conversion_is_not_the_one_of_that_number_after_it() {
-    let guard = Scene::of("a", 5).guard();
+async fn a_slot_number_computed_before_a_conversion_is_rejected_after_it() {
+    let guard = ViewBuilder::of("a", 5).guard();
     let before = guard.view().locate(b"k").unwrap();
     let converting = NodeView {
         converting: true,
-        ..Scene::of("a", 6).view()
+        ..ViewBuilder::of("a", 6).view()
     };
     guard.adopt(converting);
     let waits = guard.admit(before, stamp(5), Intent::Write);
@@ -777,7 +777,7 @@ async fn a_slot_that_was_named_before_a_conversion_is_not_the_one_of_that_number
     assert!(waits.as_mut().now_or_never().is_none(), "it waits");
     let converted = NodeView {
         converted: Epoch(7),
-        ..Scene::of("a", 7).view()
+        ..ViewBuilder::of("a", 7).view()
     };
     guard.adopt(converted);
     let refused = waits.await.expect_err("another slot has that number");

@@ -1,8 +1,8 @@
 //! Which of this node's replicas hold everything that it acknowledged.
 //!
-//! After a start, a replica is *unproven* until peers have had their say. A replica that they show to
-//! be *old* stays so until it has matched an owner's digest. Neither kind serves as owner, fences, or
-//! is a source of data.
+//! After a start, a replica is *unproven* until enough peers have confirmed that the directory is
+//! current. If a peer shows that it was restored from an earlier copy, the replica is *old* until it
+//! matches an owner's digest. Neither kind serves as owner, reports a fence, or is a source of data.
 
 use annulus_ring::{Slot, admission::NodeView};
 
@@ -10,7 +10,7 @@ use crate::types::slot_set::SlotSet;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Trust {
-    /// Counts the times that the proof had to start over.
+    /// Counts how often the check with the peers has restarted.
     pub round: u64,
     /// No peer has been asked in this round, so every replica is unproven.
     pub unasked: bool,
@@ -27,14 +27,14 @@ impl Trust {
         self.old.contains(view, slot) && has_peers(view, slot)
     }
 
-    /// Starts the proof over.
+    /// Marks every replica as unproven, so that the peers are asked again.
     pub(crate) fn reset(&mut self) {
         self.round += 1;
         self.unasked = true;
     }
 }
 
-/// A single replica is all that there is, whatever its age.
+/// A slot's only replica is always trusted, because there is nothing to compare it with.
 fn has_peers(view: &NodeView, slot: Slot) -> bool {
     view.sets(slot).old.len() > 1
 }

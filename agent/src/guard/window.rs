@@ -1,8 +1,9 @@
-//! The safety window: for how long this node serves after it sent the last renewal that a majority
-//! of the servers confirmed.
+//! The safety window: a lease that runs from when this node sent the last heartbeat that a majority of
+//! the servers confirmed.
 //!
-//! The leader counts for longer, and from later, before it takes a silent node for one that serves
-//! nothing: so this clock may be late in nothing. It goes on while the machine sleeps.
+//! The leader starts counting later, and counts longer, before it assumes that an unresponsive node has
+//! stopped serving. That is safe only if this clock never pauses, so it keeps running during system
+//! sleep.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -13,8 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::types::simulated;
 
-/// A point on this machine's clock of time since boot, in ns: rounded points would be up to one
-/// unit too near to each other.
+/// Time since boot, in ns. A coarser unit could round an interval down and extend the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(u64);
 
@@ -25,29 +25,29 @@ impl Moment {
             let clock = ClockId::Boottime;
             #[cfg(not(target_os = "linux"))]
             let clock = ClockId::Monotonic;
-            // Never negative, says POSIX of both.
+            // POSIX guarantees that neither clock is negative.
             clock_gettime(clock).try_into().unwrap_or_default()
         });
         Self(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX))
     }
 }
 
-/// When the last confirmed renewal was sent. Never by this process: nothing is served yet.
+/// When the last confirmed heartbeat was sent. The window is closed until this process has one.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// 0 = never, which no moment after a boot is.
+    /// Nanoseconds since boot, or 0 if no heartbeat was confirmed yet.
     renewed_ns: AtomicU64,
 }
 
 impl Window {
-    /// A renewal that was sent then was confirmed. Late and repeated ones change nothing.
+    /// Records that the heartbeat sent at `sent` was confirmed. Late or repeated calls have no effect.
     pub(crate) fn renewed(&self, sent: Moment) {
         self.renewed_ns.fetch_max(sent.0, Ordering::Relaxed);
     }
 
-    /// Whether a window of this length is over now.
+    /// Whether a window of this length has expired at `now`.
     pub(crate) fn is_over(&self, window: Duration, now: Moment) -> bool {
-        // An older value than another thread's is only the more careful one.
+        // A relaxed load is safe, because a stale value only ends the window earlier.
         let renewed_ns = self.renewed_ns.load(Ordering::Relaxed);
         let silent = Duration::from_nanos(now.0.saturating_sub(renewed_ns));
         renewed_ns == 0 || silent >= window
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_is_counted_from_the_newest_renewal_and_closed_without_one() {
+    fn the_safety_window_runs_from_the_newest_confirmed_heartbeat() {
         let window = Window::default();
         let over = |now| window.is_over(Duration::from_nanos(500), Moment(now));
         assert!(over(0) && over(10_000), "nothing was confirmed");
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_goes_on() {
+    fn the_clock_is_nonzero_and_monotonic() {
         let before = Moment::now();
         assert!(before > Moment(0) && Moment::now() >= before);
     }

@@ -1,16 +1,15 @@
-//! One small record on disk that is replaced often, at the price of one data sync.
+//! A small record on disk that can be replaced atomically with one data sync.
 //!
 //! ```text
-//!   | version 7 | version 7 | version 8 | version 8 |     four regions, the versions in turns
+//!   | version 7 | version 7 | version 8 | version 8 |     four regions; versions alternate pairs
 //!     pair 1                  pair 0
 //! ```
 //!
-//! A file that is written anew, renamed and synced with its directory costs the file system's
-//! journal two commits, some 5 to 10 ms, and a hand-over waits for two or three of them. Here the
-//! next version overwrites the pair that holds the one before the last, so what a crash tears was
-//! never told to anybody and the last version stands untouched beside it. Each version is there
-//! twice: damage to one copy is no reason to fall back to an older version, which would forget what
-//! was said.
+//! Writing a new file, renaming it and syncing the directory costs two journal commits, about 5 to 10 ms,
+//! and a handover waits for two or three such updates. Instead, each version overwrites the pair of
+//! regions that does not hold the latest one. A crash can then tear only a version that was never
+//! reported. Each version is stored twice, so that damage to one copy does not bring back an older
+//! version and lose state that was already reported.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -23,11 +22,11 @@ use annulus_util::write_atomically;
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"annulus2";
-/// Magic, version, length of the record, SHA-256 over version, length and record.
+/// The header size: magic, version, record length, and a SHA-256 over version, length and record.
 const HEADER: usize = 8 + 8 + 4 + 32;
 const REGIONS: u64 = 4;
-/// Bytes of a region at first; doubled when a record does not fit.
-const SMALLEST: u64 = 16 << 10;
+/// The initial size of a region in bytes. It doubles when a record does not fit.
+const MIN_REGION_BYTES: u64 = 16 << 10;
 
 /// The open file.
 #[derive(Debug)]
@@ -38,26 +37,26 @@ pub(super) struct Disk {
     version: u64,
 }
 
-/// What was found.
+/// An opened file and its newest intact record.
 #[derive(Debug)]
 pub(super) struct Found {
     pub disk: Disk,
     pub record: Vec<u8>,
     /// One of the two copies of the newest version is damaged.
-    pub halved: bool,
+    pub one_copy_damaged: bool,
 }
 
 impl Disk {
-    /// Makes the file with a first record, in the place of any other.
+    /// Creates the file with its first record, replacing any existing file.
     pub(super) fn create(path: &Path, record: &[u8]) -> io::Result<Self> {
-        Self::anew(path, 1, record)
+        Self::write_new_file(path, 1, record)
     }
 
-    /// Opens the file and reads its newest record; none, if no version in it is whole.
+    /// Opens the file and reads its newest record. Returns `None` if no version is intact.
     pub(super) fn open(path: &Path) -> io::Result<Option<Found>> {
         let bytes = fs::read(path)?;
         let region = bytes.len() as u64 / REGIONS;
-        if region < SMALLEST || !(bytes.len() as u64).is_multiple_of(REGIONS) {
+        if region < MIN_REGION_BYTES || !(bytes.len() as u64).is_multiple_of(REGIONS) {
             return Ok(None);
         }
         let size = usize::try_from(region).unwrap_or(usize::MAX);
@@ -77,25 +76,24 @@ impl Disk {
         Ok(Some(Found {
             disk,
             record,
-            halved: copies < 2,
+            one_copy_damaged: copies < 2,
         }))
     }
 
-    /// Replaces the record; on disk when this returns. When it fails, either the old or the new
-    /// one is.
+    /// Replaces the record durably. After an error, the file holds either the old or the new record.
     pub(super) fn replace(&mut self, record: &[u8]) -> io::Result<()> {
         let version = self.version + 1;
-        // Whatever becomes of this try, the next one must not touch the other pair.
+        // If this write fails, skip a version, so that the retry uses the same pair and spares the other.
         self.version = version + 1;
         let frame = frame(version, record)?;
         if frame.len() as u64 > self.region {
-            *self = Self::anew(&self.path, version, record)?;
+            *self = Self::write_new_file(&self.path, version, record)?;
             return Ok(());
         }
         for offset in offsets(version, self.region) {
             self.file.write_all_at(&frame, offset)?;
         }
-        // A simulation cuts no power to real files, and would spend most of its time here.
+        // Simulations never cut the power to real files, and syncing would dominate their run time.
         if !crate::types::simulated::is_simulated() {
             self.file.sync_data()?;
         }
@@ -103,10 +101,10 @@ impl Disk {
         Ok(())
     }
 
-    /// A whole file, large enough for the record.
-    fn anew(path: &Path, version: u64, record: &[u8]) -> io::Result<Self> {
+    /// Atomically writes a new file whose regions are large enough for the record.
+    fn write_new_file(path: &Path, version: u64, record: &[u8]) -> io::Result<Self> {
         let frame = frame(version, record)?;
-        let mut region = SMALLEST;
+        let mut region = MIN_REGION_BYTES;
         while region < frame.len() as u64 {
             region *= 2;
         }
@@ -125,12 +123,12 @@ impl Disk {
     }
 }
 
-/// Where a whole file is written before it takes its name.
+/// The path at which a new file is written before it is renamed.
 pub(super) fn temporary(path: &Path) -> PathBuf {
     path.with_extension("tmp")
 }
 
-/// Where the two copies of a version are.
+/// The file offsets of a version's two copies.
 fn offsets(version: u64, region: u64) -> [u64; 2] {
     let pair = version % 2;
     [pair * 2 * region, (pair * 2 + 1) * region]
@@ -155,15 +153,15 @@ fn sum(version: u64, record: &[u8]) -> [u8; 32] {
     sum.finalize().into()
 }
 
-/// The version and record of a region that is whole.
+/// Returns a region's version and record, if the checksum matches.
 fn parse(region: &[u8]) -> Option<(u64, &[u8])> {
     let rest = region.strip_prefix(MAGIC)?;
     let (version, rest) = rest.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk()?;
-    let (told, rest) = rest.split_first_chunk::<32>()?;
+    let (checksum, rest) = rest.split_first_chunk::<32>()?;
     let version = u64::from_le_bytes(*version);
     let record = rest.get(..usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
-    (sum(version, record) == *told).then_some((version, record))
+    (sum(version, record) == *checksum).then_some((version, record))
 }
 
 #[cfg(test)]
@@ -185,25 +183,29 @@ mod tests {
             fs::read(self.path()).unwrap()
         }
 
-        /// Opens the file as it would be with these bytes.
+        /// Opens a file with these contents. Returns its record, and whether one of its copies is
+        /// damaged.
         fn with(&self, bytes: &[u8]) -> Option<(Vec<u8>, bool)> {
             let path = self.0.path().join("other");
             fs::write(&path, bytes).unwrap();
             let found = Disk::open(&path).unwrap();
-            found.map(|found| (found.record, found.halved))
+            found.map(|found| (found.record, found.one_copy_damaged))
         }
     }
 
     #[test]
-    fn the_last_record_is_read_again() {
+    fn reopening_the_file_returns_the_last_record() {
         let scratch = Scratch::new();
         let mut disk = Disk::create(&scratch.path(), b"0").unwrap();
         for n in 1..10 {
             disk.replace(n.to_string().as_bytes()).unwrap();
             let mut found = Disk::open(&scratch.path()).unwrap().unwrap();
-            assert_eq!((found.record, found.halved), (n.to_string().into(), false));
+            assert_eq!(
+                (found.record, found.one_copy_damaged),
+                (n.to_string().into(), false)
+            );
             if n % 3 == 0 {
-                // Another process goes on where this one stopped.
+                // Simulate a restart: continue with a reopened file.
                 found.disk.replace(b"between").unwrap();
                 disk = Disk::open(&scratch.path()).unwrap().unwrap().disk;
             }
@@ -224,7 +226,7 @@ mod tests {
         assert_eq!(found.record, b"small again");
     }
 
-    /// Whatever part of a write reached the disk: the old record or the new one, whole.
+    /// Tries every prefix and suffix of the bytes that a write changes.
     #[test]
     fn a_torn_write_leaves_the_old_record_or_the_new_one() {
         let scratch = Scratch::new();
@@ -239,7 +241,7 @@ mod tests {
         assert!(differing.len() > 40, "two copies with their sums");
         for reached in 0..=differing.len() {
             let (some, rest) = differing.split_at(reached);
-            // In order, and in the reverse order, as a disk may.
+            // A disk may persist the start or the end of a write first.
             for written in [some, rest] {
                 let mut torn = before.clone();
                 written.iter().for_each(|at| torn[*at] = after[*at]);
@@ -251,12 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn damage_to_one_copy_forgets_nothing() {
+    fn the_newest_record_survives_damage_to_one_of_its_two_copies() {
         let scratch = Scratch::new();
         let mut disk = Disk::create(&scratch.path(), b"first").unwrap();
         disk.replace(b"last").unwrap();
         let bytes = scratch.bytes();
-        let newest = offsets(2, SMALLEST).map(|offset| usize::try_from(offset).unwrap());
+        let newest = offsets(2, MIN_REGION_BYTES).map(|offset| usize::try_from(offset).unwrap());
         for at in 0..HEADER + 4 {
             for copy in newest {
                 let mut damaged = bytes.clone();
@@ -272,13 +274,13 @@ mod tests {
         assert_eq!(scratch.with(&vec![0; bytes.len()]), None, "nothing whole");
     }
 
-    /// The pair that holds the last record is not touched before another one is whole.
+    /// A retry must not overwrite the pair of regions that holds the last intact record.
     #[test]
-    fn a_failed_write_is_tried_again_in_its_own_place() {
+    fn retrying_a_failed_write_does_not_overwrite_the_last_record() {
         let scratch = Scratch::new();
         let mut disk = Disk::create(&scratch.path(), b"first").unwrap();
         disk.replace(b"last").unwrap();
-        let last = offsets(2, SMALLEST).map(|offset| usize::try_from(offset).unwrap());
+        let last = offsets(2, MIN_REGION_BYTES).map(|offset| usize::try_from(offset).unwrap());
         let kept = scratch.bytes();
         let writable = std::mem::replace(&mut disk.file, File::open(scratch.path()).unwrap());
         for _ in 0..3 {

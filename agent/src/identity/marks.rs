@@ -1,9 +1,9 @@
 //! The marks that reveal a restored directory.
 //!
 //! A directory's *mark* is a counter that rises every second, and by a random jump at each start. The
-//! node tells its peers only marks that are durable. The directory therefore accounts for every mark
-//! that a peer can hold, unless it was replaced by an earlier copy of itself. A later mark is then
-//! above the counter, or inside the jump of the copy's start.
+//! node sends its peers only marks that are durable, so every mark that a peer holds is one that the
+//! directory has had. If the directory is restored from an earlier copy, a peer's mark is instead above
+//! the counter, or inside the jump made when the copy started.
 
 use std::{
     collections::BTreeMap,
@@ -20,9 +20,9 @@ use super::{IdentityError, disk::Disk, io_error};
 use crate::types::{simulated, slot_set::SlotSet};
 
 const FILE: &str = "marks";
-/// The least and the most that a start adds. Two starts from one copy practically never overlap.
+/// The bounds of the random jump at a start. Two starts from one copy practically never overlap.
 const JUMP: (u64, u64) = (1 << 24, 1 << 36);
-/// Starts whose jumps are remembered.
+/// How many recent jumps are remembered.
 const JUMPS: usize = 64;
 
 /// The contents of the file.
@@ -31,7 +31,7 @@ pub(crate) struct Marks {
     own: u64,
     /// The marks on either side of each recent jump.
     jumps: Vec<(u64, u64)>,
-    /// The highest mark that each peer has told this node.
+    /// The highest mark that each peer has sent to this node.
     pub peers: BTreeMap<NodeId, (Incarnation, u64)>,
     /// Replicas that are known to be old.
     pub old: SlotSet,
@@ -52,7 +52,8 @@ impl Marks {
         mark <= self.own && !self.jumps.iter().any(skipped)
     }
 
-    /// Takes over the marks of the lost history, so that a late peer raises no second alarm.
+    /// Raises the counter far above a peer's `mark`, so that other peers' marks from before the restore
+    /// do not flag the directory again.
     pub(crate) fn cover(&mut self, mark: u64) {
         self.own = self.own.max(mark).saturating_add(16 * JUMP.1);
         self.jumps.clear();
@@ -63,13 +64,13 @@ impl Marks {
 pub(crate) struct MarkFile {
     path: PathBuf,
     marks: Mutex<Marks>,
-    /// Locked apart from `marks`, so that a hanging sync blocks no reader.
+    /// Has its own lock, so that a hanging sync does not block readers of `marks`.
     disk: Mutex<Option<Disk>>,
 }
 
 impl MarkFile {
-    /// Reads the file, and begins a new start in memory. Without an intact file, the directory
-    /// accounts for no earlier mark.
+    /// Reads the file and applies this start's jump in memory. Without an intact file, every mark that a
+    /// peer holds shows the directory to be old.
     pub(crate) fn open(dir: &Path) -> Result<Self, IdentityError> {
         let path = dir.join(FILE);
         let found = match Disk::open(&path) {
@@ -99,7 +100,7 @@ impl MarkFile {
         self.marks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Raises the mark and syncs the file. Returns the mark, which peers may now be told. Blocks.
+    /// Raises the mark and syncs the file. Returns the mark, which may now be sent to peers. Blocks.
     pub(crate) fn advance(&self) -> Result<u64, IdentityError> {
         let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let marks = {
@@ -121,7 +122,7 @@ impl MarkFile {
 mod tests {
     use super::*;
 
-    /// Starts on `dir`, and returns the last of three marks.
+    /// Simulates one run of a node on `dir`: advances the mark three times and returns the last value.
     fn run(dir: &Path) -> u64 {
         let file = MarkFile::open(dir).unwrap();
         (0..3).map(|_| file.advance().unwrap()).max().unwrap()
@@ -132,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_accounts_for_all_its_marks() {
+    fn a_directory_recognizes_its_own_marks_after_many_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let marks = Vec::from_iter((0..JUMPS + 5).map(|_| run(dir.path())));
         assert!(marks.iter().all(|mark| accounts_for(dir.path(), *mark)));
     }
 
     #[test]
-    fn a_copy_accounts_for_no_later_mark_however_often_it_starts() {
+    fn a_restored_directory_never_recognizes_marks_issued_after_the_backup() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let file = MarkFile::open(dir.path()).unwrap();
         let before = file.advance().unwrap();

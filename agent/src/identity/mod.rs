@@ -1,5 +1,5 @@
-//! Whose data this is: the agent's small durable file, beside the store. What is said to the leader
-//! was synced here (or in the store) before. Its contents are JSON, for whoever looks into it.
+//! The agent's durable identity: a small JSON record beside the store that names the data's ring, node
+//! and incarnation. The agent syncs state here, or in the store, before it reports it to the leader.
 
 mod disk;
 pub(crate) mod marks;
@@ -26,7 +26,7 @@ use crate::types::simulated;
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
 
-/// What an agent remembers over restarts.
+/// The agent's state that survives restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
@@ -34,37 +34,37 @@ pub struct Identity {
     pub format: u32,
     /// The ring that the directory belongs to.
     pub ring: RingName,
-    /// The node that it belongs to.
+    /// The node that the directory belongs to.
     pub node_id: NodeId,
-    /// Drawn when the directory was made, or when its data was set aside. 32 hexadecimal digits,
-    /// since readers of JSON that know only doubles would bend a number.
+    /// The data-directory ID, chosen at random when the directory is created or its data is discarded.
+    /// Stored as 32 hexadecimal digits, because some JSON readers would round a number.
     #[serde(with = "hex128")]
     pub birth: u128,
-    /// Given by the control plane; 0 = none yet.
+    /// The incarnation that the control plane assigned, or 0 before registration.
     pub incarnation: Incarnation,
-    /// The control plane it was first welcomed by.
+    /// The cluster that first accepted this node.
     pub cluster_id: Option<ClusterId>,
-    /// Generation of the adopted epoch.
+    /// The generation of the adopted epoch.
     pub generation: Generation,
-    /// Adopted, and drained.
+    /// The latest epoch that the node has drained and acknowledged.
     pub adopted: Epoch,
-    /// A copy was opened in this incarnation: an empty store is then a loss, not a beginning.
+    /// Whether this incarnation has opened a replica. If so, an empty store means that data was lost.
     pub held: bool,
-    /// Hand-over waves that this owner sealed, with slot and sealed reign.
+    /// The slots and ownership terms that this node has sealed, by handover or failover batch ID.
     pub seals: BTreeMap<u64, Vec<(Slot, Epoch)>>,
-    /// Batches up to this one are over, unless `seals` has them.
+    /// Batches up to this ID have ended, except those in `seals`.
     pub waves_over: u64,
-    /// How the slots of the copies held were named; absent = as in the next view.
+    /// The slot numbering of the stored replicas. If `None`, that of the next view is assumed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cut: Option<CircleCut>,
 }
 
-/// How keys find their slots.
+/// The slot numbering: the settings that map keys to slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircleCut {
-    /// Hash of keys.
+    /// The hash algorithm for keys.
     pub hash: HashName,
-    /// There are 2^this slots.
+    /// The ring has 2^`slot_bits` slots.
     pub slot_bits: u8,
 }
 
@@ -74,47 +74,47 @@ pub enum IdentityError {
     /// An I/O error. Its kind is [`io::ErrorKind::Unsupported`] if a newer version wrote the directory.
     #[error("agent directory: cannot {doing} {path}: {source}", path = .path.display())]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// To what.
+        /// The file or directory that it failed on.
         path: PathBuf,
         /// The system's error.
         source: io::Error,
     },
-    /// Another process has the directory.
+    /// Another process has locked the directory.
     #[error("agent directory {path} is in use by another process; stop that process or use another directory", path = .path.display())]
     InUse {
-        /// The directory.
+        /// The locked directory.
         path: PathBuf,
     },
-    /// The file is not what was written.
+    /// The identity file is corrupt.
     #[error("{path} is damaged ({why}); restore it, or start this node with an empty directory", path = .path.display())]
     Damaged {
-        /// The file.
+        /// The corrupt file.
         path: PathBuf,
-        /// How.
+        /// What is wrong with the file.
         why: String,
     },
     /// The directory belongs to another ring or node.
     #[error("{path} belongs to {found}, but this agent is {expected}; use another directory", path = .path.display())]
     Foreign {
-        /// The file.
+        /// The identity file.
         path: PathBuf,
-        /// Whose it is.
+        /// The node and ring that the file names.
         found: String,
-        /// Who asks.
+        /// The node and ring that this agent is configured with.
         expected: String,
     },
 }
 
-/// The file, open and locked for this process.
+/// The identity file, open and locked for this process.
 #[derive(Debug)]
 pub struct IdentityFile {
     path: PathBuf,
     known: Mutex<Known>,
     /// A copy of the identity, so that a hanging sync blocks no reader.
     current: Mutex<Identity>,
-    /// Held as long as the agent uses the directory; the system drops it with the process.
+    /// Held while the agent uses the directory. The OS releases it when the process exits.
     lock: Mutex<Option<File>>,
 }
 
@@ -125,7 +125,8 @@ struct Known {
 }
 
 impl IdentityFile {
-    /// Opens the directory, makes it where it is missing, and draws a birth where there is none.
+    /// Opens and locks the directory. Creates it, and an identity with a new data-directory ID, if
+    /// missing.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -133,7 +134,7 @@ impl IdentityFile {
         fs::create_dir_all(dir).map_err(io_error("create", dir))?;
         let lock = lock(dir)?;
         let path = dir.join(FILE);
-        // A write that was cut short before its rename: never said to anybody.
+        // Remove a write that crashed before its rename. Its contents were never reported.
         let temporary = disk::temporary(&path);
         match fs::remove_file(&temporary) {
             Ok(()) => {}
@@ -142,7 +143,7 @@ impl IdentityFile {
         }
         let known = match Disk::open(&path) {
             Ok(Some(found)) => {
-                if found.halved {
+                if found.one_copy_damaged {
                     warn!(path = %path.display(), "one of the two identity records is damaged, using the other");
                 }
                 let identity = parse(&path, &found.record)?;
@@ -187,7 +188,7 @@ impl IdentityFile {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives the directory up, once a write that is under way has ended.
+    /// Unlocks the directory, after any write in progress has ended.
     pub(crate) fn unlock(&self) {
         let _known = self.known();
         self.lock
@@ -196,7 +197,7 @@ impl IdentityFile {
             .take();
     }
 
-    /// What is on disk.
+    /// The last identity that was written durably.
     #[must_use]
     pub fn get(&self) -> Identity {
         self.current().clone()
@@ -206,8 +207,8 @@ impl IdentityFile {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes it; on disk when this returns. When it fails nothing is changed here, and a restart
-    /// may find either. Blocks for a sync.
+    /// Applies `change` and blocks until it is durable. After an error, the identity in memory is
+    /// unchanged, and a restart may find either version.
     ///
     /// # Errors
     /// [`IdentityError::Io`].
@@ -219,7 +220,7 @@ impl IdentityFile {
             .unwrap_or_else(PoisonError::into_inner)
             .is_none()
         {
-            // Given up: the file may be another process's by now.
+            // The directory was unlocked, so another process may own the file by now.
             return Err(IdentityError::InUse {
                 path: self.path.clone(),
             });
@@ -254,10 +255,10 @@ impl Identity {
         }
     }
 
-    /// The data was set aside: the same directory begins a new life.
+    /// Resets the identity with a new data-directory ID, after the node's data was discarded.
     pub fn be_reborn(&mut self) {
         *self = Self {
-            // Epochs only rise for this process's peers and clients, whatever its life.
+            // Keep the epoch, because peers and clients must never see it go backward.
             generation: self.generation,
             adopted: self.adopted,
             cluster_id: self.cluster_id,
@@ -266,7 +267,7 @@ impl Identity {
         };
     }
 
-    /// Sealed slots of all waves that are not over, with the sealed reign.
+    /// The sealed slots of all running batches, each with the ownership term that is sealed.
     #[must_use]
     pub fn sealed(&self) -> BTreeMap<Slot, Epoch> {
         self.seals.values().flatten().copied().collect()
@@ -353,7 +354,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ring, node) = names();
         let file = IdentityFile::open(dir.path(), &ring, &node).unwrap();
-        let said = file
+        let written = file
             .update(|known| {
                 known.incarnation = Incarnation(4);
                 known.adopted = Epoch(812);
@@ -363,7 +364,7 @@ mod tests {
             .unwrap();
         drop(file);
         let again = IdentityFile::open(dir.path(), &ring, &node).unwrap();
-        assert_eq!(again.get(), said);
+        assert_eq!(again.get(), written);
         assert_eq!(again.get().sealed(), BTreeMap::from([(Slot(3), Epoch(12))]));
     }
 
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_foreign_file_is_refused_by_name() {
+    fn a_damaged_or_foreign_identity_file_is_rejected_with_the_reason() {
         let dir = tempfile::tempdir().unwrap();
         let (ring, node) = names();
         drop(IdentityFile::open(dir.path(), &ring, &node).unwrap());

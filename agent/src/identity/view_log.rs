@@ -33,7 +33,7 @@ pub(crate) struct ViewLog {
 struct Staged {
     /// What the file should contain.
     records: Vec<Bytes>,
-    /// How many of them were handed to the file.
+    /// How many of `records` were already written to the file.
     written: usize,
     manifest: Bytes,
 }

@@ -1,13 +1,13 @@
-//! Asking a range's owner through another member, where this node cannot reach it itself.
+//! Reaches a slot's owner through another member when the direct connection fails.
 //!
 //! ```text
 //!   this node --x--> owner
-//!       '--> another member --> owner      the request as it is; the header says for whom
+//!       '--> another member --> owner      the unchanged request; a header names the owner
 //! ```
 //!
-//! The owner stays the one source of copies, tails and digests, and judges the request as ever: the
-//! member between passes bytes on and vouches only for the sender's name. So a broken cable between two nodes delays
-//! a change and does not stop it.
+//! The owner remains the only source of copies, tails and digests, and checks the request as usual. The
+//! proxy only forwards bytes and vouches for the sender's name. A broken link between two nodes therefore
+//! delays a transition but does not block it.
 
 use std::{
     convert::Infallible,
@@ -44,7 +44,7 @@ use crate::{
     },
 };
 
-/// Names the node that a request is for, where that is not the one it is sent to.
+/// The header that names the final receiver of a proxied request.
 const FOR: &str = "annulus-for";
 
 /// A client of another data node's service.
@@ -85,7 +85,7 @@ impl Service<Request<Body>> for PeerServer {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // Taken out, so that nothing is passed on twice.
+        // Remove the header, so that a request is forwarded at most once.
         let Some(receiver) = request.headers_mut().remove(FOR) else {
             let view = self.shared.guard.view();
             return addressed::check(&view, OtherNode::Refuse, request, |request| {
@@ -128,7 +128,7 @@ async fn pass_on(
     let mut answer = answer
         .await
         .map_err(|error| unavailable(error.to_string()))?;
-    // It describes this node's connection to the receiver, not the caller's to this node.
+    // This header describes the proxy's connection to the receiver, so the caller must not see it.
     answer.headers_mut().remove(MISDIRECTED_HEADER);
     Ok(answer)
 }
@@ -165,7 +165,7 @@ impl Shared {
         self.peer_for(endpoint, For::new(node, false))
     }
 
-    /// A client of a range's owner, perhaps through another member.
+    /// A client for a slot's owner, through a proxy if `source` names one.
     pub(crate) fn asked(&self, source: &Source) -> Result<Peer, DialError> {
         let receiver = For::new(&source.node, source.through.is_some());
         self.peer_for(&source.endpoint, receiver)
@@ -178,7 +178,7 @@ impl Shared {
             .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// Remembers how it went to ask an owner, for the next time and for people.
+    /// Records whether the slot's owner was reachable, to route the next call and for status reports.
     pub(crate) fn learn<T>(&self, slot: Slot, answer: &Result<T, FetchError>) {
         match answer {
             Err(FetchError::Unreached {
@@ -190,7 +190,8 @@ impl Shared {
                 let endpoint = view.endpoint(source_node).map(tracing::field::display);
                 warn!(%slot, owner = %source_node, endpoint, reason = message, "slot owner is unreachable");
             }
-            // Whatever it says, it was reached; by which way is remembered until it is tried again.
+            // Any other result means that the owner was reached. Only a direct call ends the use of a
+            // proxy.
             _ => {
                 if self.detours.all().is_empty() {
                     return;

@@ -1,4 +1,4 @@
-//! What this node takes from a range's owner: the other end of [`crate::peer`].
+//! Fetches copies, tails and digests from a slot's owner: the client side of [`crate::peer`].
 
 use std::{pin::pin, sync::Arc};
 
@@ -23,7 +23,7 @@ use crate::{
     store::{Copy, DigestAt, Finish, Record, StoreError, Stray},
 };
 
-/// Why nothing (more) came. Everything here is worth another try, some only under another view.
+/// Why a fetch failed. Every error can be retried, though some only under a newer view.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error("slot {slot} has no owner to fetch from")]
@@ -46,7 +46,7 @@ pub(crate) enum FetchError {
         message: String,
     },
     #[error("{source_node} closed the stream before sending its final position")]
-    Torn { source_node: NodeId },
+    Incomplete { source_node: NodeId },
     #[error("{source_node} sent position {found}, expected one in ownership term {expected}")]
     Reign {
         source_node: NodeId,
@@ -63,10 +63,10 @@ pub(crate) enum FetchError {
 }
 
 impl FetchError {
-    /// Records may have been merged already; otherwise there is nothing to begin anew.
+    /// Whether records merged so far may be invalid, so that the copy must restart with empty staging.
     pub(crate) fn spoils_attempt(&self) -> bool {
         match self {
-            // What came before a connection broke is of the same reign: the rest follows.
+            // Records received before a connection broke are from the same term, so the copy can resume.
             Self::NoOwner { .. }
             | Self::OwnOwner { .. }
             | Self::Dial(_)
@@ -75,14 +75,14 @@ impl FetchError {
                 !matches!(code, Code::Unavailable | Code::FailedPrecondition)
             }
             Self::OwnerGone { .. }
-            | Self::Torn { .. }
+            | Self::Incomplete { .. }
             | Self::Reign { .. }
             | Self::Message { .. }
             | Self::Store(_) => true,
         }
     }
 
-    /// The owner cannot say what it was at that cut, but may at a newer one.
+    /// Whether the owner has no digest at the requested cut, but may have one at a newer cut.
     pub(crate) fn asks_for_another_cut(&self) -> bool {
         matches!(
             self,
@@ -97,18 +97,18 @@ impl FetchError {
 /// What a stream of records is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// A whole copy: throttled, and complete only with its marker.
+    /// A full copy. It is throttled, and complete only once its completion marker is stored.
     Copy,
-    /// A tail from this position: everything up to its cut is then held.
+    /// The owner's tail from this position. The replica then has every write up to the cut.
     Repair(Option<Position>),
-    /// What a member holds of a reign that is refused: nothing follows about holes.
+    /// A sealed replica's tail from this position, in a failover. It may have gaps.
     Fenced(Option<Position>),
 }
 
 /// How a stream of records ended.
 struct End {
     cut: Position,
-    /// Where the source's copy stood when its reign began.
+    /// The source's watermark when its ownership term began.
     fork: Option<Position>,
     /// The last chunk of a whole copy, not yet merged.
     records: Vec<Record>,
@@ -118,14 +118,14 @@ struct End {
 
 type Chunks = BoxStream<'static, Result<v1::RecordChunk, Status>>;
 
-/// A slot's owner, as the present view names it.
+/// The node to fetch a slot from: its owner in the current view, or a sealed replica in a failover.
 pub(crate) struct Source {
     pub node: NodeId,
-    /// The member that passes requests on to it, where it is not reached itself.
+    /// The member that proxies requests, if the source is not directly reachable.
     pub through: Option<NodeId>,
-    /// Where to connect: of the owner, or of who is between.
+    /// The address to connect to: the source's, or the proxy's.
     pub endpoint: Endpoint,
-    /// Its zone, where that is not this node's.
+    /// The source's zone, if it differs from this node's.
     pub other_zone: Option<Zone>,
     pub stamp: v1::PeerStamp,
 }
@@ -140,7 +140,7 @@ impl Source {
     fn chunk(&self, outcome: Outcome) -> Result<Chunks, FetchError> {
         match outcome {
             Outcome::Records(chunk) => Ok(stream::iter([Ok(chunk)]).boxed()),
-            Outcome::Digest(_) | Outcome::Error(_) => Err(self.torn()),
+            Outcome::Digest(_) | Outcome::Error(_) => Err(self.incomplete()),
         }
     }
 
@@ -153,23 +153,23 @@ impl Source {
         Ok(response.into_inner().boxed())
     }
 
-    /// A message of it that makes no sense.
-    pub(crate) fn misspoke(&self, error: ConvertError) -> FetchError {
+    /// The error for an invalid message from this source.
+    pub(crate) fn invalid_message(&self, error: ConvertError) -> FetchError {
         FetchError::Message {
             source_node: self.node.clone(),
             error,
         }
     }
 
-    /// An answer of it that is not whole.
-    pub(crate) fn torn(&self) -> FetchError {
-        FetchError::Torn {
+    /// The error for an incomplete response from this source.
+    pub(crate) fn incomplete(&self) -> FetchError {
+        FetchError::Incomplete {
             source_node: self.node.clone(),
         }
     }
 
-    /// The cut, if it is of the reign that was asked for.
-    pub(crate) fn of_its_reign(&self, cut: Position) -> Result<Position, FetchError> {
+    /// Returns `cut` if it is in the requested ownership term.
+    pub(crate) fn check_term(&self, cut: Position) -> Result<Position, FetchError> {
         if cut.reign == self.term() {
             return Ok(cut);
         }
@@ -182,7 +182,7 @@ impl Source {
 
     pub(crate) fn answered(&self, status: &Status) -> FetchError {
         let source_node = self.node.clone();
-        // What a server said has no source; what befell the connection has one.
+        // Only a transport failure has an underlying error. A status sent by the server has none.
         let broke = std::error::Error::source(status).is_some();
         if let Some(through) = self.through.as_ref().filter(|_| !broke)
             && status.code() == Code::Unavailable
@@ -231,9 +231,9 @@ impl Shared {
         })
     }
 
-    /// Asks a slot's owner for as long as it reigns. One that is frozen keeps its connections, and
-    /// would be waited for long after another took its place.
-    pub(crate) async fn of_its_owner<T>(
+    /// Runs a request to the slot's owner, and cancels it when the ownership term changes. A frozen owner
+    /// keeps its connections open, so the request could otherwise hang long after a failover.
+    pub(crate) async fn until_owner_changes<T>(
         &self,
         slot: Slot,
         asked: impl Future<Output = Result<T, FetchError>>,
@@ -246,7 +246,7 @@ impl Shared {
                     return;
                 }
             }
-            // The guard is gone, and with it everybody who asks.
+            // The guard was dropped, so the agent is shutting down.
             std::future::pending().await
         };
         let answer = tokio::select! {
@@ -270,8 +270,8 @@ impl Shared {
         }
     }
 
-    /// Copies the whole range into the session's staging copy and marks it complete. Throttled,
-    /// and limited per source. The cut. Says in `begun` when records begin to come.
+    /// Copies the whole slot into the session's staging replica, marks it complete and returns the cut.
+    /// Subject to the copy limits. Sets `begun` once the owner starts to respond.
     pub(crate) async fn pull(
         self: &Arc<Self>,
         slot: Slot,
@@ -280,7 +280,7 @@ impl Shared {
         begun: &mut bool,
     ) -> Result<Position, FetchError> {
         let copied = self.pull_from_owner(slot, session, attempt, begun);
-        self.of_its_owner(slot, pin!(copied)).await
+        self.until_owner_changes(slot, pin!(copied)).await
     }
 
     async fn pull_from_owner(
@@ -300,7 +300,7 @@ impl Shared {
         let (stream, turn) = match self.batched(&source, Read::Pull(request(&source))).await? {
             Some((outcome, turn)) => (source.chunk(outcome)?, turn),
             None => {
-                let turn = self.throttles.turn_in(&source.node).await;
+                let turn = self.throttles.stream_permit_in(&source.node).await;
                 // The view may have changed during the wait.
                 source = self.source(slot)?;
                 let response = Box::pin(self.asked(&source)?.pull(request(&source))).await;
@@ -315,7 +315,7 @@ impl Shared {
             collected,
             ..
         } = self
-            .drink(&source, stream, slot, copy, Purpose::Copy)
+            .merge_stream(&source, stream, slot, copy, Purpose::Copy)
             .await?;
         let finish = Finish {
             slot,
@@ -329,10 +329,9 @@ impl Shared {
         Ok(cut)
     }
 
-    /// Closes the holes of a copy: everything the owner has above the copy's watermark. Where the
-    /// copy is of an older reign this brings the base of the owner's, and takes out what the owner
-    /// lacks ([`Self::sift`]), or a deposed owner's strays would keep digests apart for ever (story
-    /// F10). The owner's cut.
+    /// Fills a replica's gaps with the owner's records above `from`, and returns the owner's cut. A
+    /// replica in an older term also receives the current term's base and discards its divergent records
+    /// ([`Self::sift`]), which would otherwise keep the digests unequal forever.
     pub(crate) async fn repair(
         self: &Arc<Self>,
         slot: Slot,
@@ -340,7 +339,7 @@ impl Shared {
         from: Option<Position>,
     ) -> Result<Position, FetchError> {
         let repaired = self.repair_from_owner(slot, copy, from);
-        self.of_its_owner(slot, repaired).await
+        self.until_owner_changes(slot, repaired).await
     }
 
     async fn repair_from_owner(
@@ -358,8 +357,8 @@ impl Shared {
         if copy == Copy::Live
             && from.is_some_and(|held| held.seq == 0 && held.reign < source.term())
         {
-            // A restored directory begins the terms that the view assigns to it without holding
-            // their base. It never gets to write in them, and its fork shows what it really holds.
+            // A restored directory begins the terms that the view assigns to it without holding their
+            // base. It never writes in them, so fetch from its fork, which shows what it really holds.
             let own_fork = self.store.call(move |store| store.fork(slot)).await?;
             start = own_fork.or(from);
         }
@@ -370,15 +369,16 @@ impl Shared {
             records,
             collected,
         } = self
-            .drink(&source, stream, slot, copy, Purpose::Repair(start))
+            .merge_stream(&source, stream, slot, copy, Purpose::Repair(start))
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
         if joins {
-            // The fork speaks of the reign before; who comes from an older one compares all.
+            // The fork applies only to a replica in the fork's term. An older replica checks all its
+            // records.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
             self.sift(&source, slot, copy, session, above).await?;
         }
-        // Only now: a watermark in a reign says that its base is held, and nothing else of before.
+        // Advance the watermark last: entering a term asserts the full base and no divergent records.
         let finish = Finish {
             slot,
             copy,
@@ -412,14 +412,14 @@ impl Shared {
         }
     }
 
-    /// The collection floor of the owner of a slot that this node gains.
+    /// Fetches the owner's collection floor for a slot that is moving to this node.
     pub(crate) async fn floor_of_owner(
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
     ) -> Result<Option<Position>, FetchError> {
         let source = self.source(slot)?;
-        // A tail from a later term is empty.
+        // Only the floor is needed, so request a tail from a future term, which has no records.
         let from = Some(Position::new(source.term().next(), 0));
         let asked = async {
             let copy = Copy::Staging(session);
@@ -427,15 +427,15 @@ impl Shared {
             let chunk = stream.try_next().await;
             let chunk = chunk.map_err(|status| source.answered(&status))?;
             Ok(chunk
-                .ok_or_else(|| source.torn())?
+                .ok_or_else(|| source.incomplete())?
                 .collected
                 .map(Into::into))
         };
-        self.of_its_owner(slot, asked).await
+        self.until_owner_changes(slot, asked).await
     }
 
-    /// Gives up every record of an older reign above `above` that the owner does not hold so. Costs
-    /// a pass over the versions above `above`, and their keys over the wire.
+    /// Discards the divergent records: those of older terms, above `above`, that differ from the owner's.
+    /// Scans the versions above `above` and sends their keys to the owner.
     async fn sift(
         self: &Arc<Self>,
         source: &Source,
@@ -476,7 +476,7 @@ impl Shared {
         session: u64,
         asked: Vec<(Bytes, Position)>,
     ) -> Result<(), FetchError> {
-        let wrong = |error| source.misspoke(error);
+        let wrong = |error| source.invalid_message(error);
         let held = asked.iter().map(|(key, version)| v1::KeyVersion {
             key: key.clone(),
             version: Some((*version).into()),
@@ -499,7 +499,7 @@ impl Shared {
             let mut strays = Vec::with_capacity(chunk.strays.len());
             for stray in chunk.strays {
                 let at = usize::try_from(stray.at).unwrap_or(usize::MAX);
-                let (key, version) = asked.get(at).ok_or_else(|| source.torn())?;
+                let (key, version) = asked.get(at).ok_or_else(|| source.incomplete())?;
                 strays.push(Stray {
                     key: key.clone(),
                     version: *version,
@@ -517,8 +517,7 @@ impl Shared {
         Ok(())
     }
 
-    /// As successor of a failover: takes in what a member that refuses the silent owner holds above
-    /// `from`.
+    /// As successor in a failover, merges the records above `from` of a replica that has sealed the slot.
     pub(crate) async fn fenced_tail(
         self: &Arc<Self>,
         wave: u64,
@@ -547,7 +546,7 @@ impl Shared {
             None => source.chunks(self.asked(&source)?.fenced_tail(request).await)?,
         };
         let End { collected, .. } = self
-            .drink(&source, stream, slot, Copy::Live, Purpose::Fenced(from))
+            .merge_stream(&source, stream, slot, Copy::Live, Purpose::Fenced(from))
             .await?;
         if let Some(floor) = collected.filter(|_| collected > from) {
             // The replica was rebuilt, so it now holds everything up to the floor.
@@ -565,7 +564,7 @@ impl Shared {
     }
 
     /// Merges a stream chunk by chunk, up to the chunk that carries the cut.
-    async fn drink(
+    async fn merge_stream(
         self: &Arc<Self>,
         source: &Source,
         mut stream: Chunks,
@@ -573,19 +572,19 @@ impl Shared {
         copy: Copy,
         purpose: Purpose,
     ) -> Result<End, FetchError> {
-        let wrong = |error| source.misspoke(error);
+        let wrong = |error| source.invalid_message(error);
         let mut rebuild = None;
         loop {
             let chunk = stream
                 .try_next()
                 .await
                 .map_err(|status| source.answered(&status))?;
-            let chunk = chunk.ok_or_else(|| source.torn())?;
+            let chunk = chunk.ok_or_else(|| source.incomplete())?;
             let cut = chunk.cut.map(Position::from);
             if let Some(cut) = cut
                 && !matches!(purpose, Purpose::Fenced(_))
             {
-                source.of_its_reign(cut)?;
+                source.check_term(cut)?;
             }
             let records = chunk
                 .records
@@ -653,7 +652,7 @@ impl Shared {
         let answer = async {
             match self.batched(&source, Read::Digest(request.clone())).await? {
                 Some((Outcome::Digest(digest), _)) => Ok(digest),
-                Some(_) => Err(source.torn()),
+                Some(_) => Err(source.incomplete()),
                 None => {
                     let answer = Box::pin(self.asked(&source)?.digest(request)).await;
                     answer
@@ -662,8 +661,9 @@ impl Shared {
                 }
             }
         };
-        let answer = self.of_its_owner(slot, pin!(answer)).await?;
-        let digest = digest("digest", &answer.digest).map_err(|error| source.misspoke(error))?;
+        let answer = self.until_owner_changes(slot, pin!(answer)).await?;
+        let digest =
+            digest("digest", &answer.digest).map_err(|error| source.invalid_message(error))?;
         Ok(DigestAt {
             cut,
             digest,

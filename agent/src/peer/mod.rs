@@ -1,7 +1,7 @@
-//! What this node gives to other data nodes: a range at a cut, a tail, a digest.
+//! The gRPC service through which other nodes read this node's copies, tails and digests.
 //!
-//! Only the owner that serves in the very reign that is asked for answers: any other replica may
-//! miss an acknowledged write. Chunks are bounded, and the reader's pace holds the stream back.
+//! Only the owner in the requested ownership term serves them, because any other replica may lack an
+//! acknowledged write. Chunks have a bounded size, and a slow reader applies backpressure.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -16,12 +16,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
-    context::{CatchUp, HeldNames, Shared, board::LIVE, throttle::Turn},
+    context::{CatchUp, NumberingGuard, Shared, board::LIVE, throttle::StreamPermit},
     guard::{NodeView, Refusal, SourceStamp},
     peer::detour::PeerServer,
     store::{
         Copy, Cut, DigestAt, RangeStore, Record, StoreError,
-        tree::{self, Difference, Leaves, MAX_DEPTH, Told},
+        tree::{self, Difference, Leaves, MAX_DEPTH, RecordSummary},
     },
     types::simulated,
 };
@@ -37,14 +37,14 @@ mod source;
 mod stage;
 mod witness;
 
-/// Most payload bytes of one chunk, unless a single record is larger.
+/// The maximum payload of one chunk in bytes, unless a single record is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// Most records of one chunk.
+/// The maximum number of records in one chunk.
 pub const CHUNK_RECORDS: usize = 1_000;
-/// Most slots of one `Collect` request.
+/// The maximum number of slots in one `Collect` request.
 pub(crate) const COLLECT_SLOTS: usize = 256;
 
-/// See [`crate::Agent::peer_service`].
+/// Implements the gRPC service between nodes. See [`crate::Agent::peer_service`].
 #[derive(Clone, Debug)]
 pub struct PeerService {
     shared: Arc<Shared>,
@@ -63,33 +63,33 @@ pub(crate) fn server(shared: Arc<Shared>) -> PeerServer {
 type Chunks = ReceiverStream<Result<v1::RecordChunk, Status>>;
 
 impl PeerService {
-    /// Whether the caller may ask this node, as the slot's owner. Waits for the caller's epoch. The
-    /// slot keeps its name while what is answered besides the caller's name lives.
+    /// Admits a peer's read from this node as the slot's owner, waiting for the peer's epoch if needed.
+    /// Returns the peer's ID and a guard that keeps the slots from being renumbered.
     async fn judge(
         &self,
         stamp: Option<v1::PeerStamp>,
         slot: u32,
         session: u64,
         copies: bool,
-    ) -> Result<(NodeId, HeldNames), Status> {
+    ) -> Result<(NodeId, NumberingGuard), Status> {
         let source = self.source_stamp(stamp, session, copies)?;
         let node = source.node.clone();
         loop {
             let admitted = self.shared.guard.admit_source(Slot(slot), source.clone());
             admitted.await.map_err(|refusal| refused(&refusal))?;
-            // Not held while it waits for an epoch, which may be one that changes names.
-            let held = self.shared.coordinates.hold().await;
+            // Lock the slot numbering only now, because admission may wait for an epoch that changes it.
+            let held = self.shared.numbering.hold().await;
             if self.shared.guard.serves_reign(Slot(slot), source.reign) {
                 return Ok((node, held));
             }
         }
     }
 
-    /// Whether the successor of a failover may read this member's tail.
+    /// Admits a read of this replica's tail by the successor in a failover.
     async fn admit_fenced(&self, slot: Slot, source: SourceStamp, wave: u64) -> Result<(), Status> {
         let judged = self.shared.guard.admit_fenced(slot, source).await;
         judged.map_err(|refusal| refused(&refusal))?;
-        // The refusal is durable before it is obeyed; the tail is whole only once it is drained.
+        // The seal is already durable, but the tail is complete only once earlier requests have finished.
         let fenced = self.shared.board.has_fenced(wave);
         if !fenced {
             let message = format!(
@@ -132,11 +132,11 @@ impl PeerService {
         })
     }
 
-    /// Streams what `open` reads; a copy, which has a turn, as fast as this node gives copies out.
+    /// Streams the records that `open` reads. A full copy passes its permit as `copy`, and is throttled.
     async fn stream(
         &self,
-        held: HeldNames,
-        copy: Option<Turn>,
+        held: NumberingGuard,
+        copy: Option<StreamPermit>,
         open: impl FnOnce(&dyn RangeStore) -> source::Opened + Send + 'static,
     ) -> Result<Response<Chunks>, Status> {
         let meter = self.meter(copy);
@@ -150,7 +150,7 @@ impl PeerService {
         .await
     }
 
-    fn meter(&self, copy: Option<Turn>) -> Meter {
+    fn meter(&self, copy: Option<StreamPermit>) -> Meter {
         Meter {
             shared: self.shared.clone(),
             runtime: tokio::runtime::Handle::current(),
@@ -158,11 +158,11 @@ impl PeerService {
         }
     }
 
-    /// Runs `work` on the store on a blocking thread. It sends one message after the other, which
-    /// says false when nobody reads on.
+    /// Runs `work` on a blocking thread and streams its output. `work` sends each message through a
+    /// callback, which returns false once the reader is gone.
     async fn answer<T: Send + 'static>(
         &self,
-        held: HeldNames,
+        held: NumberingGuard,
         work: impl FnOnce(&dyn RangeStore, &dyn Fn(T) -> bool) -> Result<(), StoreError>
         + Send
         + 'static,
@@ -171,7 +171,7 @@ impl PeerService {
         let permit = permit.map_err(|_| Status::unavailable("this node is shutting down"))?;
         let (store, running) = self.shared.store.borrow().await;
         let runtime = tokio::runtime::Handle::current();
-        // Two chunks under way are enough to keep reading and sending apart.
+        // Two buffered chunks are enough to overlap reading and sending.
         let (chunks, stream) = mpsc::channel(simulated::room(2));
         simulated::spawn_blocking(move || {
             let _permit = permit;
@@ -184,7 +184,7 @@ impl PeerService {
             };
             let end = match work(&*store, &out) {
                 Err(error) => Err(broken(&error)),
-                // Cut short it would look whole: strays that were not named, say.
+                // Fail explicitly, because a truncated stream would look complete to the reader.
                 Ok(()) if over.is_cancelled() => Err(Status::aborted(
                     "the ring was converted during the request; retry",
                 )),
@@ -192,7 +192,7 @@ impl PeerService {
             };
             drop((held, running));
             if let Err(status) = end {
-                // The reader may be gone; then nobody is left to be told.
+                // This fails only if the reader is gone.
                 let _gone = simulated::wait(&runtime, chunks.send(Err(status)));
             }
         });
@@ -200,11 +200,11 @@ impl PeerService {
     }
 }
 
-/// Counts what is given out, and holds copies back; used on a blocking thread.
+/// Counts the bytes sent, and throttles full copies. Used on a blocking thread.
 struct Meter {
     shared: Arc<Shared>,
     runtime: tokio::runtime::Handle,
-    copy: Option<Turn>,
+    copy: Option<StreamPermit>,
 }
 
 impl Meter {
@@ -212,15 +212,15 @@ impl Meter {
         self.shared.metrics.served_bytes.inc_by(bytes as u64);
         if self.copy.is_some() {
             let pass = self.shared.throttles.take_out(bytes);
-            // Whoever stops does not wait for a slow limit.
+            // Shutdown must not wait for the throttle.
             let pass = self.shared.stop.run_until_cancelled(pass);
             let _stopped = simulated::wait(&self.runtime, pass);
         }
     }
 }
 
-/// Cuts the records into chunks; the last one, perhaps empty, carries the cut. Ends early when
-/// `send` says that nobody reads on.
+/// Sends the records in chunks. The last chunk, which may be empty, carries the cut. Stops early if
+/// `send` returns false.
 fn send_chunks(
     cut: Cut,
     mut send: impl FnMut(Vec<Record>, Option<Position>) -> bool,
@@ -242,7 +242,7 @@ fn send_chunks(
     Ok(())
 }
 
-/// Tells which of `held` the live copy does not hold so, in bounded chunks.
+/// Sends the entries of `held` whose version differs from the live replica's, in bounded chunks.
 fn sift(
     store: &dyn RangeStore,
     slot: Slot,
@@ -273,7 +273,7 @@ fn sift(
     Ok(())
 }
 
-/// A chunk of differences that fills.
+/// Accumulates differences into one response chunk.
 struct Differences {
     cut: Position,
     bytes: usize,
@@ -309,7 +309,7 @@ impl Differences {
         }
     }
 
-    /// What it has, and it is empty again.
+    /// Returns the chunk and starts an empty one.
     fn take(&mut self) -> v1::CompareChunk {
         self.bytes = 0;
         let chunk = std::mem::take(&mut self.chunk);
@@ -331,15 +331,16 @@ fn payload(difference: &Difference) -> usize {
     }
 }
 
-fn told(held: v1::HeldRecord) -> Result<Told, convert::ConvertError> {
-    Ok(Told {
+fn summary(held: v1::HeldRecord) -> Result<RecordSummary, convert::ConvertError> {
+    Ok(RecordSummary {
         version: convert::required("held.version", held.version)?.into(),
         key: held.key,
         hash: held.hash,
     })
 }
 
-/// Reports a digest that was begun under the epoch `adopted`, and builds the response.
+/// Reports a digest to the leader and builds the peer's response. `adopted` is the epoch under which its
+/// computation began.
 fn report_digest(
     shared: &Shared,
     session: u64,
@@ -353,13 +354,13 @@ fn report_digest(
     } else {
         SessionId(session)
     };
-    // A comparison of live copies proves nothing of an epoch that it is older than, and the report
-    // would say that it is not. Said here, as the asker would else wait for a proof that never comes.
+    // The report would date a live replica's digest to the new epoch, for which it proves nothing. Fail
+    // the call, so that the peer retries instead of waiting for evidence that is never reported.
     if session == LIVE && shared.board.adopted_epoch() != adopted {
         let overtaken = "the epoch changed while the digest was computed; retry";
         return Err(Status::out_of_range(overtaken));
     }
-    // Told to the leader from this side too: neither end's word alone is evidence.
+    // The source reports the digest too, because the leader needs matching evidence from both nodes.
     let board = &shared.board;
     board.source_digest(session, slot, asker, at);
     let digest = bytes::Bytes::copy_from_slice(&at.digest);
@@ -418,7 +419,7 @@ fn refused(refusal: &Refusal) -> Status {
 
 fn broken(error: &StoreError) -> Status {
     let code = match error {
-        // Ask again at another watermark.
+        // The caller should retry at another watermark.
         StoreError::CutTrimmed { .. }
         | StoreError::NotThere { .. }
         | StoreError::Pending { .. } => Code::OutOfRange,
@@ -465,8 +466,8 @@ impl peer_server::Peer for PeerService {
             attempt: _,
         } = request.into_inner();
         let session = checked_session(session)?;
-        // The wait comes first: a judgement holds for a moment only.
-        let turn = self.shared.throttles.turn_out().await;
+        // Wait for the stream permit first, because an admission could become outdated during the wait.
+        let turn = self.shared.throttles.stream_permit_out().await;
         let (_, held) = self.judge(stamp, slot, session, true).await?;
         self.stream(held, Some(turn), move |store| {
             source::whole(store, Slot(slot))
@@ -497,8 +498,8 @@ impl peer_server::Peer for PeerService {
             from,
         } = request.into_inner();
         let source = self.source_stamp(stamp, 0, false)?;
-        // No conversion begins beside a wave.
-        let held = self.shared.coordinates.hold().await;
+        // Locking before admission is safe here, because no conversion starts while a batch runs.
+        let held = self.shared.numbering.hold().await;
         self.admit_fenced(Slot(slot), source, wave).await?;
         self.stream(held, None, move |store| {
             source::above(store, Slot(slot), from)
@@ -547,7 +548,7 @@ impl peer_server::Peer for PeerService {
         let source = self.source_stamp(stamp, session, false)?;
         let read = convert::required("read", read)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let same = self.shared.would_answer(&source, Slot(slot), read).await;
+        let same = self.shared.matches_owner(&source, Slot(slot), read).await;
         let same = same.map_err(|error| broken(&error))?;
         Ok(Response::new(v1::ShadowResponse { same }))
     }
@@ -593,11 +594,11 @@ impl peer_server::Peer for PeerService {
             held,
         } = request.into_inner();
         let depth = checked_depth(depth)?;
-        let told = held.into_iter().map(told).collect::<Result<Vec<_>, _>>();
-        let told = told.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let summaries = held.into_iter().map(summary).collect::<Result<Vec<_>, _>>();
+        let summaries = summaries.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let copy = match session {
             0 => None,
-            _ => Some(self.shared.throttles.turn_out().await),
+            _ => Some(self.shared.throttles.stream_permit_out().await),
         };
         let (_, names) = self.judge(stamp, slot, session, copy.is_some()).await?;
         let leaves = BTreeSet::from_iter(leaves);
@@ -606,7 +607,7 @@ impl peer_server::Peer for PeerService {
             let cut = store.read_cut(Slot(slot))?;
             let mut chunk = Differences::new(cut.position);
             let mut read_on = true;
-            tree::compare(cut.records, depth, &leaves, told, |difference| {
+            tree::compare(cut.records, depth, &leaves, summaries, |difference| {
                 if chunk.is_full_for(&difference) {
                     meter.pass(chunk.bytes);
                     read_on = out(chunk.take());

@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::context::Shared;
 
 /// Time allowed for the response, on top of the connect timeout.
-const RESPONSE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A timer that fires this late shows that this process was stalled.
 pub(crate) const STALL: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,7 @@ pub(super) fn identity(shared: &Shared) -> v1::IdentifyResponse {
 /// Runs one probe. There is no result if a stall of this process may have caused the failure.
 pub(crate) async fn run(shared: &Shared, probe: v1::Probe) -> Option<v1::ProbeResult> {
     let target = probe.target?;
-    let limit = shared.config.dial.settings().connect_timeout + RESPONSE;
+    let limit = shared.config.dial.settings().connect_timeout + RESPONSE_TIMEOUT;
     let started = Instant::now();
     let error = dial(shared, &target, limit).await.err();
     let mut reached_control = false;

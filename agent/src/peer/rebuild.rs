@@ -61,7 +61,7 @@ impl Rebuild {
         }
     }
 
-    /// Call after the source's last record.
+    /// Discards the divergent and deleted keys. Call it after the source's last record.
     pub(super) async fn end(mut self, shared: &Shared) -> Result<(), StoreError> {
         let (slot, copy) = (self.slot, self.copy);
         let deleted = self.unconfirmed.into_iter().map(|(key, version)| Stray {

@@ -1,14 +1,13 @@
-//! Shadow reads: before a switch, some of what clients read from an owner is looked up in the
-//! gainers' hidden copies too.
+//! Shadow reads: before a switch, the owner repeats a sample of client reads on the staging replicas.
 //!
 //! ```text
-//!   owner: an exact read is answered --one of N--> Peer/Shadow(key, version, hash) --> gainer:
-//!          the same, or newer? fine. Otherwise it says so loudly and makes its copy anew
+//!   owner serves a linearizable read --1 in N--> Shadow(key, version, hash) --> incoming replica
+//!     same or newer record: nothing to do. Otherwise: log an error and copy the slot again
 //! ```
 //!
-//! Digests prove that a copy is whole at one cut, and J that nothing is missing after it. This is a
-//! second look for those who want one before anybody relies on the copy, at what is really read and
-//! until the switch. A copy that is made anew withdraws its evidence, so the switch waits for it.
+//! Digests prove that a replica is complete at one cut, and catching up in the joint step proves that no
+//! later write is missing. Shadow reads are an optional extra check on the keys that clients actually
+//! read. A replica that restarts its copy withdraws its evidence, so the switch waits for it.
 
 use std::{
     sync::{
@@ -33,12 +32,12 @@ use crate::{
     },
 };
 
-/// Reads that wait to be compared; more are left out.
-const WAITING: usize = 64;
-/// How long a gainer may take to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+/// The length of the queue of sampled reads. Further samples are dropped.
+const QUEUE_LENGTH: usize = 64;
+/// The timeout for an incoming replica's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Takes what exact reads were answered with. Cheap to clone.
+/// Samples linearizable reads for comparison with incoming replicas. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shadow {
     shared: Arc<Shared>,
@@ -54,12 +53,12 @@ pub(crate) struct Read {
     hash: u64,
 }
 
-/// The first eight bytes of a record's hash, as peers tell it.
+/// The first eight bytes of a record's hash, as sent between peers.
 fn short(hash: RecordHash) -> u64 {
     hash.0[0]
 }
 
-/// The session whose gainers hold everything that this range's owner acknowledged.
+/// The running session, if the slot has incoming replicas that have finished their initial copy.
 fn comparable(view: &NodeView, slot: Slot) -> Option<SessionId> {
     let late = [Step::CatchingUp, Step::Verified, Step::Joint];
     let moves = view.step().is_some_and(|step| late.contains(&step))
@@ -69,7 +68,7 @@ fn comparable(view: &NodeView, slot: Slot) -> Option<SessionId> {
 
 impl Shadow {
     pub(crate) fn new(shared: Arc<Shared>) -> (Self, mpsc::Receiver<Read>) {
-        let (reads, waiting) = mpsc::channel(WAITING);
+        let (reads, waiting) = mpsc::channel(QUEUE_LENGTH);
         let count = Arc::default();
         (
             Self {
@@ -81,8 +80,8 @@ impl Shadow {
         )
     }
 
-    /// Tells that this node, as owner, answered an exact read with `record`. Never waits; a few
-    /// loads where nothing moves.
+    /// Reports that this node, as owner, answered a linearizable read with `record`. Never blocks, and
+    /// costs only a few loads if the slot is not moving.
     pub fn read(&self, slot: Slot, record: &Record) {
         let Some(every) = self.shared.config.shadow_reads else {
             return;
@@ -94,7 +93,7 @@ impl Shadow {
         if !count.is_multiple_of(u64::from(every.get())) {
             return;
         }
-        // One that finds no room is one less to compare.
+        // Drop the sample if the queue is full.
         let _left_out = self.reads.try_send(Read {
             slot,
             key: record.key.clone(),
@@ -104,7 +103,7 @@ impl Shadow {
     }
 }
 
-/// Asks gainers, one read after the other.
+/// Sends each sampled read to the slot's incoming replicas, one at a time.
 pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
     let stop = shared.stop.clone();
     let all = async {
@@ -130,7 +129,7 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
                 let Ok(mut client) = shared.peer(&peer.node_id, &peer.endpoint) else {
                     continue;
                 };
-                match tokio::time::timeout(ANSWER, client.shadow(request)).await {
+                match tokio::time::timeout(RESPONSE_TIMEOUT, client.shadow(request)).await {
                     Ok(Ok(answer)) if answer.get_ref().same == Some(false) => error!(
                         slot = %read.slot, gainer = %peer.node_id, version = %read.version,
                         "shadow read mismatch, the incoming replica will copy the slot again"
@@ -148,15 +147,15 @@ pub(crate) async fn ask(shared: Arc<Shared>, mut reads: mpsc::Receiver<Read>) {
 }
 
 impl Shared {
-    /// As gainer: whether the hidden copy would have answered with this record, or a newer one. None
-    /// where that cannot be told: another session, another owner, or not that far yet.
-    pub(crate) async fn would_answer(
+    /// Whether this node's staging replica holds the record that the owner served, or a newer one. `None`
+    /// if the session or owner differs, or the replica has not reached that version yet.
+    pub(crate) async fn matches_owner(
         &self,
         source: &SourceStamp,
         slot: Slot,
         read: v1::HeldRecord,
     ) -> Result<Option<bool>, StoreError> {
-        let _names = self.coordinates.hold().await;
+        let _names = self.numbering.hold().await;
         let view = self.guard.view();
         let known = slot.index() < view.slot_count() && view.reign(slot) == source.reign;
         let session = view.session().filter(|_| known);
@@ -175,12 +174,12 @@ impl Shared {
         let copy = Copy::Staging(session);
         let key = read.key;
         let found = self.store.call(move |store| {
-            // First the watermark: the record may be newer than it says, never older.
+            // Read the watermark first, so that the record is at least as recent as the watermark.
             let held = store.watermark(slot, copy)?.held;
             Ok((held, store.find(slot, copy, &key)?))
         });
         let (held, found) = match found.await {
-            // Switched on, or not opened yet.
+            // The staging replica was already promoted, or is not open yet.
             Err(StoreError::Missing { .. }) => return Ok(None),
             found => found?,
         };
@@ -195,7 +194,7 @@ impl Shared {
             error!(%slot, %session, %version, owner = %source.node,
                 "staging replica lacks a record that the owner served, copying the slot again");
             self.metrics.shadows_differed.inc();
-            self.doubts.add(session, slot);
+            self.suspects.add(session, slot);
         }
         Ok(Some(same))
     }

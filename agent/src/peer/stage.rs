@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How long a request waits for this node to open its staging replicas.
-const OPENING: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 type StagedCut = (Slot, Position, Option<DigestAt>);
 
@@ -54,7 +54,7 @@ impl Shared {
             // The intake opens just after the view. A refusal would cost the sender a second pass.
             let mut status = self.status.subscribe();
             let adopted = status.wait_for(|status| status.adopted >= sender.epoch);
-            drop(tokio::time::timeout(OPENING, adopted).await);
+            drop(tokio::time::timeout(OPEN_TIMEOUT, adopted).await);
         }
         let intake = self.intake.load_full().filter(|one| one.session == session);
         let intake = intake.ok_or_else(|| {
@@ -63,7 +63,7 @@ impl Shared {
         let handle = super::member(&self.guard.view(), &sender)?;
         let mut _turn = None;
         if request.copy_bytes > 0 {
-            _turn = Some(self.throttles.turn_in(&sender.node).await);
+            _turn = Some(self.throttles.stream_permit_in(&sender.node).await);
             let zone = self.guard.view().other_zone(handle);
             let counted = usize::try_from(request.copy_bytes).map_or(bytes, |one| one.min(bytes));
             self.throttles.take_in(zone.as_ref(), counted).await;

@@ -1,4 +1,4 @@
-//! Tells a peer what this node has seen of its directory.
+//! Serves `Witness` calls: returns the caller's last known mark, and records that it may have lost.
 
 use annulus_proto::v1;
 use annulus_ring::{Epoch, Position, Slot};
@@ -11,7 +11,7 @@ use crate::{
     store::{Copy, RangeStore, StoreError},
 };
 
-/// Works without a view, because all nodes may be starting at once.
+/// Handles one call. It works without a view, because all nodes may be starting at once.
 pub(super) async fn answer(
     shared: &Shared,
     caller: SourceStamp,

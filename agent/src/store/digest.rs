@@ -1,13 +1,14 @@
-//! A copy's digest: a sum over its records that does not depend on their order.
+//! A replica's digest: a sum over its records that does not depend on their order.
 //!
-//! Each record is hashed with SHA-256 over an unambiguous encoding; the hash is read as four
-//! numbers of 64 bits, which are added lane by lane, wrapping. So a record can be taken out
-//! again (what an owner needs to say what its copy was at an older cut), and a copy can be
-//! digested in any order, in pieces. The count of records goes with the sum.
+//! Each record is hashed with SHA-256 over an unambiguous encoding. The hash is read as four 64-bit
+//! lanes, which are summed separately with wrapping addition. A replica can therefore be digested in
+//! pieces and in any order, and an owner can subtract records to get its digest at an older cut. The sum
+//! also counts the records.
 //!
-//! This finds damage, omission and software that errs, not an adversary who may choose records:
-//! additive multiset hashes of 64-bit lanes can be solved for (D. Clarke and others, Incremental
-//! Multiset Hash Functions and Their Application to Memory Integrity Checking, 2003).
+//! The digest detects corruption, missing records and bugs. It does not resist an adversary who chooses
+//! records, because collisions of additive multiset hashes with 64-bit lanes can be computed (D. Clarke
+//! and others, Incremental Multiset Hash Functions and Their Application to Memory Integrity Checking,
+//! 2003).
 
 use annulus_ring::Position;
 use sha2::{Digest as _, Sha256};
@@ -18,8 +19,8 @@ use crate::store::Record;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordHash(pub [u64; 4]);
 
-/// Hashes one record: key (length first), reign, seq, whether it is a tombstone, value (length
-/// first). Cost: one SHA-256 over the record.
+/// Hashes a record's length-prefixed key, ownership term, sequence number, tombstone flag and
+/// length-prefixed value. Costs one SHA-256 over the record.
 #[must_use]
 pub fn hash_parts(key: &[u8], version: Position, value: Option<&[u8]>) -> RecordHash {
     let mut hasher = Sha256::new_with_prefix(b"annulus record v1");
@@ -27,7 +28,7 @@ pub fn hash_parts(key: &[u8], version: Position, value: Option<&[u8]>) -> Record
     hasher.update(key);
     hasher.update(version.reign.0.to_be_bytes());
     hasher.update(version.seq.to_be_bytes());
-    // A tombstone and an empty value are told apart by the flag, not by the length.
+    // The flag distinguishes a tombstone from an empty value, which has the same length.
     hasher.update([u8::from(value.is_none())]);
     let value = value.unwrap_or_default();
     hasher.update((value.len() as u64).to_be_bytes());
@@ -50,18 +51,18 @@ pub fn hash(record: &Record) -> RecordHash {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
     lanes: [u64; 4],
-    /// Records in the sum.
+    /// The number of records in the sum.
     pub records: u64,
 }
 
 impl Sum {
-    /// Of nothing.
+    /// The sum of no records.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Puts a record in.
+    /// Adds a record.
     pub fn add(&mut self, record: RecordHash) {
         for (lane, one) in self.lanes.iter_mut().zip(record.0) {
             *lane = lane.wrapping_add(one);
@@ -69,7 +70,7 @@ impl Sum {
         self.records = self.records.wrapping_add(1);
     }
 
-    /// Takes a record out that was put in, or that will be: the order does not matter.
+    /// Subtracts a record. The matching [`Self::add`] may come before or after.
     pub fn remove(&mut self, record: RecordHash) {
         for (lane, one) in self.lanes.iter_mut().zip(record.0) {
             *lane = lane.wrapping_sub(one);
@@ -77,7 +78,7 @@ impl Sum {
         self.records = self.records.wrapping_sub(1);
     }
 
-    /// Puts all records of another sum in.
+    /// Adds all records of another sum.
     pub fn append(&mut self, other: Self) {
         for (lane, one) in self.lanes.iter_mut().zip(other.lanes) {
             *lane = lane.wrapping_add(one);
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_records_does_not_matter() {
+    fn digest_does_not_depend_on_record_order() {
         let mut records: Vec<_> = (0..100)
             .map(|seq| Record {
                 version: Position::new(Epoch(1), seq),
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_taken_out_was_never_in() {
+    fn removing_a_record_restores_the_previous_digest() {
         let (a, b) = (record("a", 1, Some("x")), record("b", 2, None));
         let mut both: Sum = [&a, &b].into_iter().collect();
         both.remove(hash(&b));
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn any_difference_shows() {
+    fn any_difference_in_records_changes_the_digest() {
         let base = [record("a", 1, Some("x")), record("b", 2, Some(""))];
         let others: [(&str, Vec<Record>); 7] = [
             (

@@ -1,13 +1,14 @@
-//! What a store must offer so that the agent can move its ranges.
+//! The [`RangeStore`] trait, which a store implements so that the agent can move its slots.
 //!
-//! A store keeps *copies* of slots: at most one live copy a slot, which serves; hidden staging
-//! copies, which a running session fills; retained copies, which nobody reads and a delete
-//! permit releases. The agent never looks inside a record: it moves, counts and compares.
+//! A store keeps three kinds of replica ([`Copy`](enum@Copy)) of a slot. The *live* replica serves
+//! requests, and a slot has at most one. A *staging* replica is hidden while a session fills it. A
+//! *retained* replica is never served, and stays until a deletion permit releases it. The agent moves,
+//! counts and compares records, but never interprets them.
 //!
 //! ```text
 //!   open_live ------------------------> Live ---retain---> Retained(session) --drop_retained--> gone
 //!   open_staging --> Staging(session) --promote--^
-//!                        |        ^---demote (flip back)--- Live
+//!                        |        ^---demote (rollback)---- Live
 //!                        '--drop_staging--> gone
 //! ```
 
@@ -27,34 +28,34 @@ mod usage;
 pub use health::Health;
 pub use usage::Usage;
 
-/// One key at one version. A record without a value is a tombstone: kept, copied and digested
-/// like any other until [`RangeStore::collect`], or a deleted key could come back.
+/// One version of one key. A record without a value is a tombstone. It is stored, copied and digested
+/// like any other record until [`RangeStore::collect`], so that the deleted key cannot come back.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The key's bytes, as the client gave them.
     pub key: Bytes,
-    /// Where the write stands in its range's order; the newest version of a key wins.
+    /// The write's position in its slot. The newest version of a key wins.
     pub version: Position,
-    /// The value; absent = tombstone. An empty value is a value.
+    /// The value, or `None` for a tombstone. An empty value is not a tombstone.
     pub value: Option<Bytes>,
 }
 
 impl Record {
-    /// Bytes of key and value: what throttles and counters count.
+    /// The size of key and value in bytes, as counted by throttles and metrics.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// A consistent reading of one live copy, chosen by the store.
+/// A consistent read of one live replica, at a position that the store chooses.
 pub struct Cut {
-    /// Everything that the copy holds up to here is in `records`. At an owner: its last assigned
-    /// position (every assigned position is committed locally before the next cut is taken).
+    /// `records` covers the replica's writes up to this position. On an owner it is the last assigned
+    /// position, because a write is committed locally before the next cut is taken.
     pub position: Position,
-    /// Records in any order, each key at its newest version not above `position`; a key that was
-    /// overwritten after the cut is absent or as it was. One read transaction: later writes do
-    /// not appear.
+    /// The records in any order, each key at its newest version up to `position`. They come from one read
+    /// transaction, so later writes do not appear. A key that is overwritten after the cut is either
+    /// absent or has its earlier value.
     pub records: Records,
 }
 
@@ -66,115 +67,117 @@ impl fmt::Debug for Cut {
     }
 }
 
-/// A record that the owner does not hold so: of a deposed owner and never acknowledged, or damaged.
+/// A divergent record: one that differs from the owner's record of the key, because it is damaged or is
+/// an unacknowledged write of a deposed owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stray {
-    /// Its key.
+    /// The key of the divergent record.
     pub key: Bytes,
-    /// Its version.
+    /// The version of the divergent record.
     pub version: Position,
-    /// What the owner holds of the key; absent = nothing.
+    /// The owner's record of the key, which replaces it. `None` if the owner has no such key.
     pub instead: Option<Record>,
 }
 
-/// Keys and versions of a copy, in any order.
+/// The keys and versions of a replica, in any order.
 pub type Versions = Box<dyn Iterator<Item = Result<(Bytes, Position), StoreError>> + Send>;
 
-/// Records of a copy, in any order.
+/// The records of a replica, in any order.
 pub type Records = Box<dyn Iterator<Item = Result<Record, StoreError>> + Send>;
 
-/// Which slot a key is in.
+/// Maps a key to its slot.
 pub type SlotOf = Arc<dyn Fn(&[u8]) -> Slot + Send + Sync>;
 
-/// What live copies hold, all together.
+/// The total size of all live replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// Sum of [`Record::payload_bytes`], tombstones included.
     pub bytes: u64,
-    /// Keys that have a value.
+    /// The number of keys that have a value.
     pub keys: u64,
 }
 
-/// A copy's digest ([`crate::digest`]) at a cut.
+/// A replica's digest ([`crate::digest`]) at a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DigestAt {
-    /// Over all records with a version up to here.
+    /// The digest covers all records with a version up to this position.
     pub cut: Position,
-    /// [`crate::digest::Sum::to_bytes`].
+    /// The result of [`crate::digest::Sum::to_bytes`].
     pub digest: [u8; 32],
-    /// How many records, tombstones included.
+    /// The number of records, tombstones included.
     pub records: u64,
 }
 
-/// How far a copy has got.
+/// The position up to which a replica has every write, and whether it has a gap above that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Watermark {
-    /// Everything up to here is held without holes; absent = the base is not held yet.
+    /// The replica has every write up to this position. `None` until it holds the *base* of an ownership
+    /// term: everything that the owner held when the term began.
     pub held: Option<Position>,
-    /// Records above `held` are stored too, so there is a hole between: repair is due.
+    /// Whether records above `held` are stored too. The replica then has a gap and needs repair.
     pub pending: bool,
 }
 
-/// Why a store could not do what was asked.
+/// Why a store call failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The copy does not exist (any more): promoted, dropped, or never opened.
+    /// The replica does not exist: it was promoted, dropped or never opened.
     #[error("slot {slot}: this node has no {copy}; it was promoted, dropped or never opened")]
     Missing {
-        /// The slot asked for.
+        /// The requested slot.
         slot: Slot,
-        /// The copy asked for.
+        /// The requested replica.
         copy: Copy,
     },
-    /// A digest at the copy's own watermark was asked, and records above it are stored.
+    /// A digest at the replica's own watermark was requested, but the replica has a gap above it.
     #[error(
         "slot {slot}: writes are missing above watermark {held:?}; repair the replica, then retry"
     )]
     Pending {
-        /// The slot.
+        /// The slot with the gap.
         slot: Slot,
-        /// Its watermark.
+        /// The replica's watermark.
         held: Option<Position>,
     },
-    /// The store can no longer say what the copy was at so old a cut.
+    /// The requested cut is so old that the store can no longer compute the digest at it.
     #[error(
         "slot {slot}: position {cut} was trimmed, the oldest available is {oldest}; retry at a \
          newer watermark"
     )]
     CutTrimmed {
-        /// The slot.
+        /// The requested slot.
         slot: Slot,
-        /// Asked.
+        /// The requested cut.
         cut: Position,
-        /// Oldest that can be answered.
+        /// The oldest cut that is still available.
         oldest: Position,
     },
-    /// The copy has not got that far, or is in another reign.
+    /// The replica has not reached the requested position, or is in another ownership term.
     #[error(
         "slot {slot}: position {asked} was requested, but the replica is at {held:?}; retry when it \
          has caught up"
     )]
     NotThere {
-        /// The slot.
+        /// The requested slot.
         slot: Slot,
-        /// Asked.
+        /// The requested position.
         asked: Position,
-        /// Held.
+        /// The replica's watermark.
         held: Option<Position>,
     },
-    /// What is on disk makes no sense.
+    /// The stored data is corrupt.
     #[error("slot {slot}: {what} is damaged; rebuild this node from an empty directory")]
     Damaged {
-        /// The slot.
+        /// The affected slot.
         slot: Slot,
-        /// Which thing.
+        /// A description of the corrupt item.
         what: String,
     },
-    /// The storage engine failed; nothing of the call may be assumed done.
+    /// The storage engine failed. The caller must not assume that any part of the call took effect.
     #[error("storage: {doing}: {source}")]
     Backend {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// The engine's own error.
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -185,9 +188,9 @@ pub enum StoreError {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Finish {
-    /// The slot.
+    /// The slot that was copied or repaired.
     pub slot: Slot,
-    /// Its replica on this node.
+    /// The local replica that receives the records.
     pub copy: Copy,
     /// The last records; may be empty.
     pub records: Vec<Record>,
@@ -205,29 +208,29 @@ pub type Finished = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 /// Resolves when a slot is warm. See [`RangeStore::warm_up`].
 pub type WarmUp = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A durable store of slots, as the agent drives it.
+/// A durable store of slots, called by the agent.
 ///
-/// Calls block; the agent makes them on blocking threads, several at once. **Every `Ok` is
-/// durable**: it survives the loss of power, but for [`RangeStore::begin_reign`]. Every call is
-/// idempotent, since the agent repeats what it is not sure of after a restart.
+/// Calls may block: the agent makes them on blocking threads, several at once. **Every `Ok` must be
+/// durable** across a power loss, except that of [`RangeStore::begin_reign`]. Every call must be
+/// idempotent, because the agent repeats calls after a restart.
 pub trait RangeStore: Send + Sync + 'static {
-    /// All copies held, in any order.
+    /// Lists all replicas in the store, in any order.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn holdings(&self) -> Result<Vec<Holding>, StoreError>;
 
-    /// Founding, or a range that lost every member and begins anew: makes empty live copies, without a
-    /// watermark. A slot that has a live copy is left as it is. The agent calls
-    /// [`RangeStore::begin_reign`] on all of them right after.
+    /// Creates empty live replicas without a watermark, at bootstrap or when a slot that lost all its
+    /// replicas restarts empty. Leaves an existing live replica unchanged. The agent calls
+    /// [`RangeStore::begin_reign`] on all these slots next.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError>;
 
-    /// Opens empty, hidden staging copies. A slot has at most one: a staging copy of the same
-    /// session and attempt, or of a newer one, is left as it is, since the call came late; one of
-    /// an older session or attempt is replaced by an empty one.
+    /// Opens empty, hidden staging replicas. A slot has at most one. An existing one of an older session
+    /// or attempt is replaced. One of the same or a newer session and attempt is left unchanged, because
+    /// the call is then a repeat or arrived late.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
@@ -238,28 +241,29 @@ pub trait RangeStore: Send + Sync + 'static {
         slots: &[Slot],
     ) -> Result<(), StoreError>;
 
-    /// The whole live copy at a cut.
+    /// Reads the whole live replica at a cut.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] without a live replica.
     fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError>;
 
-    /// Records of the live copy with versions above `from` (all of them for `None`), at a cut; also
-    /// those stored above a hole.
+    /// Reads the live replica's records with versions above `from` (all records for `None`) at a cut,
+    /// including those stored above a gap.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] without a live replica.
     fn tail(&self, slot: Slot, from: Option<Position>) -> Result<Cut, StoreError>;
 
-    /// Takes records in by version: the newest of a key wins, whatever the order of arrival.
+    /// Stores `records`, which may be empty. The newest version of a key wins, whatever the order of
+    /// arrival.
     ///
-    /// `through`: together with these records everything up to there is held, so the watermark
-    /// becomes the larger of itself and `through`, then advances over records of the same reign
-    /// that are stored without a hole above it. In a newer reign than the watermark's, `through`
-    /// says that the base of that reign is held. `records` may be empty.
+    /// `through` states that, with these records, the replica has every write up to that position. The
+    /// watermark rises to `through` if it is lower, and then advances over contiguous stored records of
+    /// the same ownership term. A `through` in a newer term than the watermark's states that the replica
+    /// holds that term's base.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such copy.
+    /// [`StoreError::Missing`] if there is no such replica.
     fn merge(
         &self,
         slot: Slot,
@@ -268,11 +272,11 @@ pub trait RangeStore: Send + Sync + 'static {
         through: Option<Position>,
     ) -> Result<(), StoreError>;
 
-    /// Sets the complete-copy marker of a staging copy: everything up to `cut` was merged. The
-    /// watermark becomes the larger of itself and `cut`, and advances as in `merge`.
+    /// Marks a staging replica as complete: every write up to `cut` has been merged. The watermark rises
+    /// to `cut` if it is lower, and then advances as in [`RangeStore::merge`].
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such staging copy.
+    /// [`StoreError::Missing`] if there is no such staging replica.
     fn mark_complete(
         &self,
         slot: Slot,
@@ -311,10 +315,12 @@ pub trait RangeStore: Send + Sync + 'static {
         }));
     }
 
-    /// The copy's digest over all records with versions up to `cut`; `None`: at its own watermark,
-    /// read in the same transaction. Of the live copy at an owner an older cut may be asked, whose
-    /// later writes the store undoes; the first such question may be answered
-    /// [`StoreError::CutTrimmed`] while the store begins to keep what it needs for the next one.
+    /// Computes the replica's digest over all records with versions up to `cut`. With `None`, the cut is
+    /// the replica's own watermark, read in the same transaction.
+    ///
+    /// The agent may ask an owner's live replica for an older cut, and the store must then undo the later
+    /// writes in the result. The first such call may return [`StoreError::CutTrimmed`] while the store
+    /// starts to keep the history that the next call needs.
     ///
     /// # Errors
     /// [`StoreError::Pending`], [`StoreError::CutTrimmed`], [`StoreError::NotThere`],
@@ -322,86 +328,88 @@ pub trait RangeStore: Send + Sync + 'static {
     fn digest(&self, slot: Slot, copy: Copy, cut: Option<Position>)
     -> Result<DigestAt, StoreError>;
 
-    /// How far the copy has got.
+    /// Returns the replica's watermark.
     ///
     /// # Errors
     /// [`StoreError::Missing`].
     fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError>;
 
-    /// The live copies hold the base of these reigns whole: the watermark becomes (reign, 0) where
-    /// it is of an older reign or absent, and if this node is the owner the next write gets
-    /// (reign, 1). A watermark of the same or a newer reign is left as it is. Where it is raised,
-    /// what it was is kept for [`RangeStore::fork`].
+    /// Begins an ownership term in each of these live replicas, which hold the term's whole base.
     ///
-    /// A crash may undo it until a write of the reign is durable, which must bring it along: before
-    /// that nothing was acknowledged in the reign, and the agent begins it again. The ranges take
-    /// no writes until this returns, so a sync here is a pause that clients feel.
+    /// A watermark that is absent or in an older term becomes (term, 0), and its previous value is kept
+    /// for [`RangeStore::fork`]. If this node is the owner, its next write gets (term, 1). A watermark in
+    /// the same or a newer term is left unchanged.
+    ///
+    /// This call need not be durable until the term's first write is. Nothing was acknowledged in the
+    /// term before that, and the agent repeats the call after a crash. The slots accept no writes until
+    /// it returns, so a sync here delays clients.
     ///
     /// # Errors
     /// [`StoreError::Missing`].
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError>;
 
-    /// Staging copies of the session become the live copies; a slot of which the staging copy is
-    /// gone and a live copy is there was promoted before.
+    /// Makes the session's staging replicas live. A slot with a live replica and no staging replica
+    /// counts as already promoted.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if a slot has neither.
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError>;
 
-    /// The way back of [`RangeStore::promote`]: live copies become staging copies of the session,
-    /// complete and hidden, with what they hold; a slot without a live copy is passed over.
+    /// Reverses [`RangeStore::promote`] for a rollback: live replicas become complete, hidden staging
+    /// replicas of the session and keep their records. Skips slots without a live replica.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn demote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError>;
 
-    /// Live copies become retained copies of the session; slots without one are passed over.
+    /// Turns live replicas into retained replicas of the session. Skips slots without a live replica.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn retain(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError>;
 
-    /// Deletes all staging copies of the session.
+    /// Deletes all staging replicas of the session.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn drop_staging(&self, session: SessionId) -> Result<(), StoreError>;
 
-    /// Deletes retained copies of the session; the agent holds the permit. Slots without one are
-    /// passed over.
+    /// Deletes retained replicas of the session, for which the agent holds a deletion permit. Skips slots
+    /// without such a replica.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
     fn drop_retained(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError>;
 
-    /// The highest position assigned as owner (F and J); at a copy without writes in its reign
-    /// (reign, 0).
+    /// The highest position that this node has assigned as owner, or (term, 0) if the ownership term has
+    /// no write yet. The agent reports it in a handover and in the joint step.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] without a live replica.
     fn last_position(&self, slot: Slot) -> Result<Position, StoreError>;
 
-    /// The watermark that the last [`RangeStore::begin_reign`] of the live copy raised. A store
-    /// that cannot say answers none: members that join the reign then compare all they hold.
+    /// The live replica's watermark just before [`RangeStore::begin_reign`] last raised it. A store may
+    /// return `None`. Replicas that enter the new term then check all their records for divergence,
+    /// instead of only those above this position.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] without a live copy.
+    /// [`StoreError::Missing`] without a live replica.
     fn fork(&self, slot: Slot) -> Result<Option<Position>, StoreError> {
         let _ = slot;
         Ok(None)
     }
 
-    /// The newest record of a key in a copy; a tombstone is one.
+    /// Returns a key's newest record in a replica, which may be a tombstone.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such copy.
+    /// [`StoreError::Missing`] if there is no such replica.
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError>;
 
-    /// Keys and versions of a copy's records above `from` (all of them for `None`), tombstones
-    /// included.
+    /// Lists the keys and versions of a replica's records above `from` (all records for `None`),
+    /// tombstones included.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such copy.
+    /// [`StoreError::Missing`] if there is no such replica.
     fn versions(
         &self,
         slot: Slot,
@@ -409,38 +417,38 @@ pub trait RangeStore: Send + Sync + 'static {
         from: Option<Position>,
     ) -> Result<Versions, StoreError>;
 
-    /// Everything that a copy holds at one moment, staging and retained ones too: what is compared
-    /// with the owner where digests differ, and what a gainer begins with that kept the range. A
-    /// store that answers none has such copies fetched whole.
+    /// Lists all records of a live, staging or retained replica at one point in time. The agent uses this
+    /// to repair a replica whose digest differs from the owner's, and to seed an incoming replica from a
+    /// retained one. If the store returns `None`, the agent copies the whole slot instead.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such copy.
+    /// [`StoreError::Missing`] if there is no such replica.
     fn records(&self, slot: Slot, copy: Copy) -> Result<Option<Records>, StoreError> {
         let _ = (slot, copy);
         Ok(None)
     }
 
-    /// Gives up what the owner does not hold so, a deposed owner's or a damaged one: where the
-    /// copy's record of the key is still of exactly that version, it is replaced by `instead`, which
-    /// may be older or of the same version, or removed. All in one step: what stands instead may be
-    /// all that is left of an acknowledged write.
+    /// Discards divergent records. If a key's record still has exactly the given version, it is removed,
+    /// or replaced by [`Stray::instead`], whose version may be older or equal. The call must be atomic,
+    /// because the replacement may be the only remaining copy of an acknowledged write.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if there is no such copy.
+    /// [`StoreError::Missing`] if there is no such replica.
     fn give_up(&self, slot: Slot, copy: Copy, strays: Vec<Stray>) -> Result<(), StoreError>;
 
-    /// Every slot is split in two: of each live and retained copy of slot s become copies of 2s and
-    /// 2s + 1, with its attempt, watermark and fork, and each record goes to the one that `slot_of` its
-    /// key names. Staging copies are dropped. There are 2^`bits` slots afterwards, which the store keeps
-    /// with its data: called again with the `bits` it has, it does nothing. No other call runs
-    /// meanwhile, and clients are not served, so this may take its time but not more.
+    /// Splits every slot in two. Each live and retained replica of slot s becomes replicas of slots 2s
+    /// and 2s + 1 with the same attempt, watermark and fork, and `slot_of` assigns each record to one of
+    /// them. Staging replicas are dropped.
+    ///
+    /// There are 2^`bits` slots afterward. The store persists `bits` with its data, and a repeated call
+    /// with the same value does nothing. No other call runs meanwhile, and clients wait until it ends.
     ///
     /// # Errors
-    /// [`StoreError::Backend`]; all or nothing was done.
+    /// [`StoreError::Backend`]. The split took effect either completely or not at all.
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError>;
 
-    /// What live copies hold, all together, for reports; none = the store cannot say. Plans estimate
-    /// by it what a range weighs. Asked every few seconds: it must be cheap.
+    /// The total size of the live replicas, or `None` if it is unknown. Plans use it to estimate the size
+    /// of a slot. Called every few seconds, so it must be cheap.
     fn held(&self) -> Option<Held> {
         None
     }
@@ -451,8 +459,8 @@ pub trait RangeStore: Send + Sync + 'static {
         None
     }
 
-    /// Of a cache: how many of 1,000 lookups at the staging copies of this session found their
-    /// entry; none = not known, and the warm-up's time alone ends it.
+    /// For a cache: the hits per 1,000 lookups in this session's staging replicas. With `None`, the hit
+    /// rate never ends the warm-up early.
     ///
     /// # Errors
     /// [`StoreError::Backend`].

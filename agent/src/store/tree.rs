@@ -1,5 +1,5 @@
-//! A copy's digest tree: the sum over a copy ([`crate::digest`]) is its root, and sums over keys
-//! that fall together are its leaves. Pure.
+//! A one-level Merkle tree over a replica. The root is the replica's digest ([`crate::digest`]), and each
+//! leaf is the sum over one bucket of keys. No I/O.
 //!
 //! ```text
 //!   root: evidence of a transition             sum of all
@@ -8,14 +8,14 @@
 //!   records: by the first bits of a hash of their keys
 //! ```
 //!
-//! Leaves are asked for only where roots differ, or where a copy begins with what its node kept of
-//! before. Then the two sides compare leaves, tell each other's records of those that differ, and
-//! nothing else is fetched. One level of leaves is enough: 4,096 of them are 128 KiB, and with a
-//! million records in a range a difference costs some 250 keys on the wire.
+//! Leaves are requested only if the roots differ, or to seed a replica from a retained one. The two nodes
+//! then compare leaves, and transfer only the differing records of differing leaves. One level is enough:
+//! 4,096 leaves are 128 KiB, and in a slot of a million records one difference costs about 250 keys on
+//! the wire.
 //!
-//! The two sides are not read at the same cut. A record that is written meanwhile makes its leaf
-//! differ for nothing and is fetched once more than needed; merging is by version, so that harms
-//! nobody, and the digest at one cut, which follows, is what proves anything.
+//! The two nodes do not read at the same cut, so a concurrent write can make a leaf differ and be fetched
+//! twice. That is harmless, because merging is by version. Only the digest comparison that follows, at a
+//! single cut, counts as proof.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -28,13 +28,13 @@ use crate::store::{
     digest::{self, Sum},
 };
 
-/// Deepest tree: 4,096 leaves.
+/// The maximum depth, which gives 4,096 leaves.
 pub(crate) const MAX_DEPTH: u32 = 12;
-/// Records that one leaf should stand for.
+/// The target number of records per leaf.
 const RECORDS_PER_LEAF: u64 = 64;
-/// Most records, and bytes of their keys, that are told in one question; a leaf at least.
-const TOLD_RECORDS: u64 = 16_384;
-const TOLD_KEY_BYTES: u64 = 1 << 20;
+/// Limits on the records and key bytes in one `Compare` request. A single leaf may exceed them.
+const MAX_COMPARE_RECORDS: u64 = 16_384;
+const MAX_COMPARE_KEY_BYTES: u64 = 1 << 20;
 
 /// The leaf of a key in a tree of this depth.
 pub(crate) fn leaf_of(key: &[u8], depth: u32) -> u32 {
@@ -51,7 +51,7 @@ struct Leaf {
     key_bytes: u64,
 }
 
-/// The leaves over some records.
+/// The leaf sums of a set of records.
 #[derive(Clone, Debug)]
 pub(crate) struct Leaves {
     depth: u32,
@@ -59,7 +59,7 @@ pub(crate) struct Leaves {
 }
 
 impl Leaves {
-    /// Of these records. One pass, two hashes a record.
+    /// Builds the leaves in one pass, with two hashes per record.
     pub(crate) fn of(
         records: impl Iterator<Item = Result<Record, StoreError>>,
         depth: u32,
@@ -74,7 +74,7 @@ impl Leaves {
         Ok(Self { depth, leaves })
     }
 
-    /// As deep as the number of records is worth: neighbours are added up.
+    /// Merges neighboring leaves until the depth suits the number of records.
     pub(crate) fn fitted(mut self) -> Self {
         let records: u64 = self.leaves.iter().map(|leaf| leaf.sum.records).sum();
         let worth = (records / RECORDS_PER_LEAF).checked_ilog2().unwrap_or(0);
@@ -95,15 +95,15 @@ impl Leaves {
         self.depth
     }
 
-    /// What is sent: 32 bytes a leaf.
+    /// The wire format: 32 bytes per leaf.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let sums = self.leaves.iter().flat_map(|leaf| leaf.sum.to_bytes());
         sums.collect::<Vec<u8>>().into()
     }
 
-    /// Leaves that are unlike the other side's; none, if that is not the bytes of a tree of this
-    /// depth.
-    pub(crate) fn unlike(&self, other: &[u8]) -> Option<Vec<u32>> {
+    /// The indexes of the leaves that differ from `other`. `None` if `other` has the wrong length for
+    /// this depth.
+    pub(crate) fn differing(&self, other: &[u8]) -> Option<Vec<u32>> {
         if other.len() != self.leaves.len() * 32 {
             return None;
         }
@@ -112,37 +112,39 @@ impl Leaves {
         Some(differ.map(|(at, _)| at).collect())
     }
 
-    /// Cuts leaves into questions of bounded size.
-    pub(crate) fn questions(&self, leaves: Vec<u32>) -> Vec<BTreeSet<u32>> {
-        let mut questions: Vec<BTreeSet<u32>> = Vec::new();
+    /// Groups leaves into `Compare` requests of bounded size.
+    pub(crate) fn batches(&self, leaves: Vec<u32>) -> Vec<BTreeSet<u32>> {
+        let mut batches: Vec<BTreeSet<u32>> = Vec::new();
         let (mut records, mut key_bytes) = (0, 0);
         for at in leaves {
             let leaf = self.leaves[at as usize];
             records += leaf.sum.records;
             key_bytes += leaf.key_bytes;
-            match questions.last_mut() {
-                Some(last) if records <= TOLD_RECORDS && key_bytes <= TOLD_KEY_BYTES => {
+            match batches.last_mut() {
+                Some(last)
+                    if records <= MAX_COMPARE_RECORDS && key_bytes <= MAX_COMPARE_KEY_BYTES =>
+                {
                     last.insert(at);
                 }
                 _ => {
                     (records, key_bytes) = (leaf.sum.records, leaf.key_bytes);
-                    questions.push(BTreeSet::from([at]));
+                    batches.push(BTreeSet::from([at]));
                 }
             }
         }
-        questions
+        batches
     }
 }
 
-/// A record as it is told of: its value is in the hash.
+/// A record's key and version, with a short hash in place of its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
+pub(crate) struct RecordSummary {
     pub key: Bytes,
     pub version: Position,
     pub hash: u64,
 }
 
-impl Told {
+impl RecordSummary {
     pub(crate) fn of(record: &Record) -> Self {
         Self {
             key: record.key.clone(),
@@ -152,35 +154,35 @@ impl Told {
     }
 }
 
-/// What an owner holds otherwise.
+/// One difference between the owner's replica and the requester's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Difference {
-    /// The asker lacks this record, or has it older.
+    /// The requester lacks this record, or has an older version.
     Missing(Record),
-    /// The record at this place of the question stands so at the owner, or not at all.
+    /// The record at index `at` of the request is divergent. `instead` is the owner's record, if any.
     Stray { at: u32, instead: Option<Record> },
 }
 
-/// Compares the owner's records in these leaves with what is told of the asker's. Ends early when
-/// `found` says that nobody reads on. One pass over `records`.
+/// Compares the owner's `records` in `leaves` with the requester's summaries, in one pass. Stops early if
+/// `found` returns false.
 pub(crate) fn compare(
     records: impl Iterator<Item = Result<Record, StoreError>>,
     depth: u32,
     leaves: &BTreeSet<u32>,
-    told: Vec<Told>,
+    summaries: Vec<RecordSummary>,
     mut found: impl FnMut(Difference) -> bool,
 ) -> Result<(), StoreError> {
-    let mut told: HashMap<Bytes, (u32, Told)> = (0..)
-        .zip(told)
-        .map(|(at, told)| (told.key.clone(), (at, told)))
+    let mut summaries: HashMap<Bytes, (u32, RecordSummary)> = (0..)
+        .zip(summaries)
+        .map(|(at, summary)| (summary.key.clone(), (at, summary)))
         .collect();
     for record in records {
         let record = record?;
         if !leaves.contains(&leaf_of(&record.key, depth)) {
             continue;
         }
-        let difference = match told.remove(&record.key) {
-            Some((_, other)) if other == Told::of(&record) => continue,
+        let difference = match summaries.remove(&record.key) {
+            Some((_, other)) if other == RecordSummary::of(&record) => continue,
             Some((at, other)) if other.version >= record.version => Difference::Stray {
                 at,
                 instead: Some(record),
@@ -191,7 +193,7 @@ pub(crate) fn compare(
             return Ok(());
         }
     }
-    let absent: BTreeSet<u32> = told.into_values().map(|(at, _)| at).collect();
+    let absent: BTreeSet<u32> = summaries.into_values().map(|(at, _)| at).collect();
     for at in absent {
         if !found(Difference::Stray { at, instead: None }) {
             return Ok(());
@@ -224,17 +226,21 @@ mod tests {
         Leaves::of(records.iter().cloned().map(Ok), depth).unwrap()
     }
 
-    /// What an asker with `held` is told by an owner with `records`, over all leaves that differ.
-    fn told(held: &[Record], records: &[Record]) -> Vec<Difference> {
+    /// The differences that an owner with `records` reports to a requester with `held`.
+    fn differences(held: &[Record], records: &[Record]) -> Vec<Difference> {
         let here = leaves(held, MAX_DEPTH).fitted();
         let there = leaves(records, here.depth()).to_bytes();
         let mut found = Vec::new();
-        for question in here.questions(here.unlike(&there).unwrap()) {
+        for batch in here.batches(here.differing(&there).unwrap()) {
             let in_question =
-                |record: &&Record| question.contains(&leaf_of(&record.key, here.depth()));
-            let held = held.iter().filter(in_question).map(Told::of).collect();
+                |record: &&Record| batch.contains(&leaf_of(&record.key, here.depth()));
+            let held = held
+                .iter()
+                .filter(in_question)
+                .map(RecordSummary::of)
+                .collect();
             let records = records.iter().cloned().map(Ok);
-            compare(records, here.depth(), &question, held, |difference| {
+            compare(records, here.depth(), &batch, held, |difference| {
                 found.push(difference);
                 true
             })
@@ -244,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn trees_of_one_depth_agree_however_they_were_made() {
+    fn merging_leaves_gives_the_same_tree_as_building_at_that_depth() {
         let records = some(10_000);
         let fitted = leaves(&records, MAX_DEPTH).fitted();
         assert_eq!(
@@ -258,14 +264,14 @@ mod tests {
     }
 
     #[test]
-    fn equal_copies_have_nothing_to_tell() {
+    fn equal_replicas_have_no_differences() {
         let records = some(1_000);
-        assert_eq!(told(&records, &records), []);
-        assert_eq!(told(&[], &[]), []);
+        assert_eq!(differences(&records, &records), []);
+        assert_eq!(differences(&[], &[]), []);
     }
 
     #[test]
-    fn every_difference_is_told_and_nothing_else() {
+    fn comparison_reports_exactly_the_differing_records() {
         let owner = some(5_000);
         let mut held = owner.clone();
         held.retain(|record| record.key != "17");
@@ -278,7 +284,7 @@ mod tests {
         held[at].version.seq += 9_000;
         held.push(record(6_000, 1, "extra"));
         let (mut missing, mut instead, mut absent) = (Vec::new(), Vec::new(), 0);
-        for difference in told(&held, &owner) {
+        for difference in differences(&held, &owner) {
             match difference {
                 Difference::Missing(record) => missing.push(record.key),
                 Difference::Stray {
@@ -300,33 +306,33 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_copy_is_told_everything() {
+    fn comparison_with_an_empty_replica_reports_every_record() {
         let owner = some(300);
-        assert_eq!(told(&[], &owner).len(), 300);
-        assert_eq!(told(&owner, &[]).len(), 300);
+        assert_eq!(differences(&[], &owner).len(), 300);
+        assert_eq!(differences(&owner, &[]).len(), 300);
     }
 
     #[test]
-    fn a_tree_of_another_size_is_none() {
+    fn leaves_of_another_depth_are_rejected() {
         let here = leaves(&some(10), 2);
-        assert_eq!(here.unlike(&[0; 32]), None);
-        assert_eq!(here.unlike(&here.to_bytes()), Some(vec![]));
+        assert_eq!(here.differing(&[0; 32]), None);
+        assert_eq!(here.differing(&here.to_bytes()), Some(vec![]));
     }
 
     #[test]
-    fn questions_are_bounded() {
+    fn compare_requests_stay_within_the_record_limit() {
         let records = some(100_000);
         let here = leaves(&records, 8);
-        let questions = here.questions((0..256).collect());
-        let asked: usize = questions.iter().map(BTreeSet::len).sum();
+        let batches = here.batches((0..256).collect());
+        let asked: usize = batches.iter().map(BTreeSet::len).sum();
         assert_eq!(asked, 256, "each leaf once");
-        for question in &questions {
-            let leaves = question.iter().map(|at| here.leaves[*at as usize]);
-            assert!(leaves.map(|leaf| leaf.sum.records).sum::<u64>() <= TOLD_RECORDS);
+        for batch in &batches {
+            let leaves = batch.iter().map(|at| here.leaves[*at as usize]);
+            assert!(leaves.map(|leaf| leaf.sum.records).sum::<u64>() <= MAX_COMPARE_RECORDS);
         }
-        assert_eq!(questions.len(), 7, "100,000 / 16,384, rounded up");
-        // A leaf that is too large alone is asked about alone.
+        assert_eq!(batches.len(), 7, "100,000 / 16,384, rounded up");
+        // A leaf that exceeds the limit gets a request of its own.
         let single = leaves(&records, 0);
-        assert_eq!(single.questions(vec![0]), [BTreeSet::from([0])]);
+        assert_eq!(single.batches(vec![0]), [BTreeSet::from([0])]);
     }
 }

@@ -1,5 +1,5 @@
-//! Live copies as a member that does not own them: no holes, the base of the present reign, and
-//! the comparison with the owner that a delete permit asks for.
+//! Keeps the live replicas of slots that other nodes own up to date. Fills gaps, fetches the base of a
+//! new ownership term, and compares digests with the owner when a deletion permit requires it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,39 +18,39 @@ use crate::{
     store::{Copy, StoreError, Watermark},
 };
 
-/// Copies repaired or compared at once. They share syncs.
+/// How many replicas are repaired or compared at once. They share disk syncs.
 pub(super) const AT_ONCE: usize = 128;
-/// Between a new view and the look at live copies. Ranges that it handed over get their new owner's first writes
-/// now; those would wait for the disk behind the repair that joins the reign.
-const CALM: std::time::Duration = std::time::Duration::from_millis(25);
-/// Pauses between comparisons of a copy while the leader asks for it.
-const VERIFY: (std::time::Duration, std::time::Duration) = (
+/// The delay between a new view and the check of live replicas. It keeps a new owner's first writes from
+/// waiting for the disk behind the repairs that enter its term.
+const VIEW_SETTLE_DELAY: std::time::Duration = std::time::Duration::from_millis(25);
+/// The backoff range between digest comparisons of a replica, while the leader asks for them.
+const VERIFY_BACKOFF: (std::time::Duration, std::time::Duration) = (
     std::time::Duration::from_secs(2),
     std::time::Duration::from_secs(60),
 );
 
-/// Looks after live copies until the agent stops: at every change of the view, when the store
-/// asks for it, and periodically.
-pub(crate) async fn tend(shared: Arc<Shared>) {
+/// Maintains live replicas until the agent stops: after each view change, on the store's request, and
+/// periodically.
+pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
     let mut views = shared.guard.changes();
     let mut directives = shared.directive.subscribe();
-    // Holes seen by the last look: a write that merely arrives out of order is not repaired.
+    // The gaps seen in the last round. Only a gap that persists is repaired, not a reordered write.
     let mut seen = BTreeMap::new();
     let mut compared: BTreeMap<Slot, (Instant, Backoff)> = BTreeMap::new();
     loop {
-        let next_look = Instant::now() + shared.config.tend;
+        let next_check = Instant::now() + shared.config.tend;
         views.mark_unchanged();
         directives.mark_unchanged();
         let round = async {
-            look_after(&shared, &mut seen).await;
+            repair_round(&shared, &mut seen).await;
             compare(&shared, &mut compared).await;
         };
-        if shared.coordinates.meanwhile(round).await.is_none() {
-            // What was remembered is of slots that have other names now.
+        if shared.numbering.until_renumbered(round).await.is_none() {
+            // A conversion renumbered the slots, so the per-slot state is obsolete.
             (seen, compared) = (BTreeMap::new(), BTreeMap::new());
             continue;
         }
-        // A directive wakes only for slots that were not compared yet.
+        // A directive wakes this task only if it names a slot that was not compared yet.
         let wake = async {
             loop {
                 if directives.changed().await.is_err() {
@@ -73,23 +73,23 @@ pub(crate) async fn tend(shared: Arc<Shared>) {
                     biased;
                     () = shared.stop.cancelled() => return,
                     () = shared.wanted_changed.notified() => {}
-                    () = tokio::time::sleep(CALM) => {}
+                    () = tokio::time::sleep(VIEW_SETTLE_DELAY) => {}
                 }
             }
             () = shared.wanted_changed.notified() => {}
             () = wake => {}
-            () = tokio::time::sleep_until(next_look) => {}
+            () = tokio::time::sleep_until(next_check) => {}
         }
     }
 }
 
 /// One round of repairs.
-async fn look_after(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) {
+async fn repair_round(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) {
     shared
         .board
         .unreached(shared.detours.unreached(&shared.guard.view()));
     let wanted = shared.take_wanted();
-    let due = match look(shared, &wanted, seen).await {
+    let due = match find_lagging(shared, &wanted, seen).await {
         Ok(due) => due,
         Err(error) => return warn!(%error, "cannot inspect live replicas"),
     };
@@ -110,21 +110,21 @@ async fn look_after(shared: &Arc<Shared>, seen: &mut BTreeMap<Slot, Watermark>) 
     shared.board.behind(u32::try_from(left).unwrap_or(u32::MAX));
 }
 
-/// Copies that need repair, with the watermark to repair from.
-async fn look(
+/// The replicas that need repair, each with the watermark to repair from.
+async fn find_lagging(
     shared: &Arc<Shared>,
     wanted: &BTreeSet<Slot>,
     seen: &mut BTreeMap<Slot, Watermark>,
 ) -> Result<Vec<(Slot, Option<Position>)>, StoreError> {
     let view = shared.guard.view();
-    // A cache has no order of writes that a hole could be seen in.
+    // A cache does not order its writes, so it has no gaps to detect.
     let Some(own) = view.own.filter(|_| !shared.guard.terms().is_cache()) else {
         return Ok(Vec::new());
     };
     let Some(lookup) = &view.lookup else {
         return Ok(Vec::new());
     };
-    // Everybody in the write set but the owner and gainers, whose own task looks after them.
+    // Skip the slots that this node owns. Staging replicas have their own tasks.
     let mut slots = annulus_ring::copies::live_slots(lookup.snapshot(), own);
     slots.retain(|slot| {
         lookup.read_list(*slot).first() != Some(&own) && !view.unheld.contains(slot)
@@ -136,7 +136,7 @@ async fn look(
             for slot in slots {
                 match store.watermark(slot, Copy::Live) {
                     Ok(mark) => marks.push((slot, mark)),
-                    // Promoted or retained in between.
+                    // The replica was demoted or retained meanwhile.
                     Err(StoreError::Missing { .. }) => {}
                     Err(error) => return Err(error),
                 }
@@ -159,12 +159,12 @@ async fn look(
     Ok(due)
 }
 
-/// Whether nothing is missing any more.
+/// Repairs one live replica. Returns whether it has caught up.
 async fn repair(shared: &Arc<Shared>, slot: Slot, from: Option<Position>) -> bool {
     let epoch = shared.guard.view().epoch();
     match shared.repair(slot, Copy::Live, from).await {
         Ok(cut) => debug!(%slot, %epoch, ?from, %cut, "repaired live replica"),
-        // It became the owner's in between.
+        // This node has become the owner meanwhile.
         Err(FetchError::OwnOwner { .. }) => {}
         Err(error) => {
             warn!(%error, %slot, %epoch, "repair failed, retrying");
@@ -174,7 +174,7 @@ async fn repair(shared: &Arc<Shared>, slot: Slot, from: Option<Position>) -> boo
     true
 }
 
-/// Compares the copies that the leader asks about, each now and again while it asks.
+/// Compares the replicas that the leader lists with their owners, and repeats with backoff.
 async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, Backoff)>) {
     let verify = shared.directive.borrow().verify.clone();
     compared.retain(|slot, _| verify.contains(slot));
@@ -193,11 +193,11 @@ async fn compare(shared: &Arc<Shared>, compared: &mut BTreeMap<Slot, (Instant, B
             Ok(true) => {
                 let (_, mut pauses) = compared
                     .remove(&slot)
-                    .unwrap_or_else(|| (now, Backoff::new(VERIFY.0, VERIFY.1)));
+                    .unwrap_or_else(|| (now, Backoff::new(VERIFY_BACKOFF.0, VERIFY_BACKOFF.1)));
                 let at = Instant::now() + pauses.next_delay();
                 compared.insert(slot, (at, pauses));
             }
-            // Not comparable just now: at the next look.
+            // The digests could not be compared or did not match. Retry in the next round.
             Ok(false) => {}
             Err(error) => debug!(%error, %slot, "digest comparison failed, retrying"),
         }
@@ -213,11 +213,11 @@ pub(super) async fn catch_up(shared: &Arc<Shared>, slot: Slot) -> Result<(), Fet
     Ok(())
 }
 
-/// Whether the comparison was made and both sides are equal.
+/// Compares one live replica's digest with the owner's. Returns whether they match.
 pub(super) async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool, FetchError> {
     let adopted = shared.board.adopted_epoch();
-    // A member that missed the last writes has no hole that would show it: at its own watermark it
-    // would equal the owner, and lack what was acknowledged without it.
+    // Catch up first. Missing the latest writes leaves no gap, so the replica would match the owner at
+    // its own watermark while lacking acknowledged writes.
     catch_up(shared, slot).await?;
     let floor = shared.store.inner().collected(slot, Copy::Live);
     let scan = shared.scans.acquire().await;
@@ -252,19 +252,19 @@ pub(super) async fn compare_one(shared: &Arc<Shared>, slot: Slot) -> Result<bool
             "live replica differs from the owner at the same position"
         );
         shared.metrics.digests_differed.inc();
-        match shared.mend(slot, Copy::Live).await? {
+        match shared.repair_differences(slot, Copy::Live).await? {
             Some(mended) => warn!(%slot, %epoch, fetched = mended.fetched,
                 given_up = mended.given_up, keys = ?mended.named, "repaired divergent records"),
-            // All of it, which does not take out what the owner lacks of this reign.
+            // The store cannot list records, so fetch them all. Extra records of the current term remain.
             None => drop(shared.repair(slot, Copy::Live, None).await?),
         }
         return Ok(false);
     }
     if shared.board.adopted_epoch() != adopted {
-        // Begun under an older epoch than the report would say.
+        // The comparison began under an older epoch than the report would carry.
         return Ok(false);
     }
-    shared.board.stand(LIVE, slot, |standing| {
+    shared.board.update_replica(LIVE, slot, |standing| {
         standing.digest = Some(here);
         standing.watermark = standing.watermark.max(Some(here.cut));
     });

@@ -1,4 +1,4 @@
-//! Deleting retained copies, under a permit that is read at the leader right before (LAST-COPY).
+//! Deletes retained replicas, after confirming their permit with the leader (invariant LAST-COPY).
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tracing::{info, warn};
 use crate::{context::Shared, store::StoreError};
 
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// How long the leader may take to answer.
+/// The timeout for the leader's confirmation.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ enum ReleaseError {
     Store(#[from] StoreError),
 }
 
-/// Deletes what is permitted until the agent stops. The only place that deletes a retained copy.
+/// Deletes the retained replicas that have a permit, until the agent stops.
 pub(crate) async fn release(shared: Arc<Shared>) {
     let mut directives = shared.directive.subscribe();
     let mut leaders = shared.leader.subscribe();
@@ -43,13 +43,13 @@ pub(crate) async fn release(shared: Arc<Shared>) {
                 continue;
             }
             let deleted = delete(&shared, session, slots);
-            match shared.coordinates.meanwhile(deleted).await {
+            match shared.numbering.until_renumbered(deleted).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
                     warn!(%error, %session, "cannot delete retained replicas yet");
                     failed = true;
                 }
-                // Their slots have other names now; the next directive says them.
+                // A conversion renumbered the slots. The next directive has the new numbers.
                 None => {}
             }
         }
@@ -94,7 +94,7 @@ async fn delete(shared: &Shared, session: SessionId, slots: Vec<Slot>) -> Result
         code: status.code(),
         message: status.message().to_owned(),
     })?;
-    // Only what was asked for and granted, whatever the answer says.
+    // Delete only slots that were both requested and granted, even if the response names others.
     let granted = std::collections::BTreeSet::from_iter(answer.into_inner().slots);
     let slots: Vec<Slot> = slots
         .into_iter()

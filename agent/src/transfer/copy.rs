@@ -1,8 +1,9 @@
-//! One gained range: copy, catch up, verify, merge up to J.
+//! Fills one incoming replica: copies the slot, fills gaps, verifies it and reaches the joint position
+//! (J).
 //!
 //! ```text
-//!   staged --step 3--> pull --> complete --step 4--> repair holes --> digests equal?
-//!      ^          or seed, where this node kept the range    ^          | no: mend once,
+//!   staged --step 3--> pull --> complete --step 4--> fill gaps -----> digests equal?
+//!      ^          or seed from a retained replica            ^          | no: repair once,
 //!      |                                                     '----------| then a new attempt
 //!      '----------------------------------------------------------------'
 //!   step 6: repair until the watermark is at J
@@ -19,65 +20,65 @@ use crate::{
     context::Shared,
     peer::fetch::FetchError,
     store::{Copy, Holding, StoreError},
-    transfer::repair::Mended,
+    transfer::repair::RepairOutcome,
 };
 
-/// Pauses between tries at a range that failed.
+/// The backoff range after a failed transfer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// Pauses between verifications of a range while the step lasts: a source that restarted has
-/// forgotten its side of the evidence, and only the gainer can make it say it again.
-const VERIFY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The backoff range between repeated verifications in the catch-up step. An owner that restarts forgets
+/// its digest, and reports it again only when the incoming replica asks.
+const VERIFY_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-/// When to look again at what is a matter of one more write or acknowledgement.
-const SOON: Duration = Duration::from_millis(20);
-/// Pauses between comparisons that a new write made vain: each may have cost a scan at both ends.
-const OUTRUN: (Duration, Duration) = (SOON, Duration::from_secs(1));
-/// One write on its way is nothing to tell; so many vain comparisons in a row are.
-const OUTRUN_TOLD: u32 = 5;
+/// The delay before rechecking a state that one more write or acknowledgment will resolve.
+const RECHECK_DELAY: Duration = Duration::from_millis(20);
+/// The backoff range after concurrent writes prevent a comparison, which may cost both nodes a scan.
+const OUTRUN_BACKOFF: (Duration, Duration) = (RECHECK_DELAY, Duration::from_secs(1));
+/// Lag is reported after concurrent writes have prevented this many comparisons in a row.
+const LAG_REPORT_THRESHOLD: u32 = 5;
 
-pub(super) struct Gain {
+pub(super) struct IncomingReplica {
     shared: Arc<Shared>,
     session: SessionId,
     slot: Slot,
     attempt: u32,
-    /// The owner's reign when the attempt began, as far as that is known: what it was fed in
-    /// another may be a deposed owner's.
+    /// The ownership term in which the attempt began, if known. After a change of term, the staged
+    /// records may include a deposed owner's divergent writes.
     reign: Option<Epoch>,
     complete: bool,
-    /// Records of the owner's copy came, and then a pause: the rest is fetched, not all of it again.
+    /// Whether part of the copy has arrived, so that an interrupted transfer fetches only the rest.
     begun: bool,
-    /// The session of a retained copy to begin with, until that was tried.
+    /// The session of a retained replica to seed from, until seeding was tried.
     kept: Option<SessionId>,
-    /// What differed in this attempt was mended already.
+    /// Whether this attempt has already used its one repair after a digest mismatch.
     mended: bool,
-    /// The attempt was compared with the owner's copy, or went on after it: only then it is said how
-    /// far it got, once the step in which copies are compared is over.
+    /// Whether this attempt matched the owner's digest, or was complete before a restart. After the
+    /// catch-up step, only such an attempt reports its watermark.
     verified: bool,
     /// The watermark last reported in this attempt.
     reported: Option<Position>,
     retry: Backoff,
     verify: Backoff,
     verify_at: Instant,
-    /// Records of the owner that this copy lacked at the last look.
+    /// How many of the owner's writes this replica lacked at the last check.
     lag: u64,
-    /// Comparisons in a row that new writes made vain.
-    vain: u32,
+    /// How many comparisons in a row were prevented by concurrent writes.
+    prevented: u32,
     outrun: Backoff,
 }
 
 /// What to do next.
 enum Next {
-    /// Look again when the view or the directive changes.
+    /// Wait until the view or the directive changes.
     Wait,
-    /// Look again then, or when they change.
+    /// Wait until this time, or until the view or the directive changes.
     Until(Instant),
-    /// Look again when the ring is resumed.
+    /// Wait until the ring is resumed.
     Paused,
-    /// Look again at once.
+    /// Continue at once.
     Now,
 }
 
-impl Gain {
+impl IncomingReplica {
     pub(super) fn new(
         shared: Arc<Shared>,
         session: SessionId,
@@ -87,12 +88,12 @@ impl Gain {
     ) -> Self {
         let attempt = holding.map_or(1, |holding| holding.attempt.max(1));
         let complete = holding.is_some_and(|holding| holding.complete);
-        // After a restart the cut itself is forgotten; the watermark is not older than it.
+        // The copy's cut is not persisted. After a restart, report the watermark, which is no older.
         let copied = holding
             .filter(|holding| holding.complete)
             .and_then(|one| one.watermark);
         shared.metrics.ranges_left.inc_by(i64::from(!complete));
-        shared.board.stand(session, slot, |standing| {
+        shared.board.update_replica(session, slot, |standing| {
             standing.attempt = attempt;
             standing.staged = true;
             if standing.copied.is_none() {
@@ -113,11 +114,11 @@ impl Gain {
             verified: complete,
             reported: None,
             retry: Backoff::new(RETRY.0, RETRY.1),
-            verify: Backoff::new(VERIFY.0, VERIFY.1),
+            verify: Backoff::new(VERIFY_BACKOFF.0, VERIFY_BACKOFF.1),
             verify_at: Instant::now(),
             lag: 0,
-            vain: 0,
-            outrun: Backoff::new(OUTRUN.0, OUTRUN.1),
+            prevented: 0,
+            outrun: Backoff::new(OUTRUN_BACKOFF.0, OUTRUN_BACKOFF.1),
         }
     }
 
@@ -134,15 +135,16 @@ impl Gain {
             let Some(step) = step else { return };
             let paused = self.shared.directive.borrow().paused;
             let terms = self.shared.guard.terms();
-            let done = if self.shared.doubts.take(self.session, self.slot) {
-                let begun = self.begin_anew().await;
+            let done = if self.shared.suspects.take(self.session, self.slot) {
+                let begun = self.start_next_attempt().await;
                 begun.map(|()| Next::Now).map_err(FetchError::from)
             } else if step < Step::Copying {
                 Ok(Next::Wait)
             } else if paused && !self.complete {
                 Ok(Next::Paused)
             } else if terms.is_cache() {
-                // Warmed up while the step lasts; nothing is compared, and nothing merged up to.
+                // A cache only warms up, during the copying step. It skips verification and the joint
+                // position.
                 if self.complete || !terms.copies || step > Step::Copying {
                     Ok(Next::Wait)
                 } else {
@@ -190,10 +192,10 @@ impl Gain {
         }
     }
 
-    /// The whole copy; a try that fails opens the next attempt, and a pause leaves it as it is.
+    /// Copies the whole slot. A failure may start a new attempt, but a pause keeps the progress.
     async fn pull(&mut self) -> Result<Next, FetchError> {
         if self.reign != Some(self.shared.guard.view().reign(self.slot)) {
-            self.begin_anew().await?;
+            self.start_next_attempt().await?;
         }
         let mut directives = self.shared.directive.subscribe();
         let copied = tokio::select! {
@@ -213,9 +215,10 @@ impl Gain {
                 self.shared.metrics.ranges_left.dec();
                 self.shared
                     .board
-                    .stand(self.session, self.slot, |standing| {
+                    .update_replica(self.session, self.slot, |standing| {
                         standing.copied = Some(cut);
-                        // Later it would be taken for a copy that was compared, like all others.
+                        // After the catch-up step, the leader would take a watermark as proof of a
+                        // verified replica.
                         if !late {
                             standing.watermark = standing.watermark.max(Some(cut));
                         }
@@ -225,15 +228,15 @@ impl Gain {
             }
             Err(error) => {
                 if error.spoils_attempt() {
-                    self.begin_anew().await?;
+                    self.start_next_attempt().await?;
                 }
                 Err(error)
             }
         }
     }
 
-    /// By the cheapest way there is: what this node kept of the range, what it had before a pause, or
-    /// everything from the owner. May be left at any await.
+    /// Fills the replica from the cheapest source: the store's own warm-up, a retained replica, an
+    /// interrupted copy, or a full copy from the owner. May be canceled at any await.
     async fn copy_whole(&mut self) -> Result<Position, FetchError> {
         let compares = !self.shared.guard.terms().is_cache();
         let (slot, session, attempt) = (self.slot, self.session, self.attempt);
@@ -257,37 +260,37 @@ impl Gain {
             }
         }
         if self.begun && compares {
-            if let Some(cut) = Box::pin(self.shared.go_on(self.slot, self.session)).await? {
+            if let Some(cut) = Box::pin(self.shared.resume_copy(self.slot, self.session)).await? {
                 return Ok(cut);
             }
-            self.begin_anew().await?;
+            self.start_next_attempt().await?;
         }
         let pull = self.shared.pull(slot, session, attempt, &mut self.begun);
         pull.await
     }
 
-    /// Begins with what this node kept of the range; none, where it cannot.
+    /// Seeds the staging replica from a retained one. Returns the cut, or `None` if that is not possible.
     async fn seed(&mut self, kept: SessionId) -> Result<Option<Position>, FetchError> {
         let (slot, session) = (self.slot, self.session);
         match self.shared.seed(slot, session, kept).await {
             Ok(seeded) => Ok(seeded.map(|(cut, mended)| {
-                let Mended { fetched, given_up, .. } = mended;
+                let RepairOutcome { fetched, given_up, .. } = mended;
                 info!(%slot, %session, %kept, %cut, fetched, given_up, "seeded slot from a retained replica");
                 cut
             })),
             Err(error) => {
-                // What is kept may hold what the owner does not: nothing of it may stay. After other
-                // errors the caller sees to that.
+                // The retained replica may hold records that the owner lacks, so discard a partial seed.
+                // The caller does so for the other errors.
                 if !error.spoils_attempt() {
-                    self.begin_anew().await?;
+                    self.start_next_attempt().await?;
                 }
                 Err(error)
             }
         }
     }
 
-    /// Opens the next attempt: an empty staging copy, which writes go on feeding.
-    async fn begin_anew(&mut self) -> Result<(), StoreError> {
+    /// Starts the next attempt with an empty staging replica, which keeps receiving new writes.
+    async fn start_next_attempt(&mut self) -> Result<(), StoreError> {
         let (session, slot, attempt) = (self.session, self.slot, self.attempt + 1);
         let reign = self.shared.guard.view().reign(slot);
         self.shared
@@ -307,8 +310,8 @@ impl Gain {
         self.reported = None;
         self.verify_at = Instant::now();
         self.verify.reset();
-        self.shared.board.stand(session, slot, |standing| {
-            *standing = crate::context::board::Standing {
+        self.shared.board.update_replica(session, slot, |standing| {
+            *standing = crate::context::board::ReplicaProgress {
                 attempt,
                 staged: true,
                 ..Default::default()
@@ -317,12 +320,12 @@ impl Gain {
         Ok(())
     }
 
-    /// An attempt that began when others had been compared already, and was not yet.
+    /// Whether the catch-up step is over although this attempt has not been verified.
     fn is_late(&self, step: Option<Step>) -> bool {
         step > Some(Step::CatchingUp) && !self.verified
     }
 
-    /// After the copy: no holes, equal digests, everything up to J.
+    /// After the copy: fills gaps, compares digests, and catches up to the joint position.
     async fn follow(&mut self, step: Step) -> Result<Next, FetchError> {
         let now = Instant::now();
         let late = self.is_late(Some(step));
@@ -338,14 +341,15 @@ impl Gain {
                 .copied(),
             _ => None,
         };
-        // Thousands of these tasks wake at every epoch, and most have nothing to ask the store.
+        // Thousands of these tasks wake at every epoch, so skip the store call if nothing is missing.
         let reign = self.shared.guard.view().reign(self.slot);
         let is_current =
             self.reported.is_some_and(|held| held.reign >= reign) && self.reported >= joint;
-        if (!is_current || (verify && self.vain > 0)) && !self.catch_up(joint, verify, late).await?
+        if (!is_current || (verify && self.prevented > 0))
+            && !self.catch_up(joint, verify, late).await?
         {
-            // J of a reign that is over, or a write still on its way: look again soon.
-            return Ok(Next::Until(now + SOON));
+            // The joint position is from an ended term, or a write is still in flight. Check again soon.
+            return Ok(Next::Until(now + RECHECK_DELAY));
         }
         if verify {
             return self.verify().await;
@@ -375,10 +379,10 @@ impl Gain {
         let short = joint.is_some_and(|joint| mark.held.is_none_or(|held| held < joint));
         self.lag = 0;
         // Missing the last writes leaves no gap, but the owner may no longer digest at this older cut.
-        let is_outrun = mark.pending || self.vain > 0;
+        let is_outrun = mark.pending || self.prevented > 0;
         if base_missing || short || (verify && is_outrun) {
             let cut = Box::pin(self.shared.repair(slot, copy, mark.held)).await?;
-            // Positions are counted within a reign only.
+            // Sequence numbers are comparable only within one ownership term.
             let held = mark.held.filter(|held| held.reign == cut.reign);
             self.lag = cut.seq.saturating_sub(held.map_or(0, |held| held.seq));
             let mark = self
@@ -387,32 +391,33 @@ impl Gain {
                 .call(move |store| store.watermark(slot, copy))
                 .await?;
             if !late {
-                self.told(mark.held);
+                self.report_watermark(mark.held);
             }
             return Ok(mark.held >= joint);
         }
         if !late {
-            self.told(mark.held);
+            self.report_watermark(mark.held);
         }
         Ok(true)
     }
 
-    fn told(&mut self, watermark: Option<Position>) {
+    fn report_watermark(&mut self, watermark: Option<Position>) {
         self.reported = watermark;
         self.shared
             .board
-            .stand(self.session, self.slot, |standing| {
+            .update_replica(self.session, self.slot, |standing| {
                 standing.watermark = standing.watermark.max(watermark);
             });
     }
 
-    /// Fetches what differs from the owner's copy, once an attempt. False: it must be copied anew.
-    async fn mend(&mut self) -> Result<bool, FetchError> {
+    /// Repairs the records that differ from the owner's, once per attempt. Returns false if the slot must
+    /// be copied again.
+    async fn repair_differences(&mut self) -> Result<bool, FetchError> {
         if std::mem::replace(&mut self.mended, true) {
             return Ok(false);
         }
         let (slot, session) = (self.slot, self.session);
-        match self.shared.mend(slot, self.copy()).await {
+        match self.shared.repair_differences(slot, self.copy()).await {
             Ok(Some(mended)) => {
                 warn!(%slot, %session, fetched = mended.fetched, given_up = mended.given_up,
                     keys = ?mended.named, "repaired divergent records");
@@ -426,7 +431,7 @@ impl Gain {
         }
     }
 
-    /// Compares this copy with the owner's at this copy's own clean watermark.
+    /// Compares this replica's digest with the owner's, at this replica's watermark.
     async fn verify(&mut self) -> Result<Next, FetchError> {
         let (slot, copy) = (self.slot, self.copy());
         let scan = self.shared.scans.acquire().await;
@@ -442,7 +447,7 @@ impl Gain {
         drop(scan);
         let here = match here {
             Ok(here) => here,
-            // A write is on its way; the next look repairs what is not.
+            // The replica has a gap. The next round repairs it, unless a write in flight fills it.
             Err(error @ StoreError::Pending { .. }) => return Ok(self.outrun(&error)),
             Err(error) => return Err(error.into()),
         };
@@ -463,33 +468,37 @@ impl Gain {
                 "staging replica differs from the owner at the same position"
             );
             self.shared.metrics.digests_differed.inc();
-            if !Box::pin(self.mend()).await? {
-                self.begin_anew().await?;
+            if !Box::pin(self.repair_differences()).await? {
+                self.start_next_attempt().await?;
             }
             return Ok(Next::Now);
         }
-        self.vain = 0;
+        self.prevented = 0;
         self.outrun.reset();
-        self.shared.board.stand(self.session, slot, |standing| {
-            standing.lag = None;
-            standing.digest = Some(here);
-            standing.watermark = standing.watermark.max(Some(here.cut));
-        });
+        self.shared
+            .board
+            .update_replica(self.session, slot, |standing| {
+                standing.lag = None;
+                standing.digest = Some(here);
+                standing.watermark = standing.watermark.max(Some(here.cut));
+            });
         self.verified = true;
         self.verify_at = Instant::now() + self.verify.next_delay();
-        // What is held since may be told now.
-        Ok(Next::Until(self.verify_at.min(Instant::now() + SOON)))
+        // Run again soon, to report the current watermark now that the replica is verified.
+        Ok(Next::Until(
+            self.verify_at.min(Instant::now() + RECHECK_DELAY),
+        ))
     }
 
-    /// New writes came in between: looks again later, and says so when that goes on.
+    /// Backs off after concurrent writes prevented a comparison, and reports the lag if that persists.
     fn outrun(&mut self, error: &dyn std::error::Error) -> Next {
         debug!(slot = %self.slot, %error, "cannot compare digests yet");
-        self.vain = self.vain.saturating_add(1);
-        if self.vain >= OUTRUN_TOLD {
+        self.prevented = self.prevented.saturating_add(1);
+        if self.prevented >= LAG_REPORT_THRESHOLD {
             let (session, lag) = (self.session, self.lag);
             self.shared
                 .board
-                .stand(session, self.slot, |standing| standing.lag = Some(lag));
+                .update_replica(session, self.slot, |standing| standing.lag = Some(lag));
         }
         Next::Until(Instant::now() + self.outrun.next_delay())
     }

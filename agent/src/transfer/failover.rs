@@ -1,5 +1,5 @@
-//! The successor's part in a failover: store everything that the members that refuse the silent
-//! owner hold of its reign, before owning anything.
+//! The successor's part in a failover: before it becomes the owner, it stores the tails of the replicas
+//! that have fenced the old owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,13 @@ use tracing::{debug, warn};
 
 use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
-/// Tails read at once.
+/// How many tails are fetched at once.
 const AT_ONCE: usize = 128;
-/// Pauses between tries; the ranges take no writes meanwhile, so they stay short.
+/// The retry backoff range. It is short, because the slots accept no writes meanwhile.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// Stores the tails of every named member for every range of the wave that lists it, then says so.
-/// Tries until it is cancelled; the leader names others when one of them is gone.
+/// Stores each named node's tail of every slot in the batch that the node replicates, then reports
+/// success. Retries until it is canceled; the leader names other nodes if one is gone.
 pub(super) async fn succeed(shared: Arc<Shared>, wave: Wave) {
     let view = shared.guard.view();
     let mut tails: Vec<(NodeId, Slot)> = Vec::new();
@@ -68,6 +68,6 @@ async fn step(
         .store
         .call(move |store| store.watermark(slot, Copy::Live))
         .await?;
-    // Everything up to its own watermark this node holds itself.
+    // This node already has every write up to its own watermark.
     shared.fenced_tail(wave, node, slot, mark.held).await
 }

@@ -1,4 +1,5 @@
-//! The successor's part in a hand-over: hold everything up to F, durably, and say so.
+//! The successor's part in a handover: it catches up to the owner's final position (F), and confirms
+//! that.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,12 +10,12 @@ use tracing::{debug, warn};
 
 use crate::{context::Shared, peer::fetch::FetchError, store::Copy, types::directive::Wave};
 
-/// Slots brought up to F at once.
+/// How many slots catch up at once.
 const AT_ONCE: usize = 128;
-/// Pauses between tries; a seal refuses writes meanwhile, so they stay short.
+/// The retry backoff range. It is short, because the sealed slots reject writes meanwhile.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
-/// Repairs every slot of the wave until it holds F, then confirms. Tries until it is cancelled.
+/// Brings every slot of the batch up to its final position, then confirms. Retries until it is canceled.
 pub(super) async fn confirm(shared: Arc<Shared>, wave: Wave) {
     shared.guard.trusted(wave.slots.clone()).await;
     let slots = wave.slots.iter().copied().zip(wave.sealed.iter().copied());

@@ -14,7 +14,7 @@ pub(crate) async fn heal(shared: Arc<Shared>) {
     let work = async {
         loop {
             tokio::time::sleep(shared.config.tend).await;
-            shared.coordinates.meanwhile(round(&shared)).await;
+            shared.numbering.until_renumbered(round(&shared)).await;
         }
     };
     shared.stop.run_until_cancelled(work).await;
@@ -25,7 +25,7 @@ async fn round(shared: &Arc<Shared>) {
     let Some(own) = view.own.filter(|_| !trust.old.slots.is_empty()) else {
         return;
     };
-    // Follows conversions, and drops the slots that have moved away.
+    // Recompute the set under the current slot numbering, without the slots that have moved away.
     let old = SlotSet::of(
         &view,
         shared_slots(&view).filter(|slot| trust.is_old(&view, *slot)),

@@ -1,7 +1,8 @@
-//! The movement of ranges: tasks that are started and ended as (view, directive, held) change.
+//! The tasks that move slots. They start and stop as the view, the directive and the stored replicas
+//! change.
 //!
-//! Every task is idempotent on (session, attempt): it looks at what is durably held and goes on
-//! from there, so starting it twice or after a restart does no harm.
+//! Every task is idempotent for its session and attempt. It resumes from the durable state, so starting
+//! it twice or after a restart is harmless.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,13 +30,13 @@ mod tombstones;
 mod usage;
 mod wake;
 
-pub(crate) use catch_up::tend;
+pub(crate) use catch_up::maintain_replicas;
 pub(crate) use cleanup::release;
 pub(crate) use heal::heal;
 pub(crate) use tombstones::{collect, serve_catch_ups};
-pub(crate) use usage::weigh;
+pub(crate) use usage::report_usage;
 
-/// The tasks of the running session and wave.
+/// The tasks of the running session and of the running handover batches.
 pub(crate) struct Work {
     shared: Arc<Shared>,
     session: Option<Running>,
@@ -63,8 +64,8 @@ impl Work {
         }
     }
 
-    /// Brings one range in, from opened staging to the joint step, unless that runs already. `kept`
-    /// names the session of a retained copy of it, if there is one.
+    /// Starts the task that fills one incoming replica, unless it is already running. `kept` is the
+    /// session of a retained replica of the slot, if there is one.
     pub(crate) fn gain(
         &mut self,
         session: SessionId,
@@ -95,11 +96,11 @@ impl Work {
         {
             return;
         }
-        let gain = copy::Gain::new(self.shared.clone(), session, slot, holding, kept);
+        let gain = copy::IncomingReplica::new(self.shared.clone(), session, slot, holding, kept);
         let (stop, wake) = (running.stop.clone(), running.wakers.of(slot));
         let task = self.tasks.spawn(async move {
-            // Dropped half way at worst: what was merged stays merged, and no call of the store
-            // is torn, as it ends on its own thread.
+            // Canceling is safe: merged records stay merged, and a store call in progress finishes on its
+            // own thread.
             let _over = stop.run_until_cancelled(gain.run(wake)).await;
         });
         running.gains.insert(slot, task);
@@ -127,20 +128,20 @@ impl Work {
         if let Some(running) = self.session.take() {
             running.stop.cancel();
             for (_, task) in running.gains {
-                // A task that panicked was logged by the runtime; it is over either way.
+                // A join error means a panic, which was already logged.
                 let _over = task.await;
             }
             self.shared.metrics.ranges_left.set(0);
         }
     }
 
-    /// As successor: holds F of each slot of the wave, unless that runs already.
+    /// As successor in a handover, starts catching up to the final positions, unless that is running.
     pub(crate) fn confirm(&mut self, wave: &Wave) {
         self.take_over(wave, handover::confirm);
     }
 
-    /// As successor of a failover: stores the tails of the members that refuse the owner, unless
-    /// that runs already.
+    /// As successor in a failover, starts storing the tails of the sealed replicas, unless that is
+    /// running.
     pub(crate) fn succeed(&mut self, wave: &Wave) {
         self.take_over(wave, failover::succeed);
     }
@@ -162,7 +163,7 @@ impl Work {
         });
     }
 
-    /// Ends the tasks of all other batches.
+    /// Ends the tasks of the batches for which `keep` returns false.
     pub(crate) fn keep_batches(&mut self, keep: impl Fn(&u64) -> bool) {
         self.waves.retain(|id, _| keep(id));
     }

@@ -1,4 +1,4 @@
-//! Putting a copy right by what differs from the owner's, and by nothing else: the asker's side of
+//! Repairs a replica by fetching only the records that differ from the owner's: the requesting side of
 //! [`crate::store::tree`].
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -14,54 +14,54 @@ use crate::{
     },
     store::{
         Copy, Finish, Record, StoreError, Stray,
-        tree::{Leaves, MAX_DEPTH, Told, leaf_of},
+        tree::{Leaves, MAX_DEPTH, RecordSummary, leaf_of},
     },
 };
 
-/// Keys that are named of those that differed.
-const NAMED: usize = 5;
+/// How many of the differing keys are logged.
+const LOGGED_KEYS: usize = 5;
 
-/// What was put right.
+/// The result of a repair.
 #[derive(Debug)]
-pub(crate) struct Mended {
-    /// Everything that the owner assigned up to here is held.
+pub(crate) struct RepairOutcome {
+    /// The replica now has every write up to this position.
     pub cut: Position,
-    /// Records that were missing or older.
+    /// The number of records that were missing or outdated.
     pub fetched: u64,
-    /// Records that the owner has not, or has otherwise.
+    /// The number of divergent records that were discarded or replaced.
     pub given_up: u64,
-    /// Some of their keys, for people.
+    /// A sample of the differing keys, for the log.
     pub named: Vec<String>,
     /// The owner's collection floor.
     collected: Option<Position>,
 }
 
-impl Mended {
+impl RepairOutcome {
     fn name(&mut self, key: &[u8]) {
-        if self.named.len() < NAMED {
+        if self.named.len() < LOGGED_KEYS {
             self.named.push(key.escape_ascii().to_string());
         }
     }
 }
 
 impl Shared {
-    /// Compares a copy with the owner's by leaves and puts right what differs. None: the store
-    /// cannot list the copy, and nothing was done. Costs a pass over the copy, two at the owner,
-    /// and one more on each side for every 16,384 records in leaves that differ.
-    pub(crate) async fn mend(
+    /// Compares a replica's Merkle leaves with the owner's, and repairs the differences. Does nothing and
+    /// returns `None` if the store cannot list the replica's records. Costs one scan on each node, plus
+    /// one more on each for every 16,384 records in differing leaves.
+    pub(crate) async fn repair_differences(
         self: &Arc<Self>,
         slot: Slot,
         copy: Copy,
-    ) -> Result<Option<Mended>, FetchError> {
-        self.of_its_owner(slot, self.mend_by_owner(slot, copy))
+    ) -> Result<Option<RepairOutcome>, FetchError> {
+        self.until_owner_changes(slot, self.repair_differences_from_owner(slot, copy))
             .await
     }
 
-    async fn mend_by_owner(
+    async fn repair_differences_from_owner(
         self: &Arc<Self>,
         slot: Slot,
         copy: Copy,
-    ) -> Result<Option<Mended>, FetchError> {
+    ) -> Result<Option<RepairOutcome>, FetchError> {
         let source = self.source(slot)?;
         let session = match copy {
             Copy::Staging(session) => session.0,
@@ -90,27 +90,31 @@ impl Shared {
         let there = self.asked(&source)?.leaves(request).await;
         let there = there.map_err(|status| source.answered(&status))?;
         let there = there.into_inner();
-        let cut = required("cut", there.cut).map_err(|error| source.misspoke(error))?;
-        let cut = source.of_its_reign(cut.into())?;
-        let unlike = here.unlike(&there.sums).ok_or_else(|| source.torn())?;
-        let mut mended = Mended {
+        let cut = required("cut", there.cut).map_err(|error| source.invalid_message(error))?;
+        let cut = source.check_term(cut.into())?;
+        let differing = here
+            .differing(&there.sums)
+            .ok_or_else(|| source.incomplete())?;
+        let mut mended = RepairOutcome {
             cut,
             fetched: 0,
             given_up: 0,
             named: Vec::new(),
             collected: there.collected.map(Into::into),
         };
-        for leaves in here.questions(unlike) {
-            let told = self.told(slot, copy, here.depth(), leaves.clone()).await?;
-            let question = v1::CompareRequest {
+        for leaves in here.batches(differing) {
+            let summaries = self
+                .summarize(slot, copy, here.depth(), leaves.clone())
+                .await?;
+            let batch = v1::CompareRequest {
                 stamp: Some(source.stamp.clone()),
                 session,
                 slot: slot.0,
                 depth: here.depth(),
                 leaves: leaves.into_iter().collect(),
-                held: told.iter().map(held).collect(),
+                held: summaries.iter().map(held).collect(),
             };
-            self.ask(&source, slot, copy, question, &told, &mut mended)
+            self.ask(&source, slot, copy, batch, &summaries, &mut mended)
                 .await?;
         }
         if let Some(floor) = mended.collected {
@@ -123,24 +127,24 @@ impl Shared {
         Ok(Some(mended))
     }
 
-    /// What this copy holds in these leaves.
-    async fn told(
+    /// Summarizes the replica's records in these leaves.
+    async fn summarize(
         &self,
         slot: Slot,
         copy: Copy,
         depth: u32,
         leaves: BTreeSet<u32>,
-    ) -> Result<Vec<Told>, StoreError> {
+    ) -> Result<Vec<RecordSummary>, StoreError> {
         self.store
             .call(move |store| {
-                let mut told = Vec::new();
+                let mut summaries = Vec::new();
                 for record in store.records(slot, copy)?.into_iter().flatten() {
                     let record = record?;
                     if leaves.contains(&leaf_of(&record.key, depth)) {
-                        told.push(Told::of(&record));
+                        summaries.push(RecordSummary::of(&record));
                     }
                 }
-                Ok(told)
+                Ok(summaries)
             })
             .await
     }
@@ -150,11 +154,11 @@ impl Shared {
         source: &Source,
         slot: Slot,
         copy: Copy,
-        question: v1::CompareRequest,
-        told: &[Told],
-        mended: &mut Mended,
+        batch: v1::CompareRequest,
+        summaries: &[RecordSummary],
+        mended: &mut RepairOutcome,
     ) -> Result<(), FetchError> {
-        let answer = self.asked(source)?.compare(question).await;
+        let answer = self.asked(source)?.compare(batch).await;
         let mut stream = answer
             .map_err(|status| source.answered(&status))?
             .into_inner();
@@ -163,23 +167,23 @@ impl Shared {
             .await
             .map_err(|status| source.answered(&status))?
         {
-            let cut = required("cut", chunk.cut).map_err(|error| source.misspoke(error))?;
-            source.of_its_reign(cut.into())?;
+            let cut = required("cut", chunk.cut).map_err(|error| source.invalid_message(error))?;
+            source.check_term(cut.into())?;
             let missing = chunk.missing.into_iter().map(record);
             let missing = missing
                 .collect::<Result<Vec<Record>, _>>()
-                .map_err(|error| source.misspoke(error))?;
+                .map_err(|error| source.invalid_message(error))?;
             let mut strays = Vec::new();
             for stray in chunk.strays {
                 let at = usize::try_from(stray.at).unwrap_or(usize::MAX);
-                let told = told.get(at).ok_or_else(|| source.torn())?;
+                let summary = summaries.get(at).ok_or_else(|| source.incomplete())?;
                 let instead = stray.instead.map(record).transpose();
-                let instead = instead.map_err(|error| source.misspoke(error))?;
-                // What came of a newer reign since is no business of this owner's.
-                if told.version.reign <= source.term() {
+                let instead = instead.map_err(|error| source.invalid_message(error))?;
+                // Keep a record from a newer term, which this source cannot know about.
+                if summary.version.reign <= source.term() {
                     strays.push(Stray {
-                        key: told.key.clone(),
-                        version: told.version,
+                        key: summary.key.clone(),
+                        version: summary.version,
                         instead,
                     });
                 }
@@ -212,22 +216,22 @@ impl Shared {
         Ok(())
     }
 
-    /// Begins an empty staging copy with what this node kept of the range, then takes what differs
-    /// from the owner, and marks it complete. The cut; none: the store cannot list what it kept, or
-    /// that predates a tombstone collection, and nothing was done.
+    /// Seeds an empty staging replica from a retained one, repairs it from the owner and marks it
+    /// complete. Returns the cut and the repair's result. Does nothing and returns `None` if the store
+    /// cannot list the retained replica, or if that replica predates a tombstone collection.
     pub(crate) async fn seed(
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
         kept: SessionId,
-    ) -> Result<Option<(Position, Mended)>, FetchError> {
+    ) -> Result<Option<(Position, RepairOutcome)>, FetchError> {
         let copy = Copy::Staging(session);
         let source = self.source(slot)?;
         let floor = match self.store.inner().can_collect() {
             true => self.floor_of_owner(slot, session).await?,
             false => None,
         };
-        let _turn = self.throttles.turn_in(&source.node).await;
+        let _turn = self.throttles.stream_permit_in(&source.node).await;
         let begun = self
             .store
             .call(move |store| {
@@ -256,15 +260,15 @@ impl Shared {
         Ok(seeded.map(|mended| (mended.cut, mended)))
     }
 
-    /// Goes on with a copy that was left half made in the owner's present reign: fetches the rest, and
-    /// marks it complete. The cut; none: the store cannot list what it has, and nothing was done.
-    pub(crate) async fn go_on(
+    /// Resumes a copy that was interrupted in the current ownership term, marks it complete and returns
+    /// the cut. Does nothing and returns `None` if the store cannot list the staged records.
+    pub(crate) async fn resume_copy(
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
     ) -> Result<Option<Position>, FetchError> {
         let source = self.source(slot)?;
-        let _turn = self.throttles.turn_in(&source.node).await;
+        let _turn = self.throttles.stream_permit_in(&source.node).await;
         let completed = self.complete(slot, session).await?;
         Ok(completed.map(|mended| mended.cut))
     }
@@ -273,8 +277,11 @@ impl Shared {
         self: &Arc<Self>,
         slot: Slot,
         session: SessionId,
-    ) -> Result<Option<Mended>, FetchError> {
-        let Some(mended) = self.mend(slot, Copy::Staging(session)).await? else {
+    ) -> Result<Option<RepairOutcome>, FetchError> {
+        let Some(mended) = self
+            .repair_differences(slot, Copy::Staging(session))
+            .await?
+        else {
             return Ok(None);
         };
         let finish = Finish {
@@ -290,10 +297,10 @@ impl Shared {
     }
 }
 
-fn held(told: &Told) -> v1::HeldRecord {
+fn held(summary: &RecordSummary) -> v1::HeldRecord {
     v1::HeldRecord {
-        key: told.key.clone(),
-        version: Some(told.version.into()),
-        hash: told.hash,
+        key: summary.key.clone(),
+        version: Some(summary.version.into()),
+        hash: summary.hash,
     }
 }

@@ -28,18 +28,18 @@ use crate::{
     store::{Copy, StoreError},
 };
 
-/// A shorter grace period would compare digests without pause.
+/// The minimum grace period. A shorter one would cause constant digest comparisons.
 const MIN_GRACE: Duration = Duration::from_secs(1);
 /// The shortest and the longest time between rounds. Otherwise it is a quarter of the grace period.
 const ROUNDS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 /// The longest pause before an unreachable owner is asked again.
 const RETRY_AT_MOST: Duration = Duration::from_secs(30);
-/// Replicas asked at once.
+/// How many replicas are asked at once.
 const REPLICAS_AT_ONCE: usize = 8;
 
 #[derive(Default)]
 struct Collector {
-    /// Per slot: a tombstone's position, and since when it is known.
+    /// Per slot: the newest tombstone's position, and when its grace period began.
     aging: BTreeMap<Slot, (Position, Instant)>,
     /// Slots whose floor some replica may not know yet.
     unannounced: BTreeSet<Slot>,
@@ -52,12 +52,18 @@ pub(crate) async fn collect(shared: Arc<Shared>) {
     }
     let work = async {
         loop {
-            shared.coordinates.meanwhile(rounds(&shared)).await;
+            shared.numbering.until_renumbered(rounds(&shared)).await;
         }
     };
     let had_data = shared.identity.get().held;
     let check = async {
-        while had_data && (shared.coordinates.meanwhile(learn_floors(&shared)).await).is_none() {}
+        while had_data
+            && (shared
+                .numbering
+                .until_renumbered(learn_floors(&shared))
+                .await)
+                .is_none()
+        {}
     };
     shared.stop.run_until_cancelled(join(work, check)).await;
 }
@@ -184,7 +190,7 @@ impl Collector {
     }
 }
 
-/// The settled ones of `slots` for which every other replica succeeded.
+/// Asks the other replicas to catch up. Returns the settled slots for which all of them succeeded.
 async fn ask_replicas(
     shared: &Shared,
     view: &NodeView,
@@ -249,7 +255,7 @@ pub(crate) async fn serve_catch_ups(shared: Arc<Shared>, mut requests: mpsc::Rec
             let slots = tokio::select! {
                 biased;
                 () = request.done.closed() => continue,
-                slots = shared.coordinates.meanwhile(all) => slots,
+                slots = shared.numbering.until_renumbered(all) => slots,
             };
             drop(request.done.send(slots.unwrap_or_default()));
         }

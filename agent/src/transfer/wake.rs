@@ -28,14 +28,14 @@ impl Wakers {
     pub(super) fn run(self, shared: Arc<Shared>) -> impl Future<Output = ()> {
         let mut views = shared.guard.changes();
         let mut directives = shared.directive.subscribe();
-        let mut doubts = shared.doubts.subscribe();
+        let mut suspects = shared.suspects.subscribe();
         let current = move || (shared.guard.view(), shared.directive.borrow().clone());
         let mut last = current();
         async move {
             loop {
                 let doubted = tokio::select! {
                     biased;
-                    Ok(()) = doubts.changed() => true,
+                    Ok(()) = suspects.changed() => true,
                     Ok(()) = views.changed() => false,
                     Ok(()) = directives.changed() => false,
                     else => return,

@@ -10,64 +10,65 @@ use annulus_client::Dial;
 use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
 use annulus_security::{Gate, Limits, Role};
 
-/// Everything an agent must be told. [`AgentConfig::new`] fills in the defaults.
+/// An agent's configuration. [`AgentConfig::new`] fills in the defaults.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
-    /// The agent's own directory, beside the store's data and on the same disk: it says whose
-    /// data that is. Made when missing. One agent, one ring, one directory.
+    /// The agent's directory, which records the identity of the store's data. Keep it beside that data,
+    /// on the same disk. It is created if missing, and belongs to one agent of one ring.
     pub dir: PathBuf,
     /// The ring to serve.
     pub ring: RingName,
-    /// This node's name, for life.
+    /// This node's permanent ID.
     pub node_id: NodeId,
-    /// Where clients and other nodes reach this node. A new one is announced at the next link.
+    /// The address at which clients and other nodes reach this node. A change is announced in the next
+    /// handshake.
     pub endpoint: Endpoint,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The node's relative share of the slots. With 0 it gets none.
     pub weight: Weight,
-    /// Servers of the control plane, any of them, in any order; at least one.
+    /// One or more control-plane servers, in any order.
     pub control: Vec<Endpoint>,
-    /// How fast ranges move through this node.
+    /// Limits on data transfers to and from this node.
     pub copy_limits: CopyLimits,
-    /// Before a switch, one of so many exact reads of a moving range is looked up in the gainers'
-    /// hidden copies too, and a copy that would have answered otherwise is made anew. Default: none.
-    /// More finds damage sooner, and costs each gainer a lookup and a message.
+    /// Enables shadow reads: before a switch, one in this many linearizable reads of a moving slot is
+    /// repeated on its incoming replicas. A replica that disagrees is copied again. Default: off. More
+    /// shadow reads find damage sooner, but each costs every incoming replica an RPC and a lookup.
     pub shadow_reads: Option<NonZeroU32>,
-    /// How often the leader is told that this node lives. Default 1 s.
+    /// The heartbeat interval. Default 1 s.
     pub renew: Duration,
-    /// How long the link may be silent before another server is tried. Default 5 s; must be
-    /// longer than `renew`.
+    /// How long the agent waits for a message on the control stream before it tries another server.
+    /// Default 5 s. Must be longer than `renew`.
     pub silence: Duration,
-    /// How long changes are gathered before they are reported. Default 50 ms.
+    /// How long the agent batches changes before it reports them to the leader. Default 50 ms.
     pub debounce: Duration,
-    /// How often live copies are looked at for holes. Default 1 s.
+    /// How often live replicas are checked for gaps. Default 1 s.
     pub tend: Duration,
-    /// How connections are made.
+    /// Connection settings, including TLS.
     pub dial: Dial,
 }
 
-/// How fast ranges move through one node: payload bytes a second, and ranges at once; none = as fast
-/// as it goes. Lower limits spare serving traffic, at the price of longer transitions. Copies alone
-/// are held back: what repairs a copy that serves never is.
+/// Limits on one node's data transfers, in payload bytes per second and in concurrent streams. `None`
+/// means unlimited. Lower limits protect client traffic but lengthen transitions. Repairs of live
+/// replicas are never throttled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyLimits {
-    /// Copied in, over all sources.
+    /// Bytes per second received, over all sources.
     pub bytes_in: Option<NonZeroU64>,
-    /// Given out to gainers, over all of them.
+    /// Bytes per second sent, over all incoming replicas.
     pub bytes_out: Option<NonZeroU64>,
-    /// Copied in from any one other zone. A limit for the link between two zones is this, times
-    /// the nodes that gain in one of them.
+    /// Bytes per second received from any one other zone. The total between two zones is at most this
+    /// times the number of receiving nodes.
     pub bytes_between_zones: Option<NonZeroU64>,
-    /// Ranges copied in at once, over all sources.
+    /// Concurrent incoming streams, over all sources.
     pub streams_in: Option<NonZeroUsize>,
-    /// Ranges given out at once, over all gainers; the others wait for their turn.
+    /// Concurrent outgoing streams, over all incoming replicas. Further requests wait.
     pub streams_out: Option<NonZeroUsize>,
-    /// Ranges copied in at once from one source. Default: 4. More fills long links better and costs
-    /// the source a read transaction each.
+    /// Concurrent incoming streams from one source. Default: 4. More streams use high-latency links
+    /// better, but each costs the source a read transaction.
     pub streams_per_source: NonZeroUsize,
-    /// Whether copies go slower, though never slower than 1 MiB a second each way, while writes and
-    /// exact reads at this node take more than twice as long as when nothing moves. Default: yes.
+    /// Enables adaptive throttling: transfers slow down while this node's writes and linearizable reads
+    /// take more than twice as long as usual, but never below 1 MiB/s in each direction. Default: on.
     pub eases: bool,
 }
 
@@ -85,30 +86,30 @@ impl Default for CopyLimits {
     }
 }
 
-/// Why a configuration cannot work.
+/// Why a configuration is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Nowhere to go.
+    /// No control-plane server is listed.
     #[error("control is empty: list at least one control-plane server")]
     NoControl,
-    /// The link would be given up between two renewals.
+    /// The control stream would time out between two heartbeats.
     #[error("silence ({silence:?}) must be longer than renew ({renew:?})")]
     SilenceBeforeRenew {
-        /// As given.
+        /// The configured stream timeout.
         silence: Duration,
-        /// As given.
+        /// The configured heartbeat interval.
         renew: Duration,
     },
-    /// A pause of nothing is a busy loop.
+    /// An interval is zero, which would cause a busy loop.
     #[error("{field} is 0: set a positive duration")]
     Zero {
-        /// Which field.
+        /// The name of the field that is zero.
         field: &'static str,
     },
 }
 
 impl AgentConfig {
-    /// The defaults around what only the caller knows.
+    /// Creates a configuration from the required settings, with defaults for the rest.
     #[must_use]
     pub fn new(
         dir: PathBuf,
@@ -165,7 +166,7 @@ impl AgentConfig {
         Ok(Gate::for_ring(Some(tls.clone()), limits, ring))
     }
 
-    /// Whether the settings go together.
+    /// Checks that the settings are valid and consistent.
     ///
     /// # Errors
     /// The first [`ConfigError`] found.

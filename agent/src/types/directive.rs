@@ -7,38 +7,38 @@ use std::{
 
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
-/// A hand-over wave that this node takes part in.
+/// A handover or failover batch that this node takes part in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Wave {
     pub id: u64,
     pub owner: NodeId,
     pub successor: NodeId,
-    /// Sorted, each once.
+    /// Sorted, without duplicates.
     pub slots: Vec<Slot>,
-    /// F of each slot, in order; empty until the owner sealed.
+    /// The owner's final position (F) in each of `slots`. Empty until the owner has sealed them.
     pub sealed: Vec<Position>,
-    /// A failover: this node refuses the owner's reign in every range of it that lists it.
+    /// Whether this is a failover. This node then seals every slot of the batch that it replicates.
     pub silent: bool,
-    /// As its successor, once enough members refuse: store the tails of these others.
+    /// For a failover's successor, once enough replicas have sealed: the nodes whose tails it must store.
     pub tails: Option<Vec<NodeId>>,
 }
 
-/// What the leader wants of this node besides what follows from the view.
+/// The leader's instructions to this node, beyond those that follow from the view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Directive {
-    /// The ring's epoch in the state it was made from.
+    /// The ring's epoch when the leader built this directive.
     pub epoch: Epoch,
     pub everyone_adopted: Epoch,
     /// All running batches that this node takes part in, by ID.
     pub waves: BTreeMap<u64, Wave>,
     /// A batch up to this ID that `waves` omits is over.
     pub horizon: u64,
-    /// The ring's down time in ms; 0 if the leader does not say.
+    /// The ring's down time in ms, or 0 if the leader did not send it.
     pub down_ms: u64,
     pub joint: BTreeMap<Slot, Position>,
     pub verify: BTreeSet<Slot>,
     pub permits: Vec<(SessionId, Vec<Slot>)>,
-    /// Begin no copy.
+    /// Whether the ring is paused, which stops copying.
     pub paused: bool,
     /// The age at which a tombstone may be collected; `None` if none may be.
     pub tombstone_grace: Option<Duration>,

@@ -1,4 +1,4 @@
-//! What the agent counts, in a registry that the process owns.
+//! The agent's Prometheus metrics. The host process owns the registry.
 
 use std::sync::atomic::AtomicU64;
 
@@ -8,51 +8,51 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-/// Why a request was refused.
+/// The label that gives the reason for a rejected request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Why {
-    /// [`crate::guard::Refusal::kind`].
+    /// The result of [`crate::guard::Refusal::kind`].
     pub reason: &'static str,
 }
 
-/// The agent's counters and gauges. One per process; cheap to clone parts of.
+/// The agent's counters and gauges, one set per process. Each field is cheap to clone.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// Epoch adopted durably.
+    /// The latest durably adopted epoch.
     pub epoch: Gauge,
-    /// Adoptions since the process started.
+    /// Epochs adopted since the process started.
     pub adoptions: Counter,
-    /// Requests refused, by reason.
+    /// Rejected requests, by reason.
     pub refused: Family<Why, Counter>,
     /// Requests that the store forwarded to the owner.
     pub forwarded: Counter,
-    /// Copies of ranges completed here.
+    /// Slot transfers to this node that completed.
     pub ranges_copied: Counter,
-    /// Ranges of the running session that this node still has to copy.
+    /// Slots that this node still has to copy in the running session.
     pub ranges_left: Gauge,
-    /// Payload bytes copied in.
+    /// Payload bytes received in transfers.
     pub copied_bytes: Counter<u64, AtomicU64>,
-    /// Payload bytes sent to gainers and repairing members.
+    /// Payload bytes sent to other nodes for transfers and repairs.
     pub served_bytes: Counter<u64, AtomicU64>,
-    /// Tries at a range that failed or were found different.
+    /// Slot transfer attempts that failed.
     pub attempts_failed: Counter,
     /// Digests that differed from the owner's.
     pub digests_differed: Counter,
-    /// Reads of an owner that this gainer would have answered otherwise.
+    /// Shadow reads for which a staging replica on this node differed from the owner.
     pub shadows_differed: Counter,
-    /// 1 while copies go slower because this node's own requests suffer.
+    /// 1 while transfers are throttled to protect this node's request latency.
     pub eased: Gauge,
-    /// Records fetched or given up after leaves were compared.
+    /// Records fetched or discarded after a Merkle tree comparison with the owner.
     pub mended: Counter,
-    /// Copies that began with what this node kept of the range.
+    /// Transfers that were seeded from a retained replica.
     pub seeded: Counter,
-    /// Records of deposed owners that were given up.
+    /// Divergent records of deposed owners that were discarded.
     pub strays: Counter,
-    /// Copies with a hole, or without the base of the present reign.
+    /// Live replicas that have a gap or have not reached the current ownership term.
     pub lagging: Gauge,
-    /// Listed slots of which this node holds no copy.
+    /// Slots that are assigned to this node but have no local replica.
     pub unheld: Gauge,
-    /// 1 while the link to a leader is open.
+    /// 1 while the control stream to the leader is open.
     pub linked: Gauge,
 }
 

@@ -1,23 +1,23 @@
-//! What a ring's settings ask of a data node, besides what follows from its snapshot.
+//! The ring settings that a node needs beyond those in the snapshot.
 
 use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_ring::RingKind;
 
-/// The settings that a node obeys. Those of a durable ring where the control plane says nothing.
+/// The ring's policy for nodes. Defaults to that of a durable ring if the view has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct RingPolicy {
     pub kind: RingKind,
-    /// Entries are copied into gainers before the switch; of a cache ring they may not be.
+    /// Whether incoming replicas are filled before the switch. Only a cache ring may skip this.
     pub copies: bool,
-    /// A node that hears nothing from the control plane goes on serving clients.
+    /// Whether a node keeps serving clients while it cannot reach the control plane.
     pub serves_when_isolated: bool,
-    /// Durable: how long a node that hears nothing goes on serving; none: for ever.
+    /// How long a durable ring's node may serve without a confirmed heartbeat. `None` means no limit.
     pub safety_window: Option<Duration>,
 }
 
-impl Default for Terms {
+impl Default for RingPolicy {
     fn default() -> Self {
         Self {
             kind: RingKind::Durable,
@@ -28,12 +28,13 @@ impl Default for Terms {
     }
 }
 
-impl Terms {
+impl RingPolicy {
     pub(crate) fn is_cache(self) -> bool {
         self.kind == RingKind::Cache
     }
 
-    /// As a view says; an unknown kind is none that this node could serve rightly.
+    /// Parses a view's policy. An unknown ring kind is an error, because the node could not serve it
+    /// correctly.
     pub(crate) fn read(message: Option<&v1::RingTerms>) -> Result<Self, annulus_ring::UnknownKind> {
         let Some(message) = message else {
             return Ok(Self::default());

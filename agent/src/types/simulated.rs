@@ -1,8 +1,7 @@
-//! One thread in the hands of a simulation: chance, blocking work and the clock of this thread
-//! follow from a seed and from tokio's timer, so that the same seed gives the same run.
+//! Support for deterministic simulation. On a simulated thread, randomness, blocking work and the clock
+//! depend only on a seed and on tokio's timer, so the same seed gives the same run.
 //!
-//! Nothing here does anything before [`seed_this_thread`] was called, which no shipped program
-//! does.
+//! Simulation starts only with [`seed_this_thread`], which no shipped program calls.
 
 use std::{
     any::Any,
@@ -18,25 +17,25 @@ use tokio::{
 };
 
 thread_local! {
-    /// Since when this thread is simulated.
+    /// When this thread's simulation started, if it has.
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Makes this thread's draws follow from `seed` and has blocking work done in its place among the
-/// thread's other tasks: for simulations, which run on one thread.
+/// Starts a single-threaded simulation: seeds this thread's RNG, and runs blocking work as ordinary tasks
+/// on this thread.
 pub fn seed_this_thread(seed: u64) {
     fastrand::seed(seed);
     SINCE.set(Some(Instant::now()));
 }
 
-/// Whether a simulation has this thread.
+/// Whether this thread runs a simulation.
 #[must_use]
 pub fn is_simulated() -> bool {
     SINCE.get().is_some()
 }
 
-/// [`tokio::task::spawn_blocking`]; under simulation a task like others, whose place in the order
-/// does not depend on the machine.
+/// Like [`tokio::task::spawn_blocking`]. In a simulation it spawns an ordinary task, so that scheduling
+/// is deterministic.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -57,8 +56,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     Ok(*output.downcast().expect("the closure above boxed a T"))
 }
 
-/// Waits within blocking work. None: under simulation, where the thread that would have to bring
-/// it is this one, it is not there yet.
+/// Blocks on a future from within blocking work. A simulation has only one thread and cannot block, so
+/// there it returns `None` if the future is not ready.
 pub(crate) fn wait<T>(runtime: &Handle, what: impl Future<Output = T>) -> Option<T> {
     if is_simulated() {
         tokio::task::unconstrained(what).now_or_never()
@@ -67,8 +66,8 @@ pub(crate) fn wait<T>(runtime: &Handle, what: impl Future<Output = T>) -> Option
     }
 }
 
-/// Messages that blocking work may be ahead of whoever takes them: it cannot be held back where
-/// [`wait`] does not wait.
+/// The capacity for a channel that blocking work sends to. It is unbounded in a simulation, where
+/// [`wait`] cannot apply backpressure.
 pub(crate) fn room(usual: usize) -> usize {
     if is_simulated() {
         tokio::sync::Semaphore::MAX_PERMITS
@@ -77,7 +76,7 @@ pub(crate) fn room(usual: usize) -> usize {
     }
 }
 
-/// A number that nobody else draws.
+/// A random number that is practically unique.
 pub(crate) fn unique() -> u128 {
     if is_simulated() {
         fastrand::u128(..)
@@ -86,10 +85,10 @@ pub(crate) fn unique() -> u128 {
     }
 }
 
-/// The simulated time, if a simulation has this thread.
+/// The simulated time, or `None` outside a simulation.
 pub(crate) fn clock() -> Option<Duration> {
     let since = SINCE.get()?;
-    // A runtime's clock may begin before the thread was seeded; never by an hour.
+    // The runtime's clock may start before the thread was seeded. The offset prevents an underflow.
     let early = Duration::from_secs(3_600);
     Some(tokio::time::Instant::now().into_std() + early - since)
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Slots under one numbering.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SlotSet {
-    /// The conversion that numbered them.
+    /// The epoch of the conversion that established this numbering.
     pub converted: Epoch,
     pub slots: BTreeSet<Slot>,
 }

@@ -2,17 +2,17 @@
 
 use annulus_ring::{Endpoint, Epoch, Incarnation};
 
-/// How an agent stands, for people.
+/// An agent's status, for display.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentStatus {
-    /// The life of the data; 0 = not registered yet.
+    /// The incarnation of this node's data, or 0 before the node has registered.
     pub incarnation: Incarnation,
-    /// The epoch adopted and drained, durably.
+    /// The latest epoch that the node has drained and durably acknowledged.
     pub adopted: Epoch,
     /// Whether the view of that epoch names this incarnation as a member.
     pub member: bool,
-    /// The leader that the link is open to.
+    /// The leader's address, while the control stream is open.
     pub linked_to: Option<Endpoint>,
-    /// Why the control plane refused this node at the last try, if it did.
+    /// The reason, if the control plane rejected this node's last handshake.
     pub refused: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The store in memory, and what a bug makes of it.
+//! An in-memory store into which one bug can be injected.
 
 use std::sync::{
     Arc, Mutex, MutexGuard,
@@ -15,28 +15,28 @@ use bytes::Bytes;
 
 use crate::{
     bug::Bug,
-    lab::{Bent, Disk},
+    lab::{Disk, Distortions},
     memory::MemoryStore,
 };
 
-/// A store in memory with at most one bug.
+/// An in-memory store with at most one bug.
 pub struct Broken {
     pub bug: Option<Bug>,
     /// Whether it declares support for repartitioning and collection.
     pub opts_in: bool,
     pub disk: Arc<Disk>,
-    /// Writes that its disk still takes.
+    /// How many more writes succeed before the simulated disk fails.
     pub writes: AtomicU64,
     /// A `finish` that runs only after the next `promote`.
     pub deferred: Mutex<Option<(Finish, Finished)>>,
 }
 
-/// Who may go on with a call.
-pub enum Leave {
+/// How much of a call reaches the simulated disk.
+pub enum Persisted {
     All,
-    /// Half of it reached the disk.
+    /// Only the first half of the call reached the disk.
     Half,
-    /// None of it did, and nobody was told.
+    /// Nothing reached the disk, but the call reports success.
     Unnoticed,
 }
 
@@ -45,30 +45,30 @@ impl Broken {
         &self.disk.store
     }
 
-    pub fn bent(&self) -> MutexGuard<'_, Bent> {
-        self.disk.bent.lock().unwrap()
+    pub fn distortions(&self) -> MutexGuard<'_, Distortions> {
+        self.disk.distortions.lock().unwrap()
     }
 
     pub fn has(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Whether a call that is one write to disk is made; an error where the disk is gone.
+    /// Uses up one disk write. Returns whether to apply the call, or an error if the disk has failed.
     fn begun(&self) -> Result<bool, StoreError> {
-        Ok(matches!(self.spend(false)?, Leave::All))
+        Ok(matches!(self.spend(false)?, Persisted::All))
     }
 
-    /// One write to disk, after which everything is done at once; two, where a bug splits it.
-    pub fn spend(&self, split: bool) -> Result<Leave, StoreError> {
+    /// Uses up one disk write for an atomic call, or two if a bug splits the call.
+    pub fn spend(&self, split: bool) -> Result<Persisted, StoreError> {
         let cost = if split { 2 } else { 1 };
         let left = self.writes.load(Ordering::SeqCst);
         self.writes
             .store(left.saturating_sub(cost), Ordering::SeqCst);
         match left {
-            0 if self.has(Bug::AnswersBeforeTheDisk) => Ok(Leave::Unnoticed),
+            0 if self.has(Bug::AnswersBeforeTheDisk) => Ok(Persisted::Unnoticed),
             0 => Err(off()),
-            left if left < cost => Ok(Leave::Half),
-            _ => Ok(Leave::All),
+            left if left < cost => Ok(Persisted::Half),
+            _ => Ok(Persisted::All),
         }
     }
 
@@ -80,7 +80,7 @@ impl Broken {
             .collect()
     }
 
-    /// The copy that is shown of a slot: the live one, or what the bug shows in its absence.
+    /// The replica that clients see: the live one, or else a hidden one that the bug exposes.
     pub fn shown(&self, slot: Slot, staging: Bug) -> Result<Copy, StoreError> {
         let copies = self.store().copies();
         let of_slot = || copies.iter().filter(|(of, _)| *of == slot);
@@ -105,9 +105,9 @@ impl Broken {
         })
     }
 
-    /// Notes what a bug tells of records later on.
-    fn bend(&self, slot: Slot, copy: Copy, records: &mut [Record]) {
-        let mut bent = self.bent();
+    /// Applies the bugs that alter incoming records or the results of later reads.
+    fn distort(&self, slot: Slot, copy: Copy, records: &mut [Record]) {
+        let mut distortions = self.distortions();
         for record in records {
             if self.has(Bug::TrimsKeys) {
                 record.key = Bytes::copy_from_slice(record.key.trim_ascii_end());
@@ -118,7 +118,7 @@ impl Broken {
                 .get(&record.key)
                 .is_some_and(|(at, _)| *at == record.version);
             if late && !again {
-                bent.disordered.insert((slot, copy));
+                distortions.disordered.insert((slot, copy));
             }
             let Some((at, value)) = newest.get(&record.key) else {
                 continue;
@@ -128,7 +128,8 @@ impl Broken {
                 None => self.has(Bug::LatePutReturns),
             };
             if returns && *at > record.version {
-                bent.values
+                distortions
+                    .values
                     .insert((slot, record.key.clone()), record.value.clone());
             }
         }
@@ -161,13 +162,13 @@ pub fn off() -> StoreError {
 impl RangeStore for Broken {
     fn holdings(&self) -> Result<Vec<Holding>, StoreError> {
         let mut holdings = self.store().holdings()?;
-        let bent = self.bent();
+        let distortions = self.distortions();
         for holding in &mut holdings {
             if self.has(Bug::ForgetsAttempts) {
                 holding.attempt = 0;
             }
             if let Copy::Staging(session) = holding.copy
-                && bent.unmarked.contains(&(holding.slot, session))
+                && distortions.unmarked.contains(&(holding.slot, session))
             {
                 holding.complete = false;
             }
@@ -262,13 +263,13 @@ impl RangeStore for Broken {
     fn give_up(&self, slot: Slot, copy: Copy, mut strays: Vec<Stray>) -> Result<(), StoreError> {
         let leave = self.spend(self.has(Bug::GivesUpInPieces))?;
         match leave {
-            Leave::All => {}
-            Leave::Half => {
+            Persisted::All => {}
+            Persisted::Half => {
                 strays.iter_mut().for_each(|stray| stray.instead = None);
                 self.store().give_up(slot, copy, strays)?;
                 return Err(off());
             }
-            Leave::Unnoticed => return Ok(()),
+            Persisted::Unnoticed => return Ok(()),
         }
         if self.has(Bug::GivesUpAnyVersion) {
             let newest = self.store().newest(slot, copy);
@@ -325,15 +326,15 @@ impl RangeStore for Broken {
         through: Option<Position>,
     ) -> Result<(), StoreError> {
         match self.spend(self.has(Bug::MergesInPieces))? {
-            Leave::All => {}
-            Leave::Half => {
+            Persisted::All => {}
+            Persisted::Half => {
                 records.truncate(1);
                 self.store().merge(slot, copy, records, None)?;
                 return Err(off());
             }
-            Leave::Unnoticed => return Ok(()),
+            Persisted::Unnoticed => return Ok(()),
         }
-        self.bend(slot, copy, &mut records);
+        self.distort(slot, copy, &mut records);
         let held = self.store().watermark(slot, copy).ok();
         let held = held.and_then(|mark| mark.held);
         let mut through = through;
@@ -346,7 +347,7 @@ impl RangeStore for Broken {
             Some(Bug::LowersTheWatermark) => {
                 let older = through.filter(|at| held.is_some_and(|held| at.reign < held.reign));
                 if older.is_some() {
-                    self.bent().marks.insert((slot, copy), older);
+                    self.distortions().marks.insert((slot, copy), older);
                 }
             }
             Some(Bug::NeedsRecordsToMove) if records.is_empty() => through = None,
@@ -356,7 +357,7 @@ impl RangeStore for Broken {
                 }
             }
             Some(Bug::PromotesWithoutWatermark) => {
-                self.bent().marks.remove(&(slot, copy));
+                self.distortions().marks.remove(&(slot, copy));
             }
             _ => {}
         }
@@ -370,7 +371,7 @@ impl RangeStore for Broken {
     fn finish(&self, mut finish: Finish, done: Finished) {
         finish.completes |= self.has(Bug::FinishAlwaysCompletes);
         if self.has(Bug::FinishSkipsTheSync) {
-            self.bent().unsynced.push((finish.slot, finish.copy));
+            self.distortions().unsynced.push((finish.slot, finish.copy));
         }
         match self.bug {
             Some(Bug::FinishHidesErrors) => self.store().finish(finish, Box::new(|_| done(Ok(())))),
@@ -396,9 +397,9 @@ impl RangeStore for Broken {
         let copy = Copy::Staging(session);
         if self.has(Bug::MarkerMovesNothing) {
             let held = self.watermark(slot, copy)?.held;
-            self.bent().marks.insert((slot, copy), held);
+            self.distortions().marks.insert((slot, copy), held);
         }
-        self.bent().unmarked.remove(&(slot, session));
+        self.distortions().unmarked.remove(&(slot, session));
         self.store().mark_complete(slot, session, cut)
     }
 
@@ -429,39 +430,41 @@ impl RangeStore for Broken {
             let held = self.store().watermark(slot, copy)?.held;
             return Ok(Self::digest_of(held.unwrap_or_default(), parts()));
         }
-        let mut told = true_one?;
+        let mut returned = true_one?;
         if cut.is_some() {
-            return Ok(told);
+            return Ok(returned);
         }
         match self.bug {
             Some(Bug::DigestsAllButTheLast) if pairs.len() > 1 => {
-                told = Self::digest_of(told.cut, parts().take(pairs.len() - 1));
+                returned = Self::digest_of(returned.cut, parts().take(pairs.len() - 1));
             }
-            Some(Bug::DigestsTheArrival) if self.bent().disordered.contains(&(slot, copy)) => {
-                told.digest[0] ^= 1
+            Some(Bug::DigestsTheArrival)
+                if self.distortions().disordered.contains(&(slot, copy)) =>
+            {
+                returned.digest[0] ^= 1
             }
             Some(Bug::DigestsTheBeginning) => {
                 let beginnings = parts().map(|(key, at, value)| {
                     (key, at, value.map(|value| &value[..value.len().min(100)]))
                 });
-                told = Self::digest_of(told.cut, beginnings);
+                returned = Self::digest_of(returned.cut, beginnings);
             }
             Some(Bug::DigestsTombstonesAsEmpty) => {
                 let filled = parts().map(|(key, at, value)| (key, at, value.or(Some(&[][..]))));
-                told = Self::digest_of(told.cut, filled);
+                returned = Self::digest_of(returned.cut, filled);
             }
             Some(Bug::DigestsLiveOnly) if copy != Copy::Live => {
-                told = Self::digest_of(told.cut, std::iter::empty());
+                returned = Self::digest_of(returned.cut, std::iter::empty());
             }
             _ => {}
         }
-        Ok(told)
+        Ok(returned)
     }
 
     fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
         let mut mark = self.store().watermark(slot, copy)?;
-        if let Some(told) = self.bent().marks.get(&(slot, copy)) {
-            mark.held = *told;
+        if let Some(returned) = self.distortions().marks.get(&(slot, copy)) {
+            mark.held = *returned;
         }
         if self.has(Bug::HidesHoles) {
             mark.pending = false;
@@ -486,11 +489,11 @@ impl RangeStore for Broken {
         for (slot, reign) in slots {
             let held = self.store().watermark(*slot, Copy::Live)?.held;
             let again = held.is_some_and(|held| held.reign == *reign);
-            let mut bent = self.bent();
-            bent.marks.remove(&(*slot, Copy::Live));
+            let mut distortions = self.distortions();
+            distortions.marks.remove(&(*slot, Copy::Live));
             if again && self.has(Bug::BeginsAReignTwice) {
                 let base = Some(Position::new(*reign, 0));
-                bent.marks.insert((*slot, Copy::Live), base);
+                distortions.marks.insert((*slot, Copy::Live), base);
             }
         }
         self.store().begin_reign(slots)
@@ -498,12 +501,12 @@ impl RangeStore for Broken {
 
     fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
         match self.spend(self.has(Bug::PromotesInPieces))? {
-            Leave::All => {}
-            Leave::Half => {
+            Persisted::All => {}
+            Persisted::Half => {
                 self.store().promote(session, &slots[..1])?;
                 return Err(off());
             }
-            Leave::Unnoticed => return Ok(()),
+            Persisted::Unnoticed => return Ok(()),
         }
         let held = |slot: &Slot| self.store().copies().iter().any(|(of, _)| of == slot);
         if self.has(Bug::PromotesNothing) && !slots.iter().any(held) {
@@ -515,11 +518,11 @@ impl RangeStore for Broken {
             if gone && self.has(Bug::PromotesOnlyOnce) {
                 return Err(StoreError::Missing { slot: *slot, copy });
             }
-            let mut bent = self.bent();
-            bent.marks.remove(&(*slot, copy));
-            bent.unmarked.remove(&(*slot, session));
+            let mut distortions = self.distortions();
+            distortions.marks.remove(&(*slot, copy));
+            distortions.unmarked.remove(&(*slot, session));
             if self.has(Bug::PromotesWithoutWatermark) {
-                bent.marks.insert((*slot, Copy::Live), None);
+                distortions.marks.insert((*slot, Copy::Live), None);
             }
         }
         self.store().promote(session, slots)?;
@@ -535,7 +538,7 @@ impl RangeStore for Broken {
         }
         if self.has(Bug::DemotesToIncomplete) {
             let hidden = slots.iter().map(|slot| (*slot, session));
-            self.bent().unmarked.extend(hidden);
+            self.distortions().unmarked.extend(hidden);
         }
         self.store().demote(session, slots)
     }
@@ -546,7 +549,9 @@ impl RangeStore for Broken {
         }
         if self.has(Bug::RetainsWithoutWatermark) {
             let copies = slots.iter().map(|slot| (*slot, Copy::Retained(session)));
-            self.bent().marks.extend(copies.map(|copy| (copy, None)));
+            self.distortions()
+                .marks
+                .extend(copies.map(|copy| (copy, None)));
         }
         self.store().retain(session, slots)
     }
@@ -554,9 +559,9 @@ impl RangeStore for Broken {
     fn split(&self, bits: u8, slot_of: SlotOf) -> Result<(), StoreError> {
         let store = self.store();
         match self.spend(self.has(Bug::SplitsInPieces))? {
-            Leave::All => {}
-            // In pieces: one half of the slot was not written any more.
-            Leave::Half => {
+            Persisted::All => {}
+            // Simulate a non-atomic split that loses the odd half of each slot.
+            Persisted::Half => {
                 store.split(bits, slot_of)?;
                 let odd: Vec<Slot> = store.copies().iter().map(|(slot, _)| *slot).collect();
                 let odd: Vec<Slot> = odd.into_iter().filter(|slot| slot.0 % 2 == 1).collect();
@@ -564,8 +569,8 @@ impl RangeStore for Broken {
                 store.drop_retained(SessionId(u64::MAX), &odd)?;
                 return Err(off());
             }
-            // Another check tells that.
-            Leave::Unnoticed => return Err(off()),
+            // Another check covers a success without a write.
+            Persisted::Unnoticed => return Err(off()),
         }
         if self.has(Bug::SplitsAgain) {
             store.forget_slot_bits(bits);
@@ -626,7 +631,7 @@ impl RangeStore for Broken {
             return Ok(Position::default());
         }
         let last = self.store().last_position(slot)?;
-        Ok(match self.bent().restarted {
+        Ok(match self.distortions().restarted {
             true => Position::new(last.reign, 0),
             false => last,
         })

@@ -1,6 +1,6 @@
-//! What a store may do wrong, one thing at a time.
+//! The bugs that can be injected into the in-memory store.
 
-/// What a store does wrong.
+/// One violation of the store contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     TrimsKeys,

@@ -4,7 +4,7 @@ use annulus_agent::{Copy, RangeStore, StoreError};
 use annulus_ring::{Epoch, SessionId, Slot};
 
 use crate::{
-    broken::{Broken, Leave, off},
+    broken::{Broken, Persisted, off},
     bug::Bug,
 };
 
@@ -14,10 +14,10 @@ impl Broken {
         let copies = store.copies();
         let slots: Vec<Slot> = copies.iter().map(|(slot, _)| *slot).collect();
         match self.spend(self.has(Bug::CutsOverInPieces))? {
-            Leave::All => {}
-            Leave::Half => return store.retain(session, &slots).and(Err(off())),
+            Persisted::All => {}
+            Persisted::Half => return store.retain(session, &slots).and(Err(off())),
             // Another check covers a success without a write.
-            Leave::Unnoticed => return Err(off()),
+            Persisted::Unnoticed => return Err(off()),
         }
         let repeated = copies
             .iter()

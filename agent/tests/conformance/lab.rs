@@ -1,4 +1,4 @@
-//! Opens stores in memory for the kit: sound ones, and each with one bug.
+//! Opens in-memory stores for the conformance suite, either correct or with one bug.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,31 +15,31 @@ use bytes::Bytes;
 
 use crate::{broken::Broken, bug::Bug, memory::MemoryStore};
 
-/// What outlives a store that is dropped: the copies, and what the bug made of them.
+/// The state that survives dropping a store: its replicas and the effects of its bug.
 #[derive(Default)]
 pub struct Disk {
     pub store: MemoryStore,
-    pub bent: Mutex<Bent>,
+    pub distortions: Mutex<Distortions>,
 }
 
-/// Lies that a bug tells later.
+/// Wrong results that a bug makes the store return later.
 #[derive(Clone, Default)]
-pub struct Bent {
-    /// Watermarks told instead of the true ones.
+pub struct Distortions {
+    /// Watermarks that are returned instead of the true ones.
     pub marks: BTreeMap<(Slot, Copy), Option<Position>>,
-    /// Staging copies that have lost their marker.
+    /// Staging replicas that have lost their completion marker.
     pub unmarked: BTreeSet<(Slot, SessionId)>,
-    /// Values told instead of the newest ones.
+    /// Values that are returned instead of the newest ones.
     pub values: BTreeMap<(Slot, Bytes), Option<Bytes>>,
-    /// Copies in which a record came after a newer one.
+    /// Replicas in which a record arrived after a newer one.
     pub disordered: BTreeSet<(Slot, Copy)>,
     /// Replicas whose watermark a crash loses.
     pub unsynced: Vec<(Slot, Copy)>,
-    /// Positions begin anew.
+    /// Whether the owner's sequence numbers restart at 0.
     pub restarted: bool,
 }
 
-/// Stores in memory, one a directory.
+/// Keeps one in-memory store per directory.
 #[derive(Default)]
 pub struct MemoryLab {
     bug: Option<Bug>,
@@ -56,7 +56,7 @@ impl MemoryLab {
         }
     }
 
-    /// One whose stores declare no support for repartitioning and collection.
+    /// A lab whose stores declare no support for repartitioning and collection.
     pub fn opted_out(bug: Bug) -> Self {
         Self {
             opted_out: true,
@@ -64,7 +64,7 @@ impl MemoryLab {
         }
     }
 
-    /// One that cannot stop its stores inside a call.
+    /// A lab that cannot interrupt a store call.
     pub fn unstoppable() -> Self {
         Self {
             unstoppable: true,
@@ -96,19 +96,19 @@ impl Lab for MemoryLab {
     fn crash(&self, store: Box<dyn Subject>, dir: &Path) -> Result<Box<dyn Subject>, OpenError> {
         let disk = self.disk(dir);
         let holdings = store.holdings()?;
-        let mut bent = disk.bent.lock().unwrap();
+        let mut distortions = disk.distortions.lock().unwrap();
         if self.bug == Some(Bug::ForgetsTheMarker) {
             let staging = holdings.into_iter().filter_map(|one| match one.copy {
                 Copy::Staging(session) => Some((one.slot, session)),
                 Copy::Live | Copy::Retained(_) => None,
             });
-            bent.unmarked.extend(staging);
+            distortions.unmarked.extend(staging);
         }
-        for replica in std::mem::take(&mut bent.unsynced) {
-            bent.marks.insert(replica, None);
+        for replica in std::mem::take(&mut distortions.unsynced) {
+            distortions.marks.insert(replica, None);
         }
-        bent.restarted = self.bug == Some(Bug::AssignsPositionsAnew);
-        drop(bent);
+        distortions.restarted = self.bug == Some(Bug::AssignsPositionsAnew);
+        drop(distortions);
         drop(store);
         self.open(dir)
     }
@@ -117,7 +117,7 @@ impl Lab for MemoryLab {
         let from = self.disk(from);
         let disk = Disk {
             store: from.store.image(),
-            bent: Mutex::new(from.bent.lock().unwrap().clone()),
+            distortions: Mutex::new(from.distortions.lock().unwrap().clone()),
         };
         self.disks
             .lock()

@@ -1,5 +1,5 @@
-//! The conformance kit: the store in memory passes it, and each broken store is caught by exactly
-//! the check that names its bug.
+//! Tests of the conformance suite: the in-memory store passes it, and each broken store fails exactly the
+//! check for its bug.
 
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 
@@ -20,7 +20,7 @@ use bug::Bug;
 use lab::MemoryLab;
 
 /// Which check catches which bug.
-#[rustfmt::skip] // One line a store.
+#[rustfmt::skip] // Keep one bug per line.
 const TABLE: &[(Bug, &str)] = &[
     (Bug::TrimsKeys, "bytes_are_bytes"),
     (Bug::ReadsEmptyAsNothing, "bytes_are_bytes"),
@@ -135,7 +135,7 @@ fn each_broken_store_is_caught_by_exactly_the_check_that_names_its_bug() {
 }
 
 #[test]
-fn every_check_catches_some_broken_store() {
+fn every_conformance_check_catches_some_broken_store() {
     let caught: BTreeSet<&str> = TABLE.iter().map(|(_, check)| *check).collect();
     let all: BTreeSet<&str> = CHECKS.iter().map(|check| check.name).collect();
     assert_eq!(all.len(), CHECKS.len(), "two checks of one name");
@@ -147,12 +147,12 @@ fn every_check_catches_some_broken_store() {
 }
 
 #[test]
-fn a_failure_says_what_was_promised_and_what_came() {
+fn a_failure_reports_the_rule_and_the_expected_and_actual_results() {
     let scratch = tempfile::tempdir().unwrap();
     let lab = MemoryLab::with(Bug::JumpsOverHoles);
     let name = "watermark_stops_at_a_hole";
     let report = conformance::run_one(name, &lab, scratch.path()).unwrap();
-    let told = report.to_string();
+    let returned = report.to_string();
     for part in [
         "0 checks passed, 0 skipped, 1 failed",
         name,
@@ -160,13 +160,16 @@ fn a_failure_says_what_was_promised_and_what_came() {
         "expected: 1, 3 and 6 are held: Some(Position { reign: Epoch(1), seq: 1 })",
         "found:    Some(Position { reign: Epoch(1), seq: 6 })",
     ] {
-        assert!(told.contains(part), "{part:?} is missing in: {told}");
+        assert!(
+            returned.contains(part),
+            "{part:?} is missing in: {returned}"
+        );
     }
     assert!(conformance::run_one("no such check", &lab, scratch.path()).is_none());
 }
 
 #[test]
-fn what_a_lab_cannot_do_is_skipped_by_name_and_not_passed() {
+fn checks_that_cannot_run_are_reported_as_skipped_not_passed() {
     let scratch = tempfile::tempdir().unwrap();
     let report = conformance::run(&MemoryLab::unstoppable(), scratch.path());
     assert!(report.failed.is_empty(), "{report}");

@@ -1,4 +1,4 @@
-//! What clients would see of the store in memory, and what a bug shows them.
+//! Client reads and writes of the in-memory store, with their bugs.
 
 use annulus_agent::{Copy, RangeStore, Record, StoreError, conformance::Subject};
 use annulus_ring::{Position, Slot};
@@ -26,8 +26,12 @@ impl Subject for Broken {
 
     fn read(&self, slot: Slot, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let copy = self.shown(slot, Bug::ReadsStaging)?;
-        if let Some(told) = self.bent().values.get(&(slot, Bytes::copy_from_slice(key))) {
-            return Ok(told.clone());
+        if let Some(returned) = self
+            .distortions()
+            .values
+            .get(&(slot, Bytes::copy_from_slice(key)))
+        {
+            return Ok(returned.clone());
         }
         let find = |slot, copy| self.store().newest(slot, copy).remove(key);
         let mut found = find(slot, copy);

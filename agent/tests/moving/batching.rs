@@ -23,7 +23,7 @@ const SLOTS: u32 = 128;
 
 /// Copies and verifies all of b's slots at g. Returns how often each method of b was called.
 async fn transfer(has_batches: bool) -> impl Fn(&str) -> usize {
-    let ring = Ring::of_many_ranges(&["a", "b", "g"], SLOTS).await;
+    let ring = Ring::with_many_slots(&["a", "b", "g"], SLOTS).await;
     let calls = Arc::new(Mutex::new(Vec::new()));
     let log = calls.clone();
     let layer = MapRequestLayer::new(move |mut request: http::Request<tonic::body::Body>| {
@@ -55,7 +55,7 @@ async fn transfer(has_batches: bool) -> impl Fn(&str) -> usize {
         script.other = Some(vec!["b", "g"]);
         script.endpoints.insert("b".to_owned(), address);
     });
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     let all = |holds: fn(&v1::SlotReport) -> bool| {
         move |node: &Reported| (0..SLOTS).all(|slot| node.slots.get(&(1, slot)).is_some_and(holds))
     };
@@ -103,7 +103,7 @@ async fn a_peer_without_batches_is_read_slot_by_slot() {
 
 #[tokio::test]
 async fn each_read_of_a_batch_is_admitted_separately() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k", Some("v")).await.unwrap();
     let script = ring.leader.script().clone();
     let address = format!("http://{}", script.endpoints["a"]);

@@ -1,4 +1,4 @@
-//! Ranges that lost every member begin anew, empty, and nothing of before comes back.
+//! A slot that lost all its replicas restarts empty, and none of its old data comes back.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use crate::{
 
 const EVERYBODY: [&str; 4] = ["a", "b", "g", "h"];
 
-/// A and b hold both ranges, with a record in the first; g and h are members without a range.
+/// Nodes a and b hold both slots, with one record in slot 0. Members g and h hold none.
 async fn of_four() -> Ring {
-    let ring = Ring::founded(&EVERYBODY).await;
+    let ring = Ring::bootstrapped(&EVERYBODY).await;
     let joined = ring
         .leader
         .publish(|script| script.members = EVERYBODY.to_vec());
@@ -26,7 +26,7 @@ async fn of_four() -> Ring {
     ring
 }
 
-/// Both ranges lost everybody; these members begin them.
+/// Publishes an epoch that restarts both slots empty on `members`.
 fn begin(leader: &Leader, members: [&'static str; 2]) -> u64 {
     leader.publish(|script| {
         let [one, other] = members;
@@ -48,10 +48,10 @@ async fn refusal(node: &Node, slot: Slot, intent: Intent) -> Option<&'static str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_that_lost_every_member_begins_empty_and_takes_writes() {
+async fn a_slot_that_lost_all_replicas_restarts_empty_and_accepts_writes() {
     let ring = of_four().await;
-    // A whole copy of before, of a transition that came to nothing, which nobody has wiped yet.
-    ring.walk(1, "g", Step::Verified).await;
+    // An aborted transition leaves a complete staging replica on g that has not been deleted yet.
+    ring.advance_to(1, "g", Step::Verified).await;
     let aborted = ring.leader.publish(|script| {
         script.transition = None;
         script.last_changes[0] = script.epoch;
@@ -76,7 +76,7 @@ async fn a_range_that_lost_every_member_begins_empty_and_takes_writes() {
         assert!(held.keys().eq(["new"]), "{name}: {held:?}");
     }
 
-    // To who has acked that epoch it is no news: a missing copy is a loss, as ever.
+    // Once a node has acknowledged the restart, a missing replica means lost data and is not recreated.
     let Ring {
         leader,
         control,
@@ -96,9 +96,9 @@ async fn a_range_that_lost_every_member_begins_empty_and_takes_writes() {
     task.abort();
 }
 
-/// The control plane lists nobody who may hold a copy of before; a directory may be an older one.
+/// The leader never picks a node with a live replica of the slot, but a restored directory may hold one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_copy_of_a_range_that_began_anew_is_never_served() {
+async fn an_old_replica_of_a_slot_that_restarted_empty_is_never_served() {
     let ring = of_four().await;
     let begun = begin(&ring.leader, ["a", "g"]);
     ring.leader.adopted(&["a", "g"], begun).await;

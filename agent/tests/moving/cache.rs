@@ -1,5 +1,5 @@
-//! Cache rings: gainers are switched on with what they have, and nodes that nobody leads obey the
-//! ring's word on that.
+//! Cache rings: incoming replicas go live with whatever they hold, and isolated nodes follow the ring's
+//! policy.
 
 use annulus_agent::{Copy, Intent, Refusal};
 use annulus_proto::v1;
@@ -22,9 +22,9 @@ pub fn terms(copies: bool, serves_when_isolated: bool) -> v1::RingTerms {
     }
 }
 
-/// Slot 0 goes from a and b to g alone, which never had it: without copies, or with them.
+/// Moves slot 0 from [a, b] to g alone, up to the switch. `copies` enables the warm-up.
 async fn switched(copies: bool) -> Ring {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     for n in 0..100 {
         let key = format!("k{n}");
         ring.nodes.write("a", SLOT, &key, Some("x")).await.unwrap();
@@ -57,7 +57,7 @@ async fn switched(copies: bool) -> Ring {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cold_gainer_of_a_cache_owns_at_the_switch_without_copy_digest_or_j() {
+async fn a_cache_node_without_warm_up_becomes_owner_at_the_switch_without_copying() {
     let ring = switched(false).await;
     let gainer = ring.node("g");
     let admitted = gainer
@@ -70,7 +70,7 @@ async fn a_cold_gainer_of_a_cache_owns_at_the_switch_without_copy_digest_or_j() 
     assert!(reported.staged && reported.copied.is_none() && reported.digest.is_none());
     let owner = ring.leader.reported("a");
     assert!(owner.slots.get(&(1, 0)).is_none_or(|at| at.joint.is_none()));
-    // The old owner is none any more.
+    // The former owner now rejects linearizable reads.
     let old = ring.node("a");
     let refused = old
         .guard
@@ -83,7 +83,7 @@ async fn a_cold_gainer_of_a_cache_owns_at_the_switch_without_copy_digest_or_j() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_warmed_up_gainer_of_a_cache_has_the_entries_and_flips_back_with_them() {
+async fn a_warmed_cache_replica_holds_the_entries_and_is_demoted_by_a_rollback() {
     let ring = switched(true).await;
     let gainer = ring.node("g");
     assert_eq!(live(gainer, SLOT).len(), 100);
@@ -103,7 +103,7 @@ async fn a_warmed_up_gainer_of_a_cache_has_the_entries_and_flips_back_with_them(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_hears_nothing_serves_nobody_where_the_ring_says_so() {
+async fn an_isolated_cache_node_stops_serving_if_the_ring_policy_requires_it() {
     let (leader, control, task) = Leader::start().await;
     leader.script().short_silence = true;
     let node = Node::start("a", &leader, &control).await;

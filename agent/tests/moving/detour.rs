@@ -1,4 +1,4 @@
-//! Owners that a gainer cannot reach itself.
+//! An incoming replica that cannot reach the owner directly uses a proxy.
 
 use annulus_agent::grpc::MISDIRECTED;
 use annulus_client::{Addressee, Channels, Dial, security::MISDIRECTED_HEADER};
@@ -10,10 +10,10 @@ use annulus_ring::{NodeId, Step};
 
 use crate::{SLOT, node::live, ring::Ring};
 
-/// C51, step 5: the cable between a gainer and one owner is broken, and no other.
+/// Only the connection from the incoming replica g to the owner a is broken.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_that_a_gainer_cannot_reach_is_asked_through_another_member() {
-    let ring = Ring::founded_by(&["a", "b", "c", "g"], &["a", "b", "c"], 2, None).await;
+async fn an_incoming_replica_reaches_an_unreachable_owner_through_another_member() {
+    let ring = Ring::bootstrapped_with(&["a", "b", "c", "g"], &["a", "b", "c"], 2, None).await;
     for n in 0..300 {
         let key = format!("k{n}");
         ring.nodes.write("a", SLOT, &key, Some("x")).await.unwrap();
@@ -21,14 +21,14 @@ async fn an_owner_that_a_gainer_cannot_reach_is_asked_through_another_member() {
     let script = ring.leader.script().clone();
     let broken = ("g", script.endpoints["a"].clone());
     script.broken.lock().unwrap().insert(broken);
-    // A member connects to its peers at once, and only new connections are affected.
+    // Add g only now: a member connects to its peers at once, and the fault affects only new connections.
     let epoch = ring.leader.publish(|script| script.members.push("g"));
     ring.leader.adopted(&["a", "b", "c", "g"], epoch).await;
-    ring.walk(1, "g", Step::Verified).await;
+    ring.advance_to(1, "g", Step::Verified).await;
     let reported = ring.leader.reported("g").unreached;
     assert_eq!(reported.len(), 1, "{reported:?}");
     assert_eq!(reported[0].node, "a", "{reported:?}");
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     assert_eq!(live(ring.node("g"), SLOT), live(ring.node("a"), SLOT));
 }
 

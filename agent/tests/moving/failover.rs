@@ -1,4 +1,4 @@
-//! The owner of a range is silent, and another takes over without it.
+//! Failover: another replica takes over a slot from an unresponsive owner.
 
 use std::sync::atomic::Ordering;
 
@@ -30,9 +30,9 @@ fn wave(tails: Option<&str>) -> v1::Directive {
     }
 }
 
-/// Slot 0 is of a, b and g; a is its owner.
+/// A ring in which slot 0 is on [a, b, g], with owner a.
 async fn three() -> Ring {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     let epoch = ring.leader.publish(|script| {
         script.members = vec!["a", "b", "g"];
         script.replicas = 3;
@@ -48,9 +48,9 @@ fn value(node: &Node, key: &str) -> Option<String> {
     value.map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// Stories F1, F2, F4, F10: refusal before tails, tails before owning, and nothing left behind.
+/// Replicas seal before they serve tails, and the successor stores the tails before it becomes owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_successor_holds_every_acknowledged_write_and_strays_are_given_up() {
+async fn a_failover_keeps_acknowledged_writes_and_discards_divergent_records() {
     let ring = three().await;
     let (owner, successor, third) = (ring.node("a"), ring.node("b"), ring.node("g"));
     let reign = owner.guard.view().reign(SLOT);
@@ -62,12 +62,12 @@ async fn a_successor_holds_every_acknowledged_write_and_strays_are_given_up() {
         .write("a", SLOT, "gone", Some("1"))
         .await
         .unwrap();
-    // Acknowledged without the successor: only its tail has it.
+    // These writes are acknowledged without the successor, so it can get them only from g's tail.
     successor.deaf.store(true, Ordering::SeqCst);
     ring.nodes.write("a", SLOT, "far", Some("1")).await.unwrap();
     ring.nodes.write("a", SLOT, "gone", None).await.unwrap();
     successor.deaf.store(false, Ordering::SeqCst);
-    // Nobody else has these, nor asks for them: a new key, and a newer value of an acknowledged one.
+    // Once the replicas have caught up, store two writes on the owner alone: a new key and an overwrite.
     for member in ["b", "g"] {
         let joined = |one: &crate::leader::Reported| one.behind == 0;
         ring.leader.until(member, "the reign's base", joined).await;
@@ -79,15 +79,15 @@ async fn a_successor_holds_every_acknowledged_write_and_strays_are_given_up() {
         .leader
         .publish(|script| script.last_changes[0] = script.epoch);
     ring.leader.adopted(&["b", "g"], intent).await;
-    // Tails are asked for too early: the third does not refuse yet, and gives none.
+    // The successor asks for the tail too early: g has not sealed yet, and does not serve it.
     ring.leader.direct("b", wave(Some("g")));
     let fenced = |one: &crate::leader::Reported| one.fenced == Some(1);
     ring.leader.until("b", "refusal", fenced).await;
-    ring.some_renewals("b").await;
+    ring.await_heartbeats("b").await;
     assert_eq!(ring.leader.reported("b").succeeded, None);
     ring.leader.direct("g", wave(None));
     ring.leader.until("g", "refusal", fenced).await;
-    // The owner lives on and stamps with the newest epoch: its reign is refused all the same.
+    // The old owner is still running and stamps with the newest epoch, but its term is sealed.
     let old = ReplicaStamp {
         generation: Generation(1),
         epoch: Epoch(intent),
@@ -135,7 +135,7 @@ async fn a_successor_holds_every_acknowledged_write_and_strays_are_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
+async fn a_failover_seal_is_durable_and_lifted_by_a_committed_abort() {
     let ring = three().await;
     let third = ring.node("g");
     let reign = third.guard.view().reign(SLOT);
@@ -146,7 +146,7 @@ async fn a_refusal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() 
     ring.leader.direct("g", wave(None));
     let fenced = |one: &crate::leader::Reported| one.fenced == Some(1);
     ring.leader.until("g", "refusal", fenced).await;
-    // What is durable is what a restart begins with.
+    // The seal is in the identity file, which a restart would load.
     let known = std::fs::read(third.dir.path().join("identity")).unwrap();
     let seals = format!("\"seals\":{{\"1\":[[0,{}]]}}", reign.0);
     assert!(String::from_utf8_lossy(&known).contains(&seals), "{seals}");
@@ -166,12 +166,12 @@ async fn a_refusal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() 
     assert!(third.guard.admit_replica(SLOT, old).await.is_ok());
 }
 
-/// A process that is frozen keeps its connections and answers nothing.
+/// A listener that never responds simulates a frozen owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_waits_for_a_silent_owner_once_another_reigns() {
+async fn a_copy_from_an_unresponsive_owner_switches_to_the_new_owner() {
     let ring = Ring::of_three().await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Writing).await;
+    ring.advance_to(1, "g", Step::Writing).await;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = silent.local_addr().unwrap().to_string();
     let moved = ring.leader.script().endpoints.insert("a".into(), endpoint);
@@ -226,7 +226,7 @@ async fn batches_end_out_of_order_and_a_stale_directive_changes_no_seal() {
     let reaches = async |wanted: [bool; 2]| {
         let wait = async {
             while sealed().await != wanted {
-                ring.some_renewals("g").await;
+                ring.await_heartbeats("g").await;
             }
         };
         tokio::time::timeout(std::time::Duration::from_secs(20), wait)
@@ -239,7 +239,7 @@ async fn batches_end_out_of_order_and_a_stale_directive_changes_no_seal() {
     reaches([true, false]).await;
     for (ids, last_wave) in [(&[][..], 1), (&[1, 2], 2)] {
         direct(ids, last_wave);
-        ring.some_renewals("g").await;
+        ring.await_heartbeats("g").await;
         assert_eq!(sealed().await, [true, false]);
     }
     direct(&[], 2);

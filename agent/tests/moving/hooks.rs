@@ -21,7 +21,7 @@ fn hooks(node: &Node) -> MutexGuard<'_, Hooks> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_epoch_hook_is_reported_and_withholds_the_acknowledgment() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let cases = [("a", "begin"), ("b", "commit")];
     for (node, hook) in cases {
         hooks(ring.node(node)).failing = Some(hook);
@@ -47,7 +47,7 @@ async fn a_failing_epoch_hook_is_reported_and_withholds_the_acknowledgment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledged_epoch_is_committed_again_after_a_restart() {
-    let mut ring = Ring::founded(&["a", "b"]).await;
+    let mut ring = Ring::bootstrapped(&["a", "b"]).await;
     let epoch = ring.leader.reported("a").adopted;
     let node = std::sync::Arc::into_inner(ring.nodes.0.remove(0)).unwrap();
     let (dir, store) = node.stop().await;
@@ -72,8 +72,8 @@ async fn an_acknowledged_epoch_is_committed_again_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_can_warm_itself_and_its_problem_arrives_with_the_result() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn a_store_can_warm_itself_and_its_health_is_reported_with_the_result() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
     let warm = CancellationToken::new();
     hooks(ring.node("g")).warm = Some(warm.clone());
@@ -83,7 +83,7 @@ async fn a_store_can_warm_itself_and_its_problem_arrives_with_the_result() {
     });
     let epoch = ring.leader.step(1, Step::Copying, &["g"]);
     ring.leader.adopted(&["g"], epoch).await;
-    ring.some_renewals("g").await;
+    ring.await_heartbeats("g").await;
     assert_eq!(ring.leader.reported("g").slots[&(1, 0)].copied, None);
 
     hooks(ring.node("g")).health = Health::Blocked("full".to_owned());

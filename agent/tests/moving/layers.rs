@@ -49,7 +49,7 @@ fn check(path: &Path, depth: usize, allowed: &[&str]) {
 }
 
 #[test]
-fn a_folder_imports_only_the_folders_above_it() {
+fn a_source_folder_imports_only_earlier_layers() {
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {

@@ -1,4 +1,4 @@
-//! A leader that does what the test tells it: publishes views, gives directives, keeps reports.
+//! A scripted leader that publishes views, sends directives and records the nodes' reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub const CLUSTER: u128 = 0xc0ffee;
 
-/// What one node reported on its links, merged.
+/// Everything that one node has reported, merged across its control streams.
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
     pub adopted: u64,
@@ -36,11 +36,11 @@ pub struct Reported {
     pub retained: BTreeMap<u64, Vec<u32>>,
     pub hellos: Vec<v1::Hello>,
     pub renewals: u64,
-    /// How often it asked whether a permit stands.
+    /// How often the node called `ConfirmPermit`.
     pub permits_asked: u64,
 }
 
-/// The ring as the test has it.
+/// The ring's state and the leader's behavior, as the test sets them.
 #[derive(Clone, Debug)]
 pub struct Script {
     pub epoch: u64,
@@ -50,9 +50,9 @@ pub struct Script {
     pub lists: Vec<Vec<&'static str>>,
     pub reigns: Vec<u64>,
     pub last_changes: Vec<u64>,
-    /// Id, step, and N of slot 0.
+    /// The transition's ID and step, and the new replica set of slot 0.
     pub transition: Option<(u64, Step, Vec<&'static str>)>,
-    /// N of every other slot, where they move too.
+    /// The new replica set of all other slots, if they move too.
     pub other: Option<Vec<&'static str>>,
     pub view: Option<v1::View>,
     pub directives: BTreeMap<String, v1::Directive>,
@@ -63,27 +63,27 @@ pub struct Script {
     /// The name of the rejection that every handshake gets.
     pub rejects: Option<&'static str>,
     pub permits: bool,
-    /// What is answered of permits is still under way.
+    /// Whether responses to `ConfirmPermit` are held back.
     pub permits_late: bool,
-    /// Who hears nothing of all this, though its link stays open.
+    /// Nodes that receive no views or directives, although their control streams stay open.
     pub frozen: BTreeSet<&'static str>,
-    /// Those of a durable ring, unless said otherwise.
+    /// The ring's policy. `None` means that of a durable ring.
     pub terms: Option<v1::RingTerms>,
-    /// Nodes that start from now on take a short silence of the link for its end.
+    /// Whether nodes started from now on use a short control stream timeout.
     pub short_silence: bool,
-    /// Nodes that start from now on copy one range at a time from each source.
+    /// Whether nodes started from now on copy one slot at a time.
     pub one_by_one: bool,
-    /// Nodes, and endpoints that they cannot connect to from now on.
+    /// Pairs of a node and an endpoint to which it cannot open new connections.
     pub broken: Arc<Mutex<BTreeSet<(&'static str, String)>>>,
-    /// A majority has confirmed it when it answers a renewal.
+    /// Whether heartbeat acks state that a majority of servers confirmed the leader.
     pub confirms: bool,
-    /// Which life of a node is the member; the first, unless said otherwise.
-    pub lives: BTreeMap<&'static str, u64>,
-    /// Keys are about to have other ranges.
+    /// Each member's incarnation in the snapshot. The default is 1.
+    pub incarnations: BTreeMap<&'static str, u64>,
+    /// Whether the view announces a conversion.
     pub converting: bool,
-    /// Ranges that lost every member.
+    /// Slots that lost all their replicas and restarted empty.
     pub begun_empty: Vec<v1::BegunEmpty>,
-    /// Who lost which slot to which transition.
+    /// The node, session and slot of each outgoing replica of an ended transition.
     pub lost: Vec<(&'static str, u64, u32)>,
 }
 
@@ -138,7 +138,7 @@ impl Leader {
             converting: false,
             broken: Arc::default(),
             confirms: true,
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             begun_empty: Vec::new(),
             lost: Vec::new(),
         };
@@ -173,7 +173,7 @@ impl Leader {
         self.script.lock().unwrap()
     }
 
-    /// It leads no more (and knows no other leader), or leads again, having forgotten all reports.
+    /// Steps down without naming a successor, or becomes leader again with all reports forgotten.
     pub fn lead(&self, leads: bool) {
         self.script().elsewhere = (!leads).then(String::new);
         if leads {
@@ -182,7 +182,7 @@ impl Leader {
         self.bump();
     }
 
-    /// These nodes hear nothing more, or catch up.
+    /// Stops sending views and directives to these nodes, until [`Self::thaw`].
     pub fn freeze(&self, nodes: &[&'static str]) {
         self.script().frozen.extend(nodes);
     }
@@ -192,7 +192,7 @@ impl Leader {
         self.bump();
     }
 
-    /// The answers about permits that were under way arrive.
+    /// Releases the `ConfirmPermit` responses that were held back.
     pub fn answer(&self) {
         self.script().permits_late = false;
         self.bump();
@@ -202,7 +202,7 @@ impl Leader {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// The next epoch, after a change of the ring.
+    /// Applies `change`, publishes the next epoch and returns it.
     pub fn publish(&self, change: impl FnOnce(&mut Script)) -> u64 {
         let mut script = self.script();
         script.epoch += 1;
@@ -219,7 +219,7 @@ impl Leader {
         self.publish_script(script)
     }
 
-    /// Apart from the above, which is compiled for every change that a test makes.
+    /// The non-generic part of `publish`, split off so that it is compiled only once.
     fn publish_script(&self, mut script: MutexGuard<'_, Script>) -> u64 {
         let script = &mut *script;
         let bits = u8::try_from(script.lists.len().ilog2()).unwrap();
@@ -235,7 +235,7 @@ impl Leader {
             .iter()
             .map(|node| Member {
                 node_id: NodeId::new(node).unwrap(),
-                incarnation: Incarnation(script.lives.get(node).copied().unwrap_or(1)),
+                incarnation: Incarnation(script.incarnations.get(node).copied().unwrap_or(1)),
                 handle: handle(node),
                 zone: Zone::new(node).unwrap(),
                 weight: Weight::new(1).unwrap(),
@@ -301,7 +301,8 @@ impl Leader {
         epoch
     }
 
-    /// Puts other bytes in the place of the newest snapshot; who was not frozen may have the former.
+    /// Replaces the bytes of the newest snapshot. Nodes that are not frozen may already have the
+    /// original.
     pub fn replace(&self, change: impl FnOnce(v1::SnapshotBytes) -> v1::SnapshotBytes) {
         let mut script = self.script();
         let view = script.view.as_mut().unwrap();
@@ -311,7 +312,7 @@ impl Leader {
         script.previous = Checksum(checksum);
     }
 
-    /// Enters a step of transition `id`, which gives slot 0 the new list.
+    /// Enters a step of transition `id`, which moves slot 0 to the replica set `list`.
     pub fn step(&self, id: u64, step: Step, list: &[&'static str]) -> u64 {
         self.publish(|script| {
             script.transition = Some((id, step, list.to_vec()));
@@ -338,7 +339,7 @@ impl Leader {
         self.bump();
     }
 
-    /// What a node is to retain.
+    /// The replicas that `node` must retain.
     fn retained_by(&self, node: &str) -> Vec<v1::SlotSet> {
         let mut sets: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
         for (loser, session, slot) in &self.script().lost {
@@ -355,7 +356,7 @@ impl Leader {
         self.reports.borrow().get(node).cloned().unwrap_or_default()
     }
 
-    /// Waits until a node's reports are as wanted.
+    /// Waits until a node's reports satisfy `wanted`.
     pub async fn until(
         &self,
         node: &str,

@@ -11,7 +11,7 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_admitted_client_requests_count_as_load() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let (leader, node) = (&ring.leader, ring.node("a"));
     let old = stamp(node);
     leader.adopted(&["a"], leader.publish(|_| {})).await;

@@ -1,7 +1,7 @@
-//! Agents move ranges over real sockets; a leader in the test's hand tells them to.
+//! Agents move slots over real sockets, directed by a scripted leader.
 //!
-//! Lists are of two nodes, w = 2: slot 0 is [a, b], slot 1 is [b, a], and a gainer takes b's place
-//! in slot 0. In `stories` and `rules` they are of three, [a, b, c], and g takes c's place.
+//! By default, w is 2, slot 0 is on [a, b] and slot 1 on [b, a], and an incoming replica replaces b in
+//! slot 0. In `write_safety` and `rules`, slot 0 is on [a, b, c], and g replaces c.
 
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 
@@ -10,13 +10,11 @@ use annulus_ring::{Epoch, Slot};
 
 mod batching;
 mod begin_empty;
-mod c50_clean_up;
-mod c52_missing_data;
-mod c53_write_load;
 mod cache;
 mod detour;
 mod failover;
-mod hand_over;
+mod failover_steps;
+mod handover;
 mod hooks;
 mod layers;
 mod leader;
@@ -25,15 +23,17 @@ mod memory;
 mod node;
 mod outage;
 mod pause;
+mod retained_deletion;
 mod ring;
 mod routed_grpc;
 mod rules;
 mod shadow;
-mod stories;
-mod take_over;
 mod tls;
 mod transition;
+mod verification;
 mod window;
+mod write_load;
+mod write_safety;
 
 /// A slot of a ring that was never converted.
 fn placed(slot: Slot) -> Place {
@@ -44,7 +44,7 @@ fn placed(slot: Slot) -> Place {
 const SLOT: Slot = Slot(0);
 const OTHER: Slot = Slot(1);
 
-/// Looks again and again, for as long as a loaded machine may take.
+/// Polls until `holds` is true, with a timeout long enough for a loaded machine.
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let looks = async {
         while !holds().await {

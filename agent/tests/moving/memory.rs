@@ -1,4 +1,4 @@
-//! A store in memory that keeps every version, so that any cut can be digested.
+//! An in-memory store that keeps every version, so that it can compute a digest at any cut.
 
 use std::{
     collections::BTreeMap,
@@ -95,13 +95,13 @@ pub struct MemoryStore {
     pub hooks: Mutex<Hooks>,
     areas: Mutex<BTreeMap<(Slot, Copy), Area>>,
     broken: Mutex<Option<Slot>>,
-    /// Into how many slots the circle was cut by the last split.
+    /// The `bits` of the last split.
     slot_bits: Mutex<u8>,
-    /// It cannot say what a copy holds: what differs is copied anew.
+    /// If set, `records` returns `None`, so the agent copies a differing slot again in full.
     lists_nothing: AtomicBool,
-    /// It digests only at its watermark, like a store that lost its undo log in a restart.
+    /// If set, the store digests only at its watermark, as if a restart had lost its undo log.
     pub forgets_cuts: AtomicBool,
-    /// What happens while the next digest is made.
+    /// A callback to run during the next digest.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -122,7 +122,7 @@ impl MemoryStore {
             .ok_or(StoreError::Missing { slot, copy })?)
     }
 
-    /// As owner: the next position of the reign, stored.
+    /// Stores a write as owner, at the next position of the term, and returns that position.
     pub fn assign(&self, slot: Slot, key: Bytes, value: Option<Bytes>) -> Position {
         self.with(slot, Copy::Live, |area| {
             let last = area.watermark.expect("an owner has begun its reign");
@@ -141,7 +141,7 @@ impl MemoryStore {
             .unwrap_or_default()
     }
 
-    /// Silently loses one record: what the digest is there for.
+    /// Silently drops one record, which only a digest can detect.
     pub fn damage(&self, slot: Slot, copy: Copy) -> bool {
         let mut areas = self.areas();
         let Some(area) = areas.get_mut(&(slot, copy)) else {
@@ -150,7 +150,7 @@ impl MemoryStore {
         area.versions.pop_first().is_some()
     }
 
-    /// Another store with the same copies.
+    /// Creates another store with the same replicas.
     #[allow(dead_code, reason = "the tests of the conformance kit fork stores")]
     pub fn image(&self) -> Self {
         Self {
@@ -172,8 +172,8 @@ impl MemoryStore {
         })
     }
 
-    /// Adds a record that the owner never had, below everything else.
-    pub fn slip_in(&self, slot: Slot, copy: Copy) -> bool {
+    /// Adds a record that the owner never had, with a version older than all others.
+    pub fn add_extra_record(&self, slot: Slot, copy: Copy) -> bool {
         let mut areas = self.areas();
         let Some(area) = areas.get_mut(&(slot, copy)) else {
             return false;
@@ -183,7 +183,7 @@ impl MemoryStore {
         area.versions.insert(oldest, extra).is_none()
     }
 
-    /// From now on nothing can be stored for this slot, or for none.
+    /// Makes every merge into this slot fail. `None` clears the fault.
     pub fn break_slot(&self, slot: Option<Slot>) {
         *self.broken.lock().unwrap() = slot;
     }
@@ -192,7 +192,7 @@ impl MemoryStore {
         self.lists_nothing.store(true, Ordering::SeqCst);
     }
 
-    /// Runs this while the next digest is made.
+    /// Runs `run` during the next digest.
     #[allow(
         dead_code,
         reason = "the tests of the conformance kit need no such digest"
@@ -205,7 +205,7 @@ impl MemoryStore {
         self.areas().clear();
     }
 
-    /// How many slots there are is not known any more.
+    /// Forgets that the split into 2^`bits` slots has happened.
     #[allow(dead_code, reason = "the tests of the conformance kit break stores")]
     pub fn forget_slot_bits(&self, bits: u8) {
         let mut known = self.slot_bits.lock().unwrap();

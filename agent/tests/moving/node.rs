@@ -1,4 +1,4 @@
-//! One data node: an agent, a store in memory, and just enough of a data plane to write.
+//! A test node: an agent, an in-memory store and a minimal write path.
 
 use std::sync::{
     Arc,
@@ -25,9 +25,9 @@ pub struct Node {
     pub agent: Agent,
     pub dial: Dial,
     pub guard: EpochGuard,
-    /// Replicated writes to it are lost while this is set.
+    /// While this is set, the node drops replicated writes.
     pub deaf: AtomicBool,
-    /// Replicated writes that it did not take, for whatever reason.
+    /// How many replicated writes the node has rejected or dropped.
     pub refused: AtomicU32,
     server: tokio::task::JoinHandle<()>,
 }
@@ -68,7 +68,7 @@ impl Node {
             vec![control.clone()],
         );
         config.copy_limits.bytes_in = bytes_per_second.and_then(std::num::NonZeroU64::new);
-        // Who is silent is noticed by its epochs here, never by its connections.
+        // Effectively disable keepalives, so that only an epoch can reveal an unresponsive peer.
         let settings = DialSettings {
             keepalive_interval: std::time::Duration::from_secs(3_600),
             ..DialSettings::default()
@@ -126,7 +126,7 @@ impl Node {
         }
     }
 
-    /// Stops the process; what is durable stays.
+    /// Stops the node, and returns its directory and store for a restart.
     pub async fn stop(self) -> (Arc<tempfile::TempDir>, Arc<MemoryStore>) {
         let (dir, store) = (self.dir.clone(), self.store.clone());
         self.server.abort();
@@ -147,7 +147,7 @@ impl Node {
                 slot,
             });
         }
-        // A copy that was promoted in between: the owner sends again.
+        // If the replica was promoted since admission, reject the write so that the owner resends it.
         self.store
             .merge(slot, admission.copy, vec![record], None)
             .map_err(|_| Refusal::Behind {
@@ -174,8 +174,8 @@ impl Nodes {
             .map(|node| &**node)
     }
 
-    /// Writes through `owner` until it is acknowledged or refused. A reference data plane in small:
-    /// commit locally, send to the rest of the write set, re-stamp when the view changes.
+    /// Writes through `owner` until the write is acknowledged or rejected. This is a minimal reference
+    /// write path: commit locally, replicate to the write set, and restamp when the view changes.
     pub async fn write(
         &self,
         owner: &str,
@@ -238,7 +238,7 @@ impl Nodes {
             if admission.satisfied(&holders) {
                 return Ok(record.version);
             }
-            // Not at once: whoever refused will refuse again.
+            // Wait before retrying, because a replica would reject an immediate retry too.
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             if admission.outdated() {
                 admission = admission.restamp()?;

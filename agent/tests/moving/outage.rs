@@ -1,4 +1,4 @@
-//! What happens when something is away: a leader, a replica's ear, a store's data.
+//! The agent's behavior when the leader is gone, replicated writes are lost, or a store loses its data.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -16,8 +16,8 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_the_data_path_goes_on_and_a_new_one_is_told_everything() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn nodes_serve_without_a_leader_and_send_a_new_leader_a_full_report() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let known = ring.leader.script().epoch;
     let owner = ring.node("a");
     ring.leader.lead(false);
@@ -32,7 +32,7 @@ async fn without_a_leader_the_data_path_goes_on_and_a_new_one_is_told_everything
             .await
             .is_ok()
     );
-    // A leader that knows nothing gets a whole report with the new link.
+    // A leader that has lost all reports gets a full one on the new control stream.
     ring.leader.lead(true);
     ring.leader.adopted(&["a", "b"], known).await;
 }
@@ -48,14 +48,14 @@ async fn an_agent_follows_the_hint_to_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hole_in_a_live_copy_is_repaired_from_the_owner() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_gap_in_a_live_replica_is_repaired_from_the_owner() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let (owner, replica) = (ring.node("a"), ring.node("b"));
     replica.deaf.store(true, Ordering::SeqCst);
     let nodes = ring.nodes.clone();
     let lost = tokio::spawn(async move { nodes.write("a", SLOT, "lost", Some("x")).await });
     eventually("the owner has it", || !live(owner, SLOT).is_empty()).await;
-    // Given up by its writer, it is still the owner's; the next write leaves a hole before it.
+    // The client gives up, but the owner keeps the write. The next write leaves a gap on the replica.
     lost.abort();
     assert!(lost.await.unwrap_err().is_cancelled());
     replica.deaf.store(false, Ordering::SeqCst);
@@ -71,7 +71,7 @@ async fn a_hole_in_a_live_copy_is_repaired_from_the_owner() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_lost_its_data_is_never_served_as_an_empty_one() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
     let Ring {
         leader,
@@ -100,10 +100,10 @@ async fn a_store_that_lost_its_data_is_never_served_as_an_empty_one() {
     task.abort();
 }
 
-/// Its id was removed and joined again on another machine; then the first one comes back.
+/// Node b's ID was removed and rejoined on another machine. Then the original machine comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_life_of_a_member_serves_nothing_when_it_comes_back() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_former_incarnation_of_a_member_serves_nothing_when_it_returns() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let Ring {
         leader,
         control,
@@ -112,7 +112,7 @@ async fn a_former_life_of_a_member_serves_nothing_when_it_comes_back() {
     } = ring;
     let (dir, store) = Arc::into_inner(nodes.remove(1)).unwrap().stop().await;
     let moved = leader.publish(|script| {
-        script.lives.insert("b", 2);
+        script.incarnations.insert("b", 2);
     });
     let again = Node::start_on("b", &leader, &control, dir, store, None).await;
     eventually("it has heard of it", || {
@@ -130,16 +130,16 @@ async fn a_former_life_of_a_member_serves_nothing_when_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn founding_gives_every_copy_the_base_of_its_reign() {
-    let ring = Ring::founded(&["a", "b"]).await;
-    let founded = Position::new(Epoch(ring.leader.script().epoch), 0);
+async fn bootstrap_starts_every_replica_at_the_beginning_of_the_first_term() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
+    let bootstrapped = Position::new(Epoch(ring.leader.script().epoch), 0);
     for name in ["a", "b"] {
         for slot in [SLOT, OTHER] {
             let mark = ring.node(name).store.watermark(slot, Copy::Live).unwrap();
-            assert_eq!(mark.held, Some(founded), "{name} {slot}");
+            assert_eq!(mark.held, Some(bootstrapped), "{name} {slot}");
         }
     }
-    // A request of an epoch that nobody has waits a little, then is told.
+    // A request with an unknown future epoch waits briefly, and is then rejected.
     let ahead = Stamp {
         generation: Generation(1),
         epoch: Epoch(99),
@@ -153,7 +153,7 @@ async fn founding_gives_every_copy_the_base_of_its_reign() {
     assert_eq!(refused.kind(), "behind");
 }
 
-/// The snapshot with another header and first member, under the checksum that a later version would put on it.
+/// Changes the snapshot's header and first member as a later release might, and recomputes the checksum.
 fn as_if_later(
     mut snapshot: v1::SnapshotBytes,
     change: fn(&mut v1::SnapshotHeader, &mut v1::MemberSection),
@@ -161,7 +161,7 @@ fn as_if_later(
     let mut header = v1::SnapshotHeader::decode(snapshot.sections[0].clone()).unwrap();
     let mut member = v1::MemberSection::decode(snapshot.sections[1].clone()).unwrap();
     change(&mut header, &mut member);
-    // A field that nobody here knows, of two bytes: number 1000.
+    // An unknown protobuf field: number 1000, with two bytes of data.
     let more = [0xc2, 0x3e, 2, b'h', b'i'];
     snapshot.sections[0] = [header.encode_to_vec(), more.to_vec()].concat().into();
     snapshot.sections[1] = [member.encode_to_vec(), more.to_vec()].concat().into();
@@ -176,11 +176,11 @@ fn as_if_later(
     snapshot
 }
 
-/// C57, step 1, for data nodes.
+/// Unknown fields are ignored. An unknown hash, layout or member state makes the node reject the view.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c57_a_view_of_a_later_version_is_adopted_or_leaves_the_last_one_in_force() {
+async fn a_view_from_a_newer_release_is_adopted_or_leaves_the_last_view_in_force() {
     type Change = fn(&mut v1::SnapshotHeader, &mut v1::MemberSection);
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let cases: [(&str, Change, bool); 4] = [
         ("more fields", |_, _| {}, true),
         (
@@ -204,7 +204,7 @@ async fn c57_a_view_of_a_later_version_is_adopted_or_leaves_the_last_one_in_forc
             ring.leader.adopted(&["a", "b"], later).await;
             continue;
         }
-        // It gives the link up, and is told the same by the next.
+        // The node drops the control stream, and gets the same view on the next one.
         ring.leader
             .until("b", what, |one| one.hellos.len() > links + 1)
             .await;
@@ -212,7 +212,7 @@ async fn c57_a_view_of_a_later_version_is_adopted_or_leaves_the_last_one_in_forc
         assert_eq!(node.guard.view().epoch(), Epoch(before), "{what}");
         let written = ring.nodes.write("b", OTHER, what, Some("x")).await;
         assert!(written.is_ok(), "{what}: {written:?}");
-        // What it understands again takes it on.
+        // The node recovers with the next view that it understands.
         let next = ring.leader.publish(|_| {});
         ring.leader.adopted(&["a", "b"], next).await;
     }
@@ -220,7 +220,7 @@ async fn c57_a_view_of_a_later_version_is_adopted_or_leaves_the_last_one_in_forc
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_a_cluster_leaves_a_member_ready() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let handshakes = || ring.leader.reported("a").hellos.len();
     for (rejection, ready) in [("NotInitialised", true), ("SecondProcess", false)] {
         ring.leader.script().rejects = Some(rejection);

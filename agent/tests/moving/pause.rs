@@ -1,4 +1,4 @@
-//! `annulus ring pause`, as a gainer obeys it.
+//! How an incoming replica responds to `annulus ring pause`.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_ring_copies_nothing_until_it_is_resumed() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Writing).await;
+    ring.advance_to(1, "g", Step::Writing).await;
     let paused = |paused| v1::Directive {
         paused,
         ..Default::default()
@@ -54,17 +54,17 @@ async fn a_paused_ring_copies_nothing_until_it_is_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pause_stops_a_copy_under_way_and_it_goes_on_from_there() {
+async fn a_paused_copy_resumes_where_it_stopped() {
     const RECORDS: usize = 256;
     const BYTES: usize = 16 << 10;
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let value = "x".repeat(BYTES);
     for n in 0..RECORDS {
         let key = format!("k{n}");
         let written = ring.nodes.write("a", SLOT, &key, Some(&value)).await;
         written.unwrap();
     }
-    // 4 MiB at 1 MiB/s, in pieces of a quarter of a MiB.
+    // Copy 4 MiB at 1 MiB/s, in chunks of 256 KiB.
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let slow = Some(1 << 20);
     let (leader, control) = (&ring.leader, &ring.control);
@@ -90,9 +90,9 @@ async fn a_pause_stops_a_copy_under_way_and_it_goes_on_from_there() {
         leader.direct("g", directive);
     };
     pause(true);
-    ring.some_renewals("g").await;
+    ring.await_heartbeats("g").await;
     let stopped_at = held();
-    // A second: four pieces more, if it went on.
+    // Wait one second, in which a running copy would fetch four more chunks.
     let before = leader.reported("g").renewals;
     let more = |one: &Reported| one.renewals > before + 10;
     leader.until("g", "time to copy", more).await;

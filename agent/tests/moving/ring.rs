@@ -1,4 +1,4 @@
-//! A ring in one process: the leader in the test's hand, and its nodes.
+//! A ring in one process, with a scripted leader and its nodes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,24 +20,25 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Agents, of which a and b are founded with slots [a, b] and [b, a].
-    pub async fn founded(names: &[&'static str]) -> Self {
-        Self::founded_by(names, &["a", "b"], 2, None).await
+    /// Starts these nodes, and bootstraps slot 0 on [a, b] and slot 1 on [b, a].
+    pub async fn bootstrapped(names: &[&'static str]) -> Self {
+        Self::bootstrapped_with(names, &["a", "b"], 2, None).await
     }
 
-    /// The same with many slots, of which all but the first are [b, a]. Nodes copy one at a time.
-    pub async fn of_many_ranges(names: &[&'static str], ranges: u32) -> Self {
-        Self::founded_by(names, &["a", "b"], ranges as usize, None).await
+    /// Like `bootstrapped`, with many slots. All but the first are on [b, a]. Nodes copy one at a time.
+    pub async fn with_many_slots(names: &[&'static str], ranges: u32) -> Self {
+        Self::bootstrapped_with(names, &["a", "b"], ranges as usize, None).await
     }
 
-    /// Agents, of which a, b and c are founded with slots [a, b, c] and [b, c, a], w = 2, r = 2;
-    /// g is a member without a range.
+    /// Bootstraps slot 0 on [a, b, c] and slot 1 on [b, c, a], with w = 2 and r = 2. Member g holds no
+    /// slot.
     pub async fn of_three() -> Self {
         Self::of_three_with(None).await
     }
 
     pub async fn of_three_with(certificates: Option<tempfile::TempDir>) -> Self {
-        let ring = Self::founded_by(&["a", "b", "c", "g"], &["a", "b", "c"], 2, certificates).await;
+        let ring =
+            Self::bootstrapped_with(&["a", "b", "c", "g"], &["a", "b", "c"], 2, certificates).await;
         let epoch = ring
             .leader
             .publish(|script| script.members = vec!["a", "b", "c", "g"]);
@@ -45,9 +46,9 @@ impl Ring {
         ring
     }
 
-    pub async fn founded_by(
+    pub async fn bootstrapped_with(
         names: &[&'static str],
-        founders: &[&'static str],
+        initial_members: &[&'static str],
         ranges: usize,
         certificates: Option<tempfile::TempDir>,
     ) -> Self {
@@ -68,16 +69,16 @@ impl Ring {
             assert!(hello.hellos[0].empty, "a new directory is empty");
         }
         let epoch = leader.publish(|script| {
-            script.members = founders.to_vec();
-            script.replicas = u8::try_from(founders.len()).unwrap();
-            let mut other = founders.to_vec();
+            script.members = initial_members.to_vec();
+            script.replicas = u8::try_from(initial_members.len()).unwrap();
+            let mut other = initial_members.to_vec();
             other.rotate_left(1);
             script.lists = vec![other; ranges];
-            script.lists[0] = founders.to_vec();
+            script.lists[0] = initial_members.to_vec();
             script.reigns = vec![script.epoch; ranges];
             script.last_changes = vec![script.epoch; ranges];
         });
-        leader.adopted(founders, epoch).await;
+        leader.adopted(initial_members, epoch).await;
         Self {
             leader,
             control,
@@ -90,14 +91,14 @@ impl Ring {
         self.nodes.get(name)
     }
 
-    /// N of slot 0, in which `gainer` takes the place of the last of O.
+    /// The new replica set of slot 0, in which `gainer` replaces the last replica.
     pub fn target(&self, gainer: &'static str) -> Vec<&'static str> {
         let mut list = self.leader.script().lists[0].clone();
         *list.last_mut().unwrap() = gainer;
         list
     }
 
-    /// O of slot 0 and its gainer, without those that hear nothing.
+    /// The replicas of slot 0 and the incoming replica, except for frozen nodes.
     fn everyone(&self, gainer: &'static str) -> Vec<&'static str> {
         let script = self.leader.script();
         let all = script.lists[0].iter().copied().chain([gainer]);
@@ -108,9 +109,8 @@ impl Ring {
         self.leader.script().lists[0][0]
     }
 
-    /// Steps 1 to `last` of transition `id`, which takes slot 0 from the last of its list and gives
-    /// it to `gainer`.
-    pub async fn walk(&self, id: u64, gainer: &'static str, last: Step) {
+    /// Runs transition `id` up to the step `last`. It moves slot 0 from its last replica to `gainer`.
+    pub async fn advance_to(&self, id: u64, gainer: &'static str, last: Step) {
         let epoch = self.leader.step(id, Step::Prepared, &self.target(gainer));
         self.leader.adopted(&[gainer], epoch).await;
         self.leader
@@ -127,7 +127,7 @@ impl Ring {
         }
     }
 
-    /// One step, and what it is there for.
+    /// Enters one step, and waits for the copy or verification that the step requires.
     pub async fn enter(&self, id: u64, gainer: &'static str, step: Step) {
         let epoch = self.leader.step(id, step, &self.target(gainer));
         self.leader.adopted(&self.everyone(gainer), epoch).await;
@@ -146,7 +146,8 @@ impl Ring {
         }
     }
 
-    /// Waits until gainer and owner report equal digests at one cut, not older than the copy.
+    /// Waits until the incoming replica and the owner report equal digests at one cut, no older than the
+    /// copy.
     pub async fn verified(&self, id: u64, gainer: &'static str) {
         let owner = self.owner();
         eventually("equal digests at one cut", || {
@@ -165,7 +166,8 @@ impl Ring {
         .await;
     }
 
-    /// Step 6, until the gainer says that it merged everything up to J.
+    /// Enters the joint step, and waits until the incoming replica has reached the owner's joint
+    /// position.
     pub async fn join(&self, id: u64, gainer: &'static str) {
         self.enter(id, gainer, Step::Joint).await;
         let reign = self.leader.script().reigns[0];
@@ -192,13 +194,13 @@ impl Ring {
             .await;
     }
 
-    /// Steps 6 and 7.
-    pub async fn walk_on(&self, id: u64, gainer: &'static str) {
+    /// Runs the joint step and the switch.
+    pub async fn advance_to_switch(&self, id: u64, gainer: &'static str) {
         self.join(id, gainer).await;
         self.enter(id, gainer, Step::Switched).await;
     }
 
-    /// Step 8: the new list is the list, and who left keeps its copy unread.
+    /// Ends the transition: the new replica set takes effect, and the outgoing replica is retained.
     pub async fn settle(&self, gainer: &'static str) -> u64 {
         let (everyone, list) = (self.everyone(gainer), self.target(gainer));
         let settled = self.leader.publish(|script| {
@@ -210,8 +212,8 @@ impl Ring {
         settled
     }
 
-    /// Long enough for a node to do what it would.
-    pub async fn some_renewals(&self, node: &str) {
+    /// Waits for three heartbeats, which gives the node time to act.
+    pub async fn await_heartbeats(&self, node: &str) {
         let before = self.leader.reported(node).renewals;
         let more = |one: &Reported| one.renewals > before + 2;
         self.leader.until(node, "renewals", more).await;

@@ -1,5 +1,5 @@
-//! Any gRPC service as a data plane: the client's channel goes where the ring says, the guard lets
-//! through what its node may serve, and a ring that moved costs a second try.
+//! Routing for an arbitrary gRPC service. The client's channel picks the node, the guard admits only what
+//! that node may serve, and a change of owner costs one retry.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ mod rings;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 
-/// A service that has nothing to do with rings: it writes down what it was given.
+/// A service that knows nothing about rings. It records each request's text and admission epoch.
 #[derive(Clone, Default)]
 struct Notebook(Arc<Mutex<BTreeMap<String, Epoch>>>);
 
@@ -55,7 +55,7 @@ impl v1::watch_server::Watch for Notebook {
     }
 }
 
-/// Three nodes that listen here; every slot has another owner than in the epoch before.
+/// A ring of three nodes at these endpoints. Every slot changes its owner with each epoch.
 fn ring(epoch: u64, endpoints: &[String]) -> Snapshot {
     let mut ring = rings::ring(epoch);
     for (member, endpoint) in ring.members.iter_mut().zip(endpoints) {
@@ -78,7 +78,7 @@ fn view(snapshot: &Snapshot, handle: u16) -> NodeView {
     }
 }
 
-/// A client that holds this epoch, and hears of no other.
+/// A client that holds this snapshot and never receives a newer one.
 fn left_behind(dir: &Path, ring: &Snapshot) -> Client {
     let file = dir.join("notes.snapshot");
     let bytes = v1::SnapshotBytes::from(&encode(ring)).encode_to_vec();
@@ -89,7 +89,7 @@ fn left_behind(dir: &Path, ring: &Snapshot) -> Client {
 
 type Nodes = Vec<(Notebook, EpochGuard)>;
 
-/// The nodes at epoch 1, and where they listen.
+/// Starts the nodes at epoch 1, and returns them with their addresses.
 async fn nodes(forwarding: bool) -> (Nodes, Vec<String>) {
     let (mut listeners, mut endpoints) = (Vec::new(), Vec::new());
     for _ in NODES {
@@ -117,7 +117,7 @@ async fn nodes(forwarding: bool) -> (Nodes, Vec<String>) {
 }
 
 #[tokio::test]
-async fn any_service_follows_the_ring() {
+async fn requests_to_a_guarded_grpc_service_follow_ownership_changes() {
     let (nodes, endpoints) = nodes(false).await;
     let first = ring(1, &endpoints);
     let dir = tempfile::tempdir().unwrap();
@@ -163,7 +163,7 @@ async fn any_service_follows_the_ring() {
         }
     }
 
-    // The nodes hear of it first: the client is sent back until it has heard as well.
+    // The nodes adopt the new epoch first, and reject the client until it has that epoch too.
     let mut second = ring(2, &endpoints);
     second.previous_checksum = encode(&first).checksum;
     for (handle, (_, guard)) in (0..).zip(&nodes) {
@@ -181,7 +181,7 @@ async fn any_service_follows_the_ring() {
     let everywhere: Vec<_> = (0..3).filter_map(|node| written(node, "late")).collect();
     assert_eq!(everywhere.len(), 1, "written once");
 
-    // Without a key, and past the channel.
+    // A request without a routing key is rejected, and so is one that bypasses `RingChannel`.
     let mut keyless = notes.clone();
     let refused = keyless
         .report_applied(v1::ReportAppliedRequest::default())
@@ -202,7 +202,7 @@ async fn any_service_follows_the_ring() {
         "{refused}"
     );
 
-    // A stamp of another ring, whose node had this address before.
+    // A request for another ring, whose node used to have this address, is rejected.
     let mut strange = Request::new(v1::ReportAppliedRequest::default());
     let stamped = strange.metadata_mut();
     for (header, value) in [
@@ -220,9 +220,9 @@ async fn any_service_follows_the_ring() {
     assert!(refused.message().contains("serves ring cache"), "{refused}");
 }
 
-/// Found by the model, in which no client ever followed a node's word: the nodes kept it to themselves.
+/// A rejection must name the owner, or a client without the new epoch could never reach it.
 #[tokio::test]
-async fn who_hears_of_no_epoch_goes_where_the_nodes_say() {
+async fn a_client_with_an_outdated_snapshot_follows_redirects_to_the_owner() {
     let (nodes, endpoints) = nodes(false).await;
     let first = ring(1, &endpoints);
     let dir = tempfile::tempdir().unwrap();
@@ -261,7 +261,7 @@ async fn who_hears_of_no_epoch_goes_where_the_nodes_say() {
 }
 
 #[tokio::test]
-async fn a_node_passes_on_what_is_not_its_own_once() {
+async fn a_node_forwards_a_request_to_the_owner_at_most_once() {
     let (nodes, endpoints) = nodes(true).await;
     let first = ring(1, &endpoints);
     let dir = tempfile::tempdir().unwrap();
@@ -286,7 +286,7 @@ async fn a_node_passes_on_what_is_not_its_own_once() {
         (0..NODES.len()).filter(has).collect()
     };
 
-    // The nodes are at the next epoch, of which the client never hears: each of its tries is its last.
+    // The nodes move to an epoch that the client never receives, and the client does not retry.
     let mut second = ring(2, &endpoints);
     second.previous_checksum = encode(&first).checksum;
     for (handle, (_, guard)) in (0..).zip(&nodes) {
@@ -294,7 +294,7 @@ async fn a_node_passes_on_what_is_not_its_own_once() {
     }
     let now = Lookup::compile(Arc::new(second.clone())).unwrap();
     let mut keys: Vec<Vec<u8>> = (0..20).map(|key| format!("key {key}").into()).collect();
-    // C07: a key is bytes, on this way too: nothing is trimmed, normalised or taken for text.
+    // Forwarding treats keys as raw bytes, without trimming, normalizing or decoding them.
     let odd: [&[u8]; 7] = [
         b"",
         b"\0",
@@ -318,8 +318,8 @@ async fn a_node_passes_on_what_is_not_its_own_once() {
         "it was told that it is late"
     );
 
-    // Node a knows of one epoch more: what the others pass on to it belongs to somebody else again. Two
-    // hops, and no more.
+    // Node a is one more epoch ahead, so requests forwarded to it have yet another owner. It must reject
+    // them instead of forwarding again.
     let third = ring(3, &endpoints);
     nodes[0].1.adopt(view(&third, 0));
     let mut refused = 0;

@@ -1,5 +1,4 @@
-//! Single rules that no story shows by itself, each as it is written down: a second line of
-//! defence, or one that other rules would make up for.
+//! Tests of single protocol rules whose violation other rules would mask in an end-to-end scenario.
 
 use std::sync::atomic::Ordering;
 
@@ -13,10 +12,10 @@ use crate::{
     memory::MemoryStore,
     node::{Node, live},
     ring::{Ring, eventually, stamp},
-    stories::{SESSION, moving},
+    write_safety::{SESSION, moving},
 };
 
-/// As g asks for a whole copy.
+/// The stamp with which g requests a full copy.
 fn pull(node: &Node) -> SourceStamp {
     let view = node.guard.view();
     SourceStamp {
@@ -30,9 +29,9 @@ fn pull(node: &Node) -> SourceStamp {
     }
 }
 
-/// A copy that is cut while a write is under way that does not go to the gainer would miss it.
+/// An earlier copy could miss an in-flight write that is not sent to the incoming replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_copy_is_cut_before_every_owner_feeds_the_gainers() {
+async fn the_owner_rejects_copy_requests_before_the_copying_step() {
     let ring = moving(Step::Writing).await;
     let owner = ring.node("a");
     let early = owner.guard.admit_source(SLOT, pull(owner)).await;
@@ -41,7 +40,7 @@ async fn no_copy_is_cut_before_every_owner_feeds_the_gainers() {
     owner.guard.admit_source(SLOT, pull(owner)).await.unwrap();
 }
 
-/// Any other member may lack an acknowledged write, and cannot know.
+/// Any other replica may unknowingly lack an acknowledged write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_owner_is_a_source_of_copies() {
     let ring = moving(Step::Copying).await;
@@ -52,16 +51,16 @@ async fn only_the_owner_is_a_source_of_copies() {
     }
 }
 
-/// Joint begins before the switch, or what members that leave acknowledge last would be missing.
+/// Without the joint quorum, the new replicas could lack a write acknowledged through outgoing ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_joint_step_on_two_of_both_lists_are_needed() {
+async fn from_the_joint_step_on_writes_need_a_quorum_of_both_replica_sets() {
     let ring = moving(Step::Verified).await;
     let groups = || ring.node("a").guard.view().groups(SLOT).len();
     assert_eq!(groups(), 1);
     for step in [Step::Joint, Step::Switched, Step::FlippingBack] {
         ring.enter(1, "g", step).await;
         assert_eq!(groups(), 2, "{step}");
-        // Of both lists a is all that is held by.
+        // The old replica set is [a, b, c], and the new one [a, b, g]. A write needs two of each.
         let owner = ring.node("a");
         let write = owner
             .guard
@@ -76,13 +75,13 @@ async fn from_the_joint_step_on_two_of_both_lists_are_needed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_on_an_old_directory_reports_no_joint_position() {
+async fn an_owner_with_a_restored_directory_reports_no_position_in_the_joint_step() {
     let ring = moving(Step::Verified).await;
     let owner = ring.node("a");
     owner.agent.repairer().step_back();
     eventually("the verdict", || !owner.guard.is_trusted(SLOT)).await;
     ring.enter(1, "g", Step::Joint).await;
-    ring.some_renewals("a").await;
+    ring.await_heartbeats("a").await;
     let reported = ring.leader.reported("a").slots;
     assert_eq!(reported.get(&(1, 0)).and_then(|slot| slot.joint), None);
 }
@@ -101,9 +100,9 @@ fn wave(sealed: Vec<v1::Position>) -> v1::Directive {
     }
 }
 
-/// Between F and the new reign nothing is admitted, however long that takes.
+/// No write is admitted between the seal and the new ownership term, however long that takes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seal_holds_until_a_newer_reign() {
+async fn a_seal_holds_until_a_newer_ownership_term() {
     let ring = Ring::of_three().await;
     let owner = ring.node("a");
     ring.nodes.write("a", SLOT, "k", Some("1")).await.unwrap();
@@ -118,7 +117,7 @@ async fn a_seal_holds_until_a_newer_reign() {
     ring.leader.direct("b", wave(sealed.positions));
     let confirmed = |one: &Reported| one.confirmed.is_some();
     ring.leader.until("b", "F is held", confirmed).await;
-    ring.some_renewals("a").await;
+    ring.await_heartbeats("a").await;
     assert_eq!(admitted().await.unwrap_err().kind(), "sealed");
     let reign = ring.take_over("b").await;
     ring.leader.adopted(&["a", "b", "c"], reign).await;
@@ -127,9 +126,9 @@ async fn a_seal_holds_until_a_newer_reign() {
     assert_eq!(live(owner, SLOT), live(ring.node("b"), SLOT));
 }
 
-/// A permit is granted on it: b was not there for the last write, and nothing shows that to it.
+/// Deletion permits rely on this comparison. Replica b missed the last write, and no gap reveals that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_compared_with_everything_that_its_owner_holds() {
+async fn a_replica_catches_up_before_comparing_digests_with_the_owner() {
     let ring = Ring::of_three().await;
     let member = ring.node("b");
     member.deaf.store(true, Ordering::SeqCst);
@@ -147,14 +146,14 @@ async fn a_member_is_compared_with_everything_that_its_owner_holds() {
     assert_eq!(live(member, SLOT), live(ring.node("a"), SLOT));
 }
 
-/// Nothing short of a comparison shows it: no hole, and the watermark is the owner's.
+/// Only a digest comparison reveals these faults: there is no gap, and the watermark equals the owner's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_altered_or_added_a_record_is_put_right() {
+async fn a_live_replica_with_a_lost_altered_or_extra_record_is_repaired() {
     type Fault = fn(&MemoryStore, Slot, Copy) -> bool;
     for fault in [
         MemoryStore::damage as Fault,
         MemoryStore::alter,
-        MemoryStore::slip_in,
+        MemoryStore::add_extra_record,
     ] {
         let ring = Ring::of_three().await;
         for key in ["k0", "k1", "k2"] {
@@ -176,9 +175,9 @@ async fn a_member_that_lost_altered_or_added_a_record_is_put_right() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retained_copy_goes_only_by_a_permit_that_was_read_right_before() {
+async fn a_retained_replica_is_deleted_only_after_the_leader_confirms_the_permit() {
     let ring = moving(Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     ring.settle("g").await;
     let loser = ring.node("c");
     let kept = || {
@@ -188,7 +187,7 @@ async fn a_retained_copy_goes_only_by_a_permit_that_was_read_right_before() {
             .contains(&(SLOT, Copy::Retained(SESSION)))
     };
     assert!(kept());
-    // Told to delete by somebody who does not lead any more: the leader knows of no permit.
+    // A deposed leader orders the deletion, but the current leader has no such permit.
     ring.leader.script().permits = false;
     let permits = vec![v1::SlotSet {
         session: SESSION.0,
@@ -200,7 +199,7 @@ async fn a_retained_copy_goes_only_by_a_permit_that_was_read_right_before() {
         ..Default::default()
     };
     ring.leader.direct("c", directive(0));
-    ring.some_renewals("c").await;
+    ring.await_heartbeats("c").await;
     assert!(kept(), "deleted without a permit");
     ring.leader.script().permits = true;
     ring.leader.direct("c", directive(1));

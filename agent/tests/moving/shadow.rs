@@ -1,4 +1,4 @@
-//! Shadow reads: a copy that went wrong after it was compared is found by what clients read.
+//! Shadow reads detect a staging replica that was damaged after its verification.
 
 use annulus_agent::{Copy, RangeStore};
 use annulus_ring::{SessionId, Step};
@@ -14,15 +14,15 @@ const SESSION: SessionId = SessionId(1);
 const STAGED: Copy = Copy::Staging(SESSION);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hidden_copy_that_would_answer_wrongly_is_made_anew_before_the_switch() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn a_staging_replica_that_fails_a_shadow_read_is_copied_again_before_the_switch() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     for n in 0..20 {
         let key = format!("k{n}");
         ring.nodes.write("a", SLOT, &key, Some("x")).await.unwrap();
     }
-    ring.walk(1, "g", Step::Verified).await;
+    ring.advance_to(1, "g", Step::Verified).await;
     ring.join(1, "g").await;
 
     let (owner, gainer) = (ring.node("a"), ring.node("g"));

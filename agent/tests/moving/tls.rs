@@ -26,8 +26,8 @@ async fn a_slot_moves_over_tls() {
     let reported = ring.leader.reported("g").hellos.remove(0).tls.unwrap();
     assert_eq!(reported.identity, "node/g");
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to(1, "g", Step::Verified).await;
+    ring.advance_to_switch(1, "g").await;
     assert_eq!(live(ring.node("g"), SLOT), live(ring.node("a"), SLOT));
 }
 

@@ -1,4 +1,4 @@
-//! A range on its way from one node to another.
+//! Transitions that move a slot from one node to another.
 
 use std::{
     collections::BTreeMap,
@@ -15,15 +15,15 @@ use annulus_ring::{Epoch, Generation, SessionId, Step};
 
 use crate::{
     OTHER, SLOT,
-    c50_clean_up::moved as moved_away,
     leader::{Leader, Reported},
     node::{Node, epoch, live},
+    retained_deletion::moved as moved_away,
     ring::{Ring, eventually, stamp},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_moves_through_all_steps_while_it_is_written() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn a_slot_moves_through_all_transition_steps_under_concurrent_writes() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     for n in 0..2_500 {
         ring.nodes
             .write("a", SLOT, &format!("old{n}"), Some("x"))
@@ -56,7 +56,7 @@ async fn a_range_moves_through_all_steps_while_it_is_written() {
 
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
-    ring.walk(1, "g", Step::Verified).await;
+    ring.advance_to(1, "g", Step::Verified).await;
     let gainer = ring.node("g");
     let early = gainer
         .guard
@@ -66,7 +66,7 @@ async fn a_range_moves_through_all_steps_while_it_is_written() {
         matches!(early, Err(Refusal::NotOwner { .. })),
         "a gainer serves no read: {early:?}"
     );
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     assert!(
         gainer
             .guard
@@ -115,7 +115,7 @@ async fn a_range_moves_through_all_steps_while_it_is_written() {
     }
     assert!((0..2_500).all(|n| served.contains_key(format!("old{n}").as_bytes())));
 
-    // The comparison that a permit asks for, and the permit.
+    // Run the digest comparison that a deletion permit requires, and then grant the permit.
     ring.leader.direct(
         "g",
         v1::Directive {
@@ -154,18 +154,18 @@ async fn a_range_moves_through_all_steps_while_it_is_written() {
     assert_eq!(ring.node("b").store.copies(), vec![(OTHER, Copy::Live)]);
 }
 
-/// b hears nothing while the range leaves it, and comes back when it is another's, or is its own again
-/// to be. Its old copy lacks what was written since, and must not be taken for the new one.
+/// Node b is frozen while the slot moves away, and returns before or after the slot starts to move back.
+/// Its old replica lacks later writes, so it must not be mistaken for the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_before_is_no_part_of_a_range_that_left_and_came_back() {
+async fn an_outdated_replica_is_not_served_when_its_slot_moves_away_and_back() {
     for comes_late in [false, true] {
-        let ring = Ring::founded(&["a", "b", "g"]).await;
+        let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
         ring.leader
             .publish(|script| script.members = vec!["a", "b", "g"]);
         ring.nodes.write("a", SLOT, "old", Some("x")).await.unwrap();
         ring.leader.freeze(&["b"]);
-        ring.walk(1, "g", Step::Verified).await;
-        ring.walk_on(1, "g").await;
+        ring.advance_to(1, "g", Step::Verified).await;
+        ring.advance_to_switch(1, "g").await;
         let settled = ring.settle("g").await;
         ring.nodes.write("a", SLOT, "new", Some("x")).await.unwrap();
         if comes_late {
@@ -178,8 +178,8 @@ async fn a_copy_of_before_is_no_part_of_a_range_that_left_and_came_back() {
                 one.retained.get(&1) == Some(&vec![0])
             })
             .await;
-        ring.walk(2, "b", Step::Verified).await;
-        ring.walk_on(2, "b").await;
+        ring.advance_to(2, "b", Step::Verified).await;
+        ring.advance_to_switch(2, "b").await;
         ring.settle("b").await;
         let served = live(ring.node("b"), SLOT);
         assert_eq!(served, live(ring.node("a"), SLOT), "late: {comes_late}");
@@ -188,8 +188,8 @@ async fn a_copy_of_before_is_no_part_of_a_range_that_left_and_came_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aborted_copy_is_closed_at_once_and_wiped_when_everyone_knows() {
-    let ring = Ring::founded(&["a", "b", "c"]).await;
+async fn aborted_staging_rejects_writes_and_is_deleted_once_all_members_adopt_the_abort() {
+    let ring = Ring::bootstrapped(&["a", "b", "c"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "c"]);
     for n in 0..50 {
@@ -198,7 +198,7 @@ async fn an_aborted_copy_is_closed_at_once_and_wiped_when_everyone_knows() {
             .await
             .unwrap();
     }
-    ring.walk(1, "c", Step::CatchingUp).await;
+    ring.advance_to(1, "c", Step::CatchingUp).await;
     let gainer = ring.node("c");
     let session = SessionId(1);
     assert_eq!(gainer.store.newest(SLOT, Copy::Staging(session)).len(), 50);
@@ -248,22 +248,22 @@ async fn an_aborted_copy_is_closed_at_once_and_wiped_when_everyone_knows() {
     ring.leader.direct("c", everyone(aborted, 2));
     eventually("staging is wiped", || !kept()).await;
 
-    // The same move again, under a session of its own.
-    ring.walk(2, "c", Step::Verified).await;
-    ring.walk_on(2, "c").await;
+    // Repeat the move in a new session.
+    ring.advance_to(2, "c", Step::Verified).await;
+    ring.advance_to_switch(2, "c").await;
     assert_eq!(live(ring.node("c"), SLOT).len(), 50);
 }
 
-/// F8: until every gainer has heard of the way back, writes need w of both lists, and so a gainer
-/// goes on storing them; but hidden, and no read is answered from them.
+/// Writes need w of both replica sets until every incoming replica has adopted the rollback. The incoming
+/// replica therefore keeps storing them, but in staging, which serves no reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flipping_back_hides_what_was_switched_on_and_loses_nothing() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn a_rollback_hides_the_promoted_replica_and_loses_no_write() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     ring.nodes.write("a", SLOT, "k0", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to(1, "g", Step::Verified).await;
+    ring.advance_to_switch(1, "g").await;
     ring.nodes.write("a", SLOT, "k1", Some("x")).await.unwrap();
     let (gainer, session) = (ring.node("g"), SessionId(1));
     assert_eq!(live(gainer, SLOT).len(), 2);
@@ -282,7 +282,7 @@ async fn flipping_back_hides_what_was_switched_on_and_loses_nothing() {
         assert_eq!(early.unwrap_err().kind(), "not_owner");
     }
     let loser = ring.node("b");
-    // Not kept: an admission in flight holds up the epochs that change its slot.
+    // Drop the admission at once, because it would block epochs that change its slot.
     let answers = |read: Result<_, Refusal>| read.is_ok();
     let read = loser
         .guard
@@ -314,21 +314,21 @@ async fn flipping_back_hides_what_was_switched_on_and_loses_nothing() {
     assert!(ring.leader.reported("g").retained.is_empty());
     assert_eq!(live(loser, SLOT).len(), 4);
 
-    // The same move again, under a session of its own.
-    ring.walk(2, "g", Step::Verified).await;
-    ring.walk_on(2, "g").await;
+    // Repeat the move in a new session.
+    ring.advance_to(2, "g", Step::Verified).await;
+    ring.advance_to_switch(2, "g").await;
     assert_eq!(live(gainer, SLOT).len(), 4);
 }
 
-/// A gainer that has its answer takes itself for verified, and does not look again for seconds: its owner
-/// tells the leader too, whatever it adopted while it made the digest.
+/// An incoming replica that got a matching digest does not ask again for seconds. The owner must
+/// therefore report that digest to the leader, even if it adopted an epoch while computing it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gainers_digest_stands_whatever_its_owner_adopts_meanwhile() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn the_owner_reports_a_transitions_digest_even_if_the_epoch_changes_meanwhile() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     let (overtake, (say, overtaken)) = (overtaking(&ring, "a"), std::sync::mpsc::channel());
     ring.node("a").store.while_digesting(move || {
         let _ = say.send(overtake());
@@ -341,8 +341,8 @@ async fn a_gainers_digest_stands_whatever_its_owner_adopts_meanwhile() {
         Ok(true),
         "nothing overtook the digest"
     );
-    // Whatever the owner has to say of it is said by then.
-    ring.some_renewals("a").await;
+    // Give the owner time to report the digest.
+    ring.await_heartbeats("a").await;
     let told = ring.leader.reported("a").source;
     assert!(
         told.contains_key(&(1, 0, "g".to_owned())),
@@ -350,7 +350,7 @@ async fn a_gainers_digest_stands_whatever_its_owner_adopts_meanwhile() {
     );
 }
 
-/// Publishes an epoch and waits until the node has adopted it; false: it did not. Blocks.
+/// Returns a blocking call that publishes an epoch, and returns whether the node adopted it in time.
 fn overtaking(ring: &Ring, node: &str) -> impl FnOnce() -> bool + use<> {
     let (leader, status) = (ring.leader.clone(), ring.node(node).agent.watch_status());
     move || {
@@ -359,20 +359,20 @@ fn overtaking(ring: &Ring, node: &str) -> impl FnOnce() -> bool + use<> {
     }
 }
 
-/// [`eventually`], of a thread that may block.
+/// A blocking version of [`eventually`], which returns false on timeout.
 fn in_time(holds: impl Fn() -> bool) -> bool {
-    let patience = Instant::now() + Duration::from_secs(20);
-    while !holds() && Instant::now() < patience {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !holds() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(1));
     }
     holds()
 }
 
-/// A permit rests on comparisons that are as young as the reports that bring them: what the owner began
-/// under an older epoch is neither told nor answered, but made again.
+/// A deletion permit needs comparisons from the epoch of their report. The owner therefore neither
+/// reports nor returns a digest that it began under an older epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_live_copys_digest_is_made_again_if_its_owner_adopts_an_epoch_meanwhile() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_live_replicas_digest_is_recomputed_if_the_owners_epoch_changes_meanwhile() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
     let told = |leader: &Leader| {
         let source = leader.reported("a").source;
@@ -381,11 +381,11 @@ async fn a_live_copys_digest_is_made_again_if_its_owner_adopts_an_epoch_meanwhil
     let (overtake, (say, heard)) = (overtaking(&ring, "a"), std::sync::mpsc::channel());
     let (leader, store) = (ring.leader.clone(), ring.node("a").store.clone());
     ring.node("a").store.while_digesting(move || {
-        // b hears of no epoch: its own rule would hide that of its owner.
+        // Hide the epoch from b, whose own check would otherwise mask the owner's.
         leader.freeze(&["b"]);
         let overtaken = overtake();
         store.while_digesting(move || {
-            // Whatever the owner has to say of the first digest is said by then.
+            // Give the owner time to report the first digest, which it must not do.
             let before = leader.reported("a").renewals;
             let said = in_time(|| leader.reported("a").renewals > before + 2);
             let _ = say.send((overtaken && said, told(&leader)));
@@ -402,12 +402,12 @@ async fn a_live_copys_digest_is_made_again_if_its_owner_adopts_an_epoch_meanwhil
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aborted_joiner_sets_its_data_aside_and_is_born_again() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn a_node_discards_its_data_and_gets_a_new_directory_id_after_an_aborted_join() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::CatchingUp).await;
+    ring.advance_to(1, "g", Step::CatchingUp).await;
     let birth = ring.leader.reported("g").hellos[0].birth.clone();
     ring.leader.script().aborted_births.insert(birth.clone());
     ring.leader.publish(|script| {
@@ -432,20 +432,23 @@ async fn an_aborted_joiner_sets_its_data_aside_and_is_born_again() {
     assert_eq!(refused.kind(), "not_member");
 }
 
-/// Slot 0 comes back to b, which kept its copy of before: what was written, deleted and added since
-/// is fetched, what the owner never had is given up, and the rest is on its disk already.
+/// Slot 0 returns to b, which has a retained replica. Node b fetches only the writes since then, and
+/// discards a record that the owner never had.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gainer_begins_with_what_it_kept() {
+async fn an_incoming_replica_is_seeded_from_a_retained_replica() {
     let ring = moved_away().await;
     let back = ring.node("b");
     let kept = Copy::Retained(SessionId(1));
-    assert!(back.store.slip_in(SLOT, kept), "a record of b alone");
+    assert!(
+        back.store.add_extra_record(SLOT, kept),
+        "a record of b alone"
+    );
     for (key, value) in [("k0", Some("new")), ("k1", None), ("more", Some("x"))] {
         ring.nodes.write("a", SLOT, key, value).await.unwrap();
     }
     let metrics = back.agent.metrics();
     let before = metrics.copied_bytes.get();
-    ring.walk(2, "b", Step::CatchingUp).await;
+    ring.advance_to(2, "b", Step::CatchingUp).await;
     let staged = back.store.newest(SLOT, Copy::Staging(SessionId(2)));
     assert_eq!(staged, live(ring.node("a"), SLOT));
     assert_eq!((metrics.seeded.get(), metrics.mended.get()), (1, 4));
@@ -459,13 +462,13 @@ async fn a_gainer_begins_with_what_it_kept() {
     assert_eq!(ring.leader.reported("b").slots[&(2, 0)].attempt, 1);
 }
 
-/// Where the store cannot say what it kept, or lost it in between, the range is copied like any.
+/// If the store cannot list the retained replica's records, the node copies the whole slot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gainer_that_cannot_use_what_it_kept_copies() {
+async fn a_slot_is_copied_in_full_if_its_retained_replica_cannot_be_listed() {
     let ring = moved_away().await;
     let back = ring.node("b");
     back.store.list_nothing();
-    ring.walk(2, "b", Step::CatchingUp).await;
+    ring.advance_to(2, "b", Step::CatchingUp).await;
     let staged = back.store.newest(SLOT, Copy::Staging(SessionId(2)));
     assert_eq!(staged, live(ring.node("a"), SLOT));
     let metrics = back.agent.metrics();
@@ -473,15 +476,15 @@ async fn a_gainer_that_cannot_use_what_it_kept_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gainer_that_restarts_while_copying_goes_on_in_the_same_session() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn an_incoming_replica_that_restarts_while_copying_continues_in_the_same_session() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     for n in 0..300 {
         ring.nodes
             .write("a", SLOT, &format!("k{n}"), Some(&"x".repeat(100)))
             .await
             .unwrap();
     }
-    // About 30 kB at 20 kB/s: the copy is under way when the node stops.
+    // About 30 kB at 20 kB/s, so the copy is still running when the node stops.
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let slow = Some(20_000);
     let (leader, control) = (&ring.leader, &ring.control);

@@ -1,4 +1,4 @@
-//! The safety window, counted by renewals that a majority confirmed.
+//! The safety window, which only heartbeats confirmed by a majority of servers renew.
 
 use annulus_agent::{Intent, Refusal};
 use annulus_proto::v1;
@@ -9,10 +9,10 @@ use crate::{
     until,
 };
 
-/// The leader answers every renewal, and a majority has long chosen another one.
+/// The leader still answers every heartbeat, but no majority confirms it, as if it had been deposed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_renewals_nobody_confirms_stops_when_its_window_is_over() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_node_with_unconfirmed_heartbeats_rejects_writes_when_its_safety_window_expires() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let (leader, node) = (&ring.leader, ring.node("a"));
     let epoch = leader.publish(|script| {
         script.terms = Some(v1::RingTerms {

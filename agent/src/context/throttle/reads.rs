@@ -11,12 +11,12 @@ use annulus_ring::{Endpoint, NodeId};
 use tokio::{sync::oneshot, time::Instant};
 use tonic::Status;
 
-use super::Turn;
+use super::StreamPermit;
 
-/// How long a peer without `ReadBatch` is not asked again. It may be upgraded at any time.
+/// How long to avoid `ReadBatch` on a peer that lacks it. The peer may be upgraded at any time.
 const RECHECK: Duration = Duration::from_secs(60);
 
-/// Kinds are batched apart, so a tail never waits for a throttled copy or a scan.
+/// Each kind is batched separately, so a tail never waits for a throttled copy or a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Copy,
@@ -36,7 +36,7 @@ pub(crate) struct Route {
 #[derive(Debug)]
 pub(crate) struct Queued {
     pub read: Read,
-    pub reply: oneshot::Sender<Result<(Outcome, Option<Turn>), Status>>,
+    pub reply: oneshot::Sender<Result<(Outcome, Option<StreamPermit>), Status>>,
 }
 
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 //!     splits its replicas, or drops a cache's entries --> the new numbering is saved --> the view
 //! ```
 //!
-//! A step that failed, or that a restart cut short, is done again: the store knows whether it did
-//! its part, and the new view is obeyed only after all of it.
+//! A step that fails or is interrupted by a restart is repeated, which is safe because the store's calls
+//! are idempotent. The guard adopts the new view only after all steps.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// The session under which a cache drops what it cannot find any more. No transition has its number.
-const COLD: SessionId = SessionId(u64::MAX);
+/// A reserved session ID, under which a cache drops all its entries after a hash change.
+const CACHE_RESET_SESSION: SessionId = SessionId(u64::MAX);
 
 fn cut(view: &View) -> CircleCut {
     let layout = &view.lookup.snapshot().layout;
@@ -38,7 +38,7 @@ fn cut(view: &View) -> CircleCut {
 }
 
 impl Adopter {
-    /// How the replicas here are numbered, if `view` needs them converted.
+    /// The current numbering of the local replicas, if `view` requires converting them.
     pub(super) fn former_cut(&self, view: &View) -> Option<CircleCut> {
         let known = self.shared.identity.get().cut;
         known.filter(|known| *known != cut(view) || self.new_cutover(view).is_some())
@@ -50,7 +50,7 @@ impl Adopter {
             .filter(|cutover| self.acked().max(self.epoch()) < cutover.epoch)
     }
 
-    /// Remembers how slots are named, before the first copy is opened.
+    /// Persists the slot numbering, before the first replica is opened.
     pub(super) async fn remember_cut(&mut self, view: &View) -> Result<(), StepError> {
         let cut = Some(cut(view));
         if self.shared.identity.get().cut != cut {
@@ -59,12 +59,12 @@ impl Adopter {
         Ok(())
     }
 
-    /// Takes in a view under which slots have other names than `from`.
+    /// Converts the replicas from the numbering `from` to that of `view`, and then adopts `view`.
     pub(super) async fn convert(&mut self, from: CircleCut, view: &View) -> Result<(), StepError> {
-        self.serve_nobody().await;
+        self.stop_and_drain().await;
         self.work.stop().await;
         (self.drain, self.seals) = Default::default();
-        let _alone = self.shared.coordinates.change().await;
+        let _alone = self.shared.numbering.change().await;
         let to = cut(view);
         if let Some(cutover) = self.new_cutover(view) {
             let stopped = self.acked() >= cutover.stopped;
@@ -106,7 +106,7 @@ impl Adopter {
         self.swap(view).await
     }
 
-    /// Opens the staging replicas and starts the streams. A running intake keeps what it has verified.
+    /// Opens a repartition's staging replicas and starts its streams, unless they are already running.
     pub(super) async fn open_repartition(
         &mut self,
         running: Repartition,
@@ -129,7 +129,7 @@ impl Adopter {
     }
 
     /// Admits nothing, not even a late replicated write, and waits for what is in flight.
-    async fn serve_nobody(&mut self) {
+    async fn stop_and_drain(&mut self) {
         let guard = &self.shared.guard;
         let (now, slots) = (guard.view(), guard.slots());
         let closed = guard.adopt(NodeView {
@@ -141,7 +141,8 @@ impl Adopter {
     }
 }
 
-/// `stopped` is whether this directory acknowledged the stop, as every member did.
+/// Applies a repartition's cutover. `stopped` is whether this directory acknowledged the epoch that
+/// stopped the ring, as every member did.
 fn cut_over(store: &dyn RangeStore, cutover: Cutover, stopped: bool) -> Result<(), StoreError> {
     if stopped {
         // A registered node that is not a member acknowledges epochs too, whatever its store.
@@ -160,14 +161,14 @@ fn cut_over(store: &dyn RangeStore, cutover: Cutover, stopped: bool) -> Result<(
     store.retain(cutover.session, &live)
 }
 
-/// Entries of a cache whose keys are looked for elsewhere now.
+/// Drops all of a cache's replicas, because the new hash maps their keys to other slots.
 fn drop_all(store: &dyn RangeStore) -> Result<(), StoreError> {
     let held = Held::from(store.holdings()?);
     for session in held.sessions() {
         store.drop_staging(session)?;
     }
     let live: Vec<Slot> = held.live.keys().copied().collect();
-    store.retain(COLD, &live)?;
+    store.retain(CACHE_RESET_SESSION, &live)?;
     let held = Held::from(store.holdings()?);
     for (session, slots) in held.retained {
         let slots: Vec<Slot> = slots.into_iter().collect();

@@ -1,4 +1,4 @@
-//! A directive taken in: seals lifted and made, staging of closed sessions wiped.
+//! Applies a directive: sets and lifts seals, and deletes the staging replicas of closed sessions.
 
 use annulus_ring::SessionId;
 use tracing::info;
@@ -7,7 +7,7 @@ use super::{Adopter, Current, StepError};
 use crate::types::directive::Directive;
 
 impl Adopter {
-    /// Takes in the newest directive, once its epoch is adopted.
+    /// Applies the newest directive, once its epoch is adopted.
     pub(super) async fn direct(&mut self) -> Result<(), StepError> {
         let Some(directive) = self.directive.clone() else {
             return Ok(());
@@ -15,11 +15,11 @@ impl Adopter {
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
         };
-        // Without the view that a committed wave made, "over" would look like "aborted".
+        // Wait for the directive's view. Without it, a committed handover would look like an aborted one.
         if directive.epoch > view.epoch() {
             return Ok(());
         }
-        // Its slots are others.
+        // The directive predates a conversion, so its slot numbers are obsolete.
         if directive.epoch < view.converted {
             return Ok(());
         }
@@ -36,7 +36,7 @@ impl Adopter {
         Ok(())
     }
 
-    /// Deletes the staging copies of sessions that are over, once nobody sends to them any more.
+    /// Deletes the staging replicas of closed sessions, once all members have adopted their end.
     async fn wipe(&mut self, directive: &Directive) -> Result<(), StepError> {
         let due: Vec<SessionId> = self
             .gone

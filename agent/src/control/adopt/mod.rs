@@ -1,13 +1,13 @@
-//! From a view to an acked epoch, and from a directive to a seal: the agent's one decision loop.
+//! The agent's decision loop: adopts and acknowledges views, and applies directives.
 //!
 //! ```text
-//!   view --> promote / found / begin reigns (durable) --> guard swaps --> reconcile the work
-//!                                   drained --> retain what was lost --> sync --> report the ack
-//!   directive (of an epoch adopted) --> seals lifted, seals made (durable) --> quiet --> F
+//!   view --> promote or create replicas, begin terms --> swap the guard's view --> update the tasks
+//!     --> drain older requests --> retain unassigned replicas --> sync --> report the ack
+//!   directive (of an adopted epoch) --> persist the seals --> drain --> report final positions
 //! ```
 //!
-//! Views are taken in as they come, newest only; a newer one does not wait until an older one has
-//! drained. Everything here is repeated after a failure or a restart, and nothing is half done.
+//! Only the newest view is adopted, without waiting for an older one to drain. Every step can safely be
+//! repeated after a failure or a restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,20 +39,21 @@ mod direct;
 mod owners;
 mod seals;
 
-/// How long after a failure of the disk the same thing is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay before a failed step is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What the link asks for besides handing over views and directives.
+/// A command from the control stream, other than a view or a directive.
 pub(crate) enum Order {
-    /// The control plane gave this directory a life (or the same one again).
+    /// The control plane has registered this directory and assigned its incarnation.
     Welcomed,
-    /// Another process has taken this node's place: serve nothing until welcomed again.
-    StandAside,
-    /// Its data belongs to nobody: set it aside and draw a new birth, then answer.
+    /// Stop serving until the next handshake succeeds, for example because another process took this node
+    /// ID.
+    StopServing,
+    /// Discard the data of an aborted join, choose a new data-directory ID, and send the result.
     Discard(oneshot::Sender<Result<(), StepError>>),
 }
 
-/// Why something could not be done now; it is tried again.
+/// Why an adoption step failed. The step is retried.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error(transparent)]
@@ -75,27 +76,28 @@ pub(crate) enum StepError {
     Join(#[from] tokio::task::JoinError),
 }
 
-/// How often it is said what an epoch waits for here.
-const STUCK: Duration = Duration::from_secs(10);
+/// How often to warn about requests that block the acknowledgment of an epoch.
+const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What an adopted view waits for before it is acked: slots that changed, and the `seq` of the view in
-/// which they did.
+/// The slots that must drain before an epoch is acknowledged, each with the `seq` of the view that
+/// changed it.
 type Waits = BTreeMap<Slot, u64>;
 
-/// `Send` only, so the loop borrows itself mutably across every await.
+/// This is not `Sync`, so methods that await must borrow the adopter mutably.
 type Wait<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// The loop and what it remembers.
+/// The state of the adoption loop.
 pub(crate) struct Adopter {
     shared: Arc<Shared>,
     work: Work,
-    /// The view that the guard obeys.
+    /// The view that the guard enforces.
     current: Option<Current>,
-    /// A view that could not be obeyed yet, for a failure of the disk.
+    /// A view whose adoption failed and will be retried.
     again: Option<View>,
     unheld: Arc<BTreeSet<Slot>>,
     session: Option<SessionId>,
-    /// Sessions that are over, with the epoch at which this process saw it.
+    /// Closed sessions that still have staging replicas, with the epoch in which this process saw them
+    /// end.
     gone: BTreeMap<SessionId, Epoch>,
     /// The newest directive, whether or not its epoch is adopted.
     directive: Option<Arc<Directive>>,
@@ -103,11 +105,11 @@ pub(crate) struct Adopter {
     drains: Waits,
     /// The store has yet to commit the current view, which an earlier process may have acknowledged.
     uncommitted: bool,
-    /// Resolves when the replicas whose J was withheld are trusted.
+    /// Resolves when the replicas that were too untrusted to report their joint position become trusted.
     joint_trusted: Option<Wait<()>>,
     seals: seals::Seals,
     retry: Option<Wait<()>>,
-    /// The copies were given new names since the last ack: the leader forgot what it knew of them.
+    /// Whether a conversion renumbered the slots since the last ack, so the leader needs a full report.
     renamed: bool,
     /// The session, step and own handle for which staging replicas and transfers are set up.
     reconciled: Option<(Option<SessionId>, Option<Step>, Option<Handle>)>,
@@ -154,10 +156,13 @@ impl Adopter {
         mut orders: mpsc::Receiver<Order>,
     ) {
         let (stop, shared) = (self.shared.stop.clone(), self.shared.clone());
-        let mut stuck = tokio::time::interval_at(tokio::time::Instant::now() + STUCK, STUCK);
+        let mut stuck = tokio::time::interval_at(
+            tokio::time::Instant::now() + STALL_WARNING_INTERVAL,
+            STALL_WARNING_INTERVAL,
+        );
         stuck.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            // Biased, so that a simulated run is the same twice; orders are rare.
+            // `biased` keeps simulations deterministic. Orders are rare, so they cannot starve the rest.
             let done = tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
@@ -182,10 +187,10 @@ impl Adopter {
                     self.uncommitted = true;
                     self.retry().await
                 }
-                () = shared.condemned.notified() => self.rebuild_missing().await,
+                () = shared.found_old.notified() => self.rebuild_missing().await,
                 waves = self.seals.drained() => self.batches_drained(waves).await,
                 _ = stuck.tick() => {
-                    self.say_what_is_stuck();
+                    self.warn_if_stalled();
                     Ok(())
                 }
                 () = ready(&mut self.retry) => {
@@ -196,7 +201,7 @@ impl Adopter {
             if let Err(error) = done {
                 let epoch = self.shared.guard.view().epoch();
                 error!(%error, %epoch, "epoch adoption step failed, retrying");
-                self.retry = Some(Box::pin(tokio::time::sleep(AGAIN)));
+                self.retry = Some(Box::pin(tokio::time::sleep(RETRY_DELAY)));
                 self.shared
                     .adoption_error
                     .send_replace(Some(format!("cannot apply the current epoch: {error}")));
@@ -245,17 +250,18 @@ impl Adopter {
     async fn order(&mut self, order: Order) -> Result<(), StepError> {
         match order {
             Order::Welcomed => match self.current.clone() {
-                // The life decides whether this node is the member that the view names.
+                // Adopt the view again, because the incarnation decides whether this node is a member in
+                // it.
                 Some(current) => self.adopt(current.view).await,
                 None => Ok(()),
             },
-            Order::StandAside => {
+            Order::StopServing => {
                 self.serve_nothing();
                 Ok(())
             }
             Order::Discard(answer) => {
                 let done = self.discard().await;
-                // The link may be gone; it asks again when it is back.
+                // If the control stream is gone, the next handshake repeats the order.
                 let _gone = answer.send(done);
                 Ok(())
             }
@@ -271,7 +277,7 @@ impl Adopter {
         }
     }
 
-    /// An aborted join: the staging copies go, the directory begins a new life.
+    /// After an aborted join, deletes the staging replicas and gives the directory a new ID.
     async fn discard(&mut self) -> Result<(), StepError> {
         let held = self.held().await?;
         if !held.live.is_empty() {
@@ -294,12 +300,12 @@ impl Adopter {
         Ok(())
     }
 
-    /// As somebody who is no member, until a view is adopted again.
+    /// Rejects all requests as a non-member, until a view is adopted again.
     fn serve_nothing(&mut self) {
         // Another process may write in this node's place meanwhile.
         self.shared.guard.change_trust(Trust::reset);
         if let Some(current) = self.current.clone() {
-            self.obey(&current.view, None);
+            self.install_view(&current.view, None);
             self.current = Some(Current {
                 own: None,
                 ..current
@@ -307,7 +313,7 @@ impl Adopter {
         }
     }
 
-    /// Takes in a view; an older one than is known is dropped.
+    /// Adopts a view, unless a newer one is already known.
     async fn adopt(&mut self, view: View) -> Result<(), StepError> {
         let known = self.shared.identity.get();
         let place = view.order();
@@ -344,7 +350,7 @@ impl Adopter {
             .await?;
         match self.former_cut(view) {
             Some(from) => {
-                // Its slots have other numbers.
+                // The conversion renumbers the slots, so per-slot state is obsolete.
                 self.drains.clear();
                 (self.new_terms, self.reconciled) = (None, None);
                 self.convert(from, view).await
@@ -386,13 +392,13 @@ impl Adopter {
             .board
             .unheld(u32::try_from(unheld.len()).unwrap_or(u32::MAX));
         self.unheld = Arc::new(unheld);
-        let adopted = self.obey(view, own);
+        let adopted = self.install_view(view, own);
         self.uncommitted = true;
         debug!(epoch = %view.epoch(), step = ?adopted.step(), "adopted view, draining requests");
-        // Everything that changed since the last ack, also under views that were skipped.
+        // The slots that changed since the last ack, including in views that were skipped.
         let changed = changed_since(&view.last_changes, known.adopted);
-        // Each waits for what is older than its own change: a write admitted since may be one that no
-        // quorum can take before a later epoch, which would wait for this ack.
+        // Each slot waits only for requests older than its own last change. A later write may have no
+        // quorum until a future epoch, which in turn waits for this ack.
         let before = self.current.as_ref().map(|current| current.view.epoch());
         let since = |slot: Slot| {
             let known = before.is_some_and(|before| adopted.last_change(slot) <= before);
@@ -401,11 +407,11 @@ impl Adopter {
         };
         self.drains = changed.into_iter().map(since).collect();
         let drained = self.shared.guard.drained_of(self.drains.clone());
-        // A write that was stamped anew under this very epoch would land when its key has another range.
+        // A conversion also waits for writes restamped under this epoch, whose slots are about to change.
         let guard = &self.shared.guard;
         let closed = match own {
             _ if view.converting => guard.slots(),
-            // J is the last position only if no write is left.
+            // The joint position (J) of a sealed slot is final only once no write is in flight.
             Some(own) => Vec::from_iter(view.told().sealed(own).into_iter().map(|(slot, _)| slot)),
             None => Vec::new(),
         };
@@ -436,7 +442,7 @@ impl Adopter {
         Ok(())
     }
 
-    /// What must be durable before the guard obeys. The slots that cannot be served.
+    /// Makes the replica changes that must precede `view`. Returns the slots that cannot be served.
     async fn prepare(
         &mut self,
         view: &View,
@@ -445,7 +451,7 @@ impl Adopter {
     ) -> Result<BTreeSet<Slot>, StepError> {
         let held = self.held().await?;
         if !ever_held && !held.nothing() {
-            // Stopped between opening the first copies and saying so.
+            // The process stopped after opening its first replicas, but before recording that.
             self.remember(|known| known.held = true).await?;
         }
         let acked = self.acked();
@@ -516,8 +522,8 @@ impl Adopter {
         Ok(plan.unheld)
     }
 
-    /// An epoch that is not acked holds up everybody: which ranges it waits for is worth a line.
-    fn say_what_is_stuck(&self) {
+    /// Logs the slots whose requests block the ack, because a missing ack holds up the whole ring.
+    fn warn_if_stalled(&self) {
         if self.drain.is_none() {
             return;
         }
@@ -529,8 +535,8 @@ impl Adopter {
         }
     }
 
-    /// Swaps the guard's view, under the seals in force.
-    fn obey(&self, view: &View, own: Option<Handle>) -> Arc<NodeView> {
+    /// Installs `view` in the guard, with the current seals.
+    fn install_view(&self, view: &View, own: Option<Handle>) -> Arc<NodeView> {
         self.shared.guard.adopt(self.node_view(view, own))
     }
 
@@ -554,7 +560,8 @@ impl Adopter {
         }
     }
 
-    /// Nothing older is in flight: retain what was lost, sync, say so.
+    /// Runs once older requests have drained: retains unassigned replicas, then persists and reports the
+    /// ack.
     async fn drained(&mut self) -> Result<(), StepError> {
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
@@ -568,7 +575,7 @@ impl Adopter {
             }
             None => self.retain_unassigned(&view, own).await?,
         };
-        // Before the ack is synced, so that a failure here is made up for with it.
+        // Do this before the ack is persisted, so that a failure here is retried with the ack.
         self.joint(&view, own).await?;
         let adopted = self.node_view(&view, own);
         self.shared
@@ -586,8 +593,8 @@ impl Adopter {
         let changed = changed_since(&view.last_changes, known.adopted)
             .into_iter()
             .collect();
-        self.shared.board.outlive(&changed);
-        // With the ack of the epoch that began a reign, not a look later.
+        self.shared.board.forget_comparisons(&changed);
+        // Report lagging replicas with the ack of a new term, instead of after the next periodic check.
         self.shared.board.behind(behind);
         self.shared.board.adopted(epoch);
         self.uncommitted = false;
@@ -607,7 +614,7 @@ impl Adopter {
         });
         info!(%epoch, step = ?snapshot.transition.as_ref().map(|one| one.step), "acknowledged epoch");
         if std::mem::take(&mut self.renamed) {
-            // A new link begins with everything that there is to say.
+            // Reconnect, because a new control stream starts with a full report.
             self.shared.rejected.notify_one();
         }
         Ok(())
@@ -633,7 +640,7 @@ impl Adopter {
         Ok(own.map_or(0, |own| view.told().behind(own, &held)))
     }
 
-    /// Keeps copies that nobody reads any more, apart from those that are read.
+    /// Turns live replicas into retained ones, which are never served.
     async fn retain(
         &mut self,
         copies: BTreeMap<SessionId, Vec<Slot>>,
@@ -663,7 +670,8 @@ impl Adopter {
         Ok(())
     }
 
-    /// J: once the joint epoch is drained, the last position assigned in each moving slot owned.
+    /// In the joint step, reports J for each moving slot that this node owns: its last position after
+    /// draining.
     async fn joint(&mut self, view: &View, own: Option<Handle>) -> Result<(), StepError> {
         self.joint_trusted = None;
         let snapshot = view.lookup.snapshot();
@@ -675,14 +683,14 @@ impl Adopter {
         }
         let quorums = snapshot.quorums();
         let guard = &self.shared.guard;
-        // An old directory would report a J below writes that were acknowledged.
+        // A restored directory would report a position below writes that were acknowledged.
         let (owned, untrusted): (Vec<Slot>, Vec<Slot>) = transition
             .target
             .iter()
             .map(|change| change.slot)
             .filter(|slot| {
                 let sets = snapshot.sets(*slot);
-                // Whoever must hold everything up to J is told what J is.
+                // Report the position only if some replica must catch up to it.
                 let asked = sets.gainers().next().is_some() || sets.stayers_must_prove(quorums);
                 sets.owner() == Some(own) && asked
             })
@@ -695,7 +703,7 @@ impl Adopter {
         for (slot, position) in owned.into_iter().zip(positions) {
             self.shared
                 .board
-                .stand(session, slot, |standing| standing.joint = Some(position));
+                .update_replica(session, slot, |standing| standing.joint = Some(position));
         }
         Ok(())
     }
@@ -710,7 +718,7 @@ impl Adopter {
         Ok(self.shared.store.call(read).await?)
     }
 
-    /// Starts and ends the work of the running session, and opens its staging copies.
+    /// Starts and stops the tasks of the running session, and opens its staging replicas.
     async fn reconcile(&mut self) -> Result<(), StepError> {
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
@@ -769,7 +777,7 @@ impl Adopter {
             .filter(|slot| !held.staging.contains_key(&(session, *slot)))
             .collect();
         if !missing.is_empty() {
-            // First: from now on an empty store is a loss.
+            // Record this first, because from now on an empty store means lost data.
             self.remember(|known| known.held = true).await?;
             let count = missing.len();
             self.shared
@@ -789,7 +797,7 @@ impl Adopter {
     }
 }
 
-/// The future's output once it is there; never, without one. The caller clears the place.
+/// Awaits the future, or waits forever if there is none. The caller resets the option afterward.
 async fn ready<T>(wait: &mut Option<Wait<T>>) -> T {
     match wait {
         Some(wait) => wait.await,

@@ -66,13 +66,13 @@ impl Adopter {
         let mut known = self.shared.identity.get();
         let (seen, horizon) = (self.seals.horizon.max(known.waves_over), directive.horizon);
         if horizon < seen {
-            // From a deposed leader.
+            // The directive comes from a deposed leader.
             return Ok(());
         }
         let is_open = |id: &u64| *id > horizon || directive.waves.contains_key(id);
         let mut seals = known.seals.clone();
         seals.retain(|id, _| is_open(id));
-        // An older batch without a seal is over: it was sealed when it was first seen.
+        // Seal only new batches. An older one was sealed when first seen, so without a seal it has ended.
         for wave in directive.waves.values().filter(|wave| wave.id > seen) {
             let own = own.filter(|_| wave.silent || wave.owner == known.node_id);
             let slots = own.map(|own| to_seal(wave, view, own)).unwrap_or_default();
@@ -84,7 +84,7 @@ impl Adopter {
             known = self
                 .remember(move |known| (known.seals, known.waves_over) = (seals, horizon))
                 .await?;
-            let slots = self.obey(view, own).seals.len();
+            let slots = self.install_view(view, own).seals.len();
             info!(batches = known.seals.len(), slots, epoch = %view.epoch(), "sealed slots changed");
         }
         self.seals.horizon = horizon;
@@ -123,7 +123,7 @@ impl Adopter {
         self.seals.draining.push(ready.map(|_| wave).boxed());
     }
 
-    /// Reports F for drained handovers, and the fence for drained failovers.
+    /// Reports the final positions of drained handovers, and the fence of drained failovers.
     pub(super) async fn batches_drained(&mut self, mut waves: Vec<Wave>) -> Result<(), StepError> {
         // They stay out of `started` if the store fails, so that the retry drains them again.
         waves.retain(|wave| self.seals.started.remove(&wave.id));

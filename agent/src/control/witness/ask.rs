@@ -1,4 +1,4 @@
-//! One `Witness` call, and what its response shows.
+//! Makes one `Witness` call, and checks the response for evidence that this directory is old.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::{
     store::{Copy, RangeStore, StoreError},
 };
 
-/// Tells `peer` a mark. Without one, it asks for newer records of the slots that this node owns.
+/// Sends `mark` to `peer`. Without a mark, asks for newer records of the slots that this node owns.
 pub(super) async fn call(
     shared: &Arc<Shared>,
     peer: &NodeId,
@@ -40,7 +40,7 @@ pub(super) async fn call(
         .map_err(|error| error.to_string())?;
     let v1::WitnessResponse { mark, newer } = match client.witness(request).await {
         Ok(response) => response.into_inner(),
-        // A released agent runs, but has nothing to tell.
+        // An agent of an older release lacks this RPC. It is reachable, but has no evidence.
         Err(status) if status.code() == tonic::Code::Unimplemented => return Ok(None),
         Err(status) => return Err(explain::status(&status)),
     };
@@ -62,7 +62,7 @@ pub(super) async fn call(
     }))
 }
 
-/// How far this node is in each slot that it owns and `peer` replicates.
+/// This node's watermark in each slot that it owns and `peer` replicates.
 fn positions(
     store: &dyn RangeStore,
     view: &NodeView,
@@ -79,7 +79,7 @@ fn positions(
             mark => mark?.held,
         };
         if held.is_some_and(|held| held.seq == 0) {
-            // The term began here on the view's word. The fork is what the directory really held.
+            // The view began this term whatever the replica held. The fork shows what it really held.
             let fork = store.fork(slot)?;
             held = fork.filter(|fork| fork.reign >= view.converted).or(held);
         }

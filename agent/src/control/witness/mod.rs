@@ -1,9 +1,10 @@
-//! The rule for old directories: a node must hold everything that a peer has seen it hold.
+//! Detects a directory restored from an old copy: a node must hold everything that a peer has seen it
+//! hold.
 //!
-//! Every second, the node advances its directory's [mark](crate::identity::marks) and tells it to the
-//! next peers in turn. After a start it first asks every peer for the mark that it holds, and for
-//! records that this node lacks as owner. The same write and the same calls reveal a stalled disk and
-//! peers that this node cannot reach.
+//! Every second, the node advances its directory's [mark](crate::identity::marks) and sends it to the
+//! next peers in rotation. After a start it first asks every peer for the mark that the peer holds, and
+//! for records that this node lacks as owner. The periodic write and calls also reveal a stalled disk and
+//! unreachable peers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,13 +26,13 @@ mod ask;
 mod verdict;
 
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between rounds of calls while a replica is unproven.
+/// The interval between rounds of calls while a replica is unproven.
 const PROOF_INTERVAL: Duration = Duration::from_millis(200);
-/// Peers that are told each mark, besides those whose last call failed.
+/// How many peers receive each mark, besides those whose last call failed.
 const PEERS_PER_MARK: usize = 2;
-/// How long the proof waits for a peer that is up, and for one that is marked down.
+/// How long the startup check waits for a peer that is up, and for one that is marked down.
 const PROOF_WAIT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(500));
-/// The time for a call that only tells a mark, and for one that also reads the peer's store.
+/// The timeouts for a call that only sends a mark, and for one that also reads the peer's store.
 const CALL_TIMEOUT: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(10));
 
 /// Runs until the agent stops. Cache rings take no part, because lost entries are only misses.
@@ -47,7 +48,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let work = join3(
         advance(&shared, durable),
         exchange,
-        verdict::hear_store(&shared),
+        verdict::watch_store_signal(&shared),
     );
     shared.stop.run_until_cancelled(work).await;
 }
@@ -60,7 +61,7 @@ async fn membership(shared: &Shared) -> Arc<NodeView> {
         if view.own.is_some() && !shared.guard.is_cache() {
             return view;
         }
-        // The guard holds the sender.
+        // Cannot fail, because the guard keeps the sender alive.
         drop(views.changed().await);
     }
 }
@@ -89,14 +90,14 @@ fn peers(view: &NodeView) -> impl Iterator<Item = &Member> + Clone {
     members.filter(|member| member.node_id != view.node)
 }
 
-/// The calls since a start, or since this process regained its place from another one.
+/// The exchange of marks since startup, or since this process took its node ID back from another one.
 struct Round<'a> {
     shared: &'a Arc<Shared>,
     number: u64,
     began: Instant,
-    /// The peers at its beginning that have not answered. They are told no mark, which could replace
-    /// the one that shows this directory's age.
-    unheard: BTreeSet<NodeId>,
+    /// The peers that have not responded since this round began. They are sent no mark, because it could
+    /// overwrite the one that shows this directory to be old.
+    unresponsive: BTreeSet<NodeId>,
     calling: BTreeSet<NodeId>,
     turn: usize,
 }
@@ -107,7 +108,7 @@ impl<'a> Round<'a> {
             shared,
             number,
             began: Instant::now(),
-            unheard: peers(view).map(|peer| peer.node_id.clone()).collect(),
+            unresponsive: peers(view).map(|peer| peer.node_id.clone()).collect(),
             calling: BTreeSet::new(),
             // Nodes begin at different peers, so that each peer gets about the same number of calls.
             turn: view.own.map_or(0, |own| usize::from(own.0)),
@@ -122,7 +123,7 @@ impl<'a> Round<'a> {
             let view = shared.guard.view();
             if Instant::now() >= next {
                 for peer in self.next_peers(&view, std::mem::take(&mut call_all)) {
-                    let mark = (!self.unheard.contains(&peer)).then(|| *marks.borrow());
+                    let mark = (!self.unresponsive.contains(&peer)).then(|| *marks.borrow());
                     let limit = mark.map_or(CALL_TIMEOUT.1, |_| CALL_TIMEOUT.0);
                     calls.push(async move {
                         let answer = timeout(limit, ask::call(shared, &peer, mark)).await;
@@ -148,18 +149,18 @@ impl<'a> Round<'a> {
                     if shared.faults.get().unanswered.remove(&peer) {
                         shared.detours.all().remove(&peer);
                     }
-                    // Until the verdict is durable, the peer must keep its evidence.
+                    // Send the peer no new mark until the directory is durably recorded as old.
                     let settled = match evidence {
-                        Some(evidence) => verdict::condemn(shared, evidence).await,
+                        Some(evidence) => verdict::record_as_old(shared, evidence).await,
                         None => true,
                     };
                     if settled {
-                        self.unheard.remove(&peer);
+                        self.unresponsive.remove(&peer);
                     }
                 }
                 Err(error) => {
                     debug!(%peer, %error, "cannot exchange marks with a peer");
-                    // One failure may be the first of many.
+                    // After a new failure, call all peers, because others may be unreachable too.
                     call_all |= shared.faults.get().unanswered.insert(peer);
                 }
             }
@@ -179,7 +180,7 @@ impl<'a> Round<'a> {
         self.turn = (self.turn + PEERS_PER_MARK) % count.max(1);
         let is_due = |(at, peer): &(usize, &NodeId)| {
             all || (at + count - self.turn) % count < PEERS_PER_MARK
-                || self.unheard.contains(*peer)
+                || self.unresponsive.contains(*peer)
                 || faults.unanswered.contains(*peer)
         };
         let due = peers(view)
@@ -202,20 +203,21 @@ impl<'a> Round<'a> {
                 Availability::Up => PROOF_WAIT.0,
                 Availability::Down => PROOF_WAIT.1,
             };
-            self.unheard.contains(&peer.node_id)
+            self.unresponsive.contains(&peer.node_id)
                 && !self.shared.faults.get().unanswered.contains(&peer.node_id)
                 && self.began.elapsed() < wait
         };
         if view.own.is_none() || peers(view).any(is_awaited) {
             return true;
         }
-        let unheard = peers(view).filter(|peer| self.unheard.contains(&peer.node_id));
-        let unheard = BTreeSet::from_iter(unheard.map(|peer| peer.handle));
+        let unresponsive = peers(view).filter(|peer| self.unresponsive.contains(&peer.node_id));
+        let unresponsive = BTreeSet::from_iter(unresponsive.map(|peer| peer.handle));
         let lacks_answers = |slot: &Slot| {
             let replicas = view.sets(*slot).read_set();
             let others = replicas.iter().filter(|one| Some(**one) != view.own);
-            let answers = others.filter(|one| !unheard.contains(one)).count();
-            // As many as a write or a fence needs anyway, so the proof costs no availability.
+            let answers = others.filter(|one| !unresponsive.contains(one)).count();
+            // Require no more responses than a write or a fence needs, so the check costs no
+            // availability.
             let w = view.confirmations(*slot);
             let to_write = w.saturating_sub(1);
             let to_fence = replicas.len().saturating_sub(w);

@@ -20,8 +20,8 @@ pub(super) struct Evidence {
     pub reason: String,
 }
 
-/// Distrusts every replica. Returns whether the verdict is durable.
-pub(super) async fn condemn(shared: &Arc<Shared>, evidence: Evidence) -> bool {
+/// Records every replica as old. Returns whether that is durable.
+pub(super) async fn record_as_old(shared: &Arc<Shared>, evidence: Evidence) -> bool {
     let view = super::membership(shared).await;
     let is_news = shared.guard.trust().old.slots.is_empty();
     shared.change_old(|old| *old = SlotSet::of(&view, shared_slots(&view)));
@@ -32,7 +32,7 @@ pub(super) async fn condemn(shared: &Arc<Shared>, evidence: Evidence) -> bool {
         warn!(%error, "cannot record that the data directory is old");
         *shared.marks.get() = before;
     }
-    shared.condemned.notify_one();
+    shared.found_old.notify_one();
     if is_news {
         let (node, reason) = (&view.node, evidence.reason);
         error!(epoch = %view.epoch(),
@@ -43,14 +43,14 @@ pub(super) async fn condemn(shared: &Arc<Shared>, evidence: Evidence) -> bool {
 }
 
 /// Acts on [`Repairer::step_back`](crate::Repairer::step_back).
-pub(super) async fn hear_store(shared: &Arc<Shared>) {
+pub(super) async fn watch_store_signal(shared: &Arc<Shared>) {
     loop {
         shared.step_back.notified().await;
-        // A store repeats this until the slot has failed over.
+        // The store repeats the signal until the slot has failed over, so ignore duplicates.
         let (view, trust) = (shared.guard.view(), shared.guard.trust());
         if shared_slots(&view).any(|slot| view.owns(slot) && !trust.is_old(&view, slot)) {
             let reason = "its store found a write missing".to_owned();
-            condemn(shared, Evidence { mark: 0, reason }).await;
+            record_as_old(shared, Evidence { mark: 0, reason }).await;
         }
     }
 }

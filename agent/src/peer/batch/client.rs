@@ -11,7 +11,7 @@ use crate::{
     context::{
         Shared,
         throttle::{
-            Turn,
+            StreamPermit,
             reads::{Kind, Queued, Route},
         },
     },
@@ -27,13 +27,13 @@ const IN_FLIGHT: usize = 2;
 impl Shared {
     /// Runs `read` in a batch. `None` means that the caller must use the per-slot RPC.
     ///
-    /// A batch of copies counts as one stream. Each caller holds that turn until the store has
+    /// A batch of copies counts as one stream. Each caller holds the stream permit until the store has
     /// accepted its records, which bounds memory.
     pub(crate) async fn batched(
         self: &Arc<Self>,
         source: &Source,
         read: Read,
-    ) -> Result<Option<(Outcome, Option<Turn>)>, FetchError> {
+    ) -> Result<Option<(Outcome, Option<StreamPermit>)>, FetchError> {
         let route = Route {
             node: source.node.clone(),
             endpoint: source.endpoint.clone(),
@@ -60,7 +60,7 @@ async fn send_queued(shared: Arc<Shared>, mut peer: Peer, route: Route) {
     let mut batch = Vec::new();
     loop {
         let turn = match route.kind {
-            Kind::Copy => Some(throttles.turn_in(&route.node).await),
+            Kind::Copy => Some(throttles.stream_permit_in(&route.node).await),
             Kind::Tail | Kind::Digest => None,
         };
         throttles.reads.fill(&route, &mut batch, MAX_READS);
@@ -77,7 +77,7 @@ async fn send_queued(shared: Arc<Shared>, mut peer: Peer, route: Route) {
         let response = tokio::select! {
             biased;
             response = peer.read_batch(request) => response,
-            // A frozen peer must not keep the turn after its slots have failed over.
+            // A frozen peer must not hold the stream permit after its slots have failed over.
             () = abandoned(&mut batch) => continue,
         };
         match response.and_then(|response| results(response.into_inner(), batch.len())) {
@@ -100,7 +100,8 @@ async fn send_queued(shared: Arc<Shared>, mut peer: Peer, route: Route) {
                 for queued in batch.drain(..) {
                     let _gone = queued.reply.send(Err(status.clone()));
                 }
-                // The others must not wait for this route to fail again, batch by batch.
+                // Send the queued reads to the per-slot RPC, so that they do not fail one batch at a
+                // time.
                 throttles.reads.clear(&route);
             }
         }

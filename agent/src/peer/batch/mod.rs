@@ -11,7 +11,7 @@ use crate::context::throttle::reads::Kind;
 mod client;
 mod server;
 
-/// Most reads in one batch. Part of the protocol.
+/// The maximum number of reads in one batch. Part of the protocol.
 const MAX_READS: usize = 64;
 
 fn kind(read: &Read) -> Kind {

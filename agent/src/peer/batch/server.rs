@@ -25,12 +25,12 @@ struct Admitted {
     read: Read,
 }
 
-/// Bytes of one batch so far.
+/// Byte counts for the batch so far.
 #[derive(Default)]
 struct Tally {
-    /// Includes record overhead, and slots that proved too large.
+    /// Bytes read, including record overhead and slots that proved too large to batch.
     read: u64,
-    /// Keys and values in the response.
+    /// Bytes of keys and values in the response.
     sent: usize,
 }
 
@@ -41,14 +41,14 @@ impl PeerService {
     ) -> Result<v1::ReadBatchResponse, Status> {
         let shared = &self.shared;
         let (kind, reads) = checked_reads(request.reads)?;
-        // The wait comes first: an admission holds for a moment only.
+        // Wait for the stream permit first, because an admission could become outdated during the wait.
         let turn = match kind {
-            Kind::Copy => Some(shared.throttles.turn_out().await),
+            Kind::Copy => Some(shared.throttles.stream_permit_out().await),
             Kind::Tail | Kind::Digest => None,
         };
         let reads = join_all(reads.into_iter().map(|read| self.admit(read))).await;
-        // Not held during admission, which may wait for an epoch that converts the ring.
-        let names = shared.coordinates.hold().await;
+        // Lock the slot numbering only now, because admission may wait for an epoch that changes it.
+        let names = shared.numbering.hold().await;
         let adopted = shared.board.adopted_epoch();
         let permit = match kind {
             Kind::Digest => shared.scans.acquire().await,
@@ -123,7 +123,7 @@ fn checked_reads(reads: Vec<v1::SlotRead>) -> Result<(Kind, Vec<Read>), Status> 
 }
 
 impl Admitted {
-    /// `None` sends the caller to the per-slot RPC.
+    /// Runs the read. `None` tells the caller to use the per-slot RPC.
     fn run(
         self,
         shared: &Shared,

@@ -1,4 +1,4 @@
-//! What the checks have in common: fresh stores, records, and how an answer is compared.
+//! Helpers shared by the checks: fresh stores, sample records and assertions.
 
 use std::{cell::Cell, fmt::Debug, path::PathBuf};
 
@@ -28,7 +28,7 @@ impl Stop {
     }
 }
 
-/// An error where the history is legal and the check expected none.
+/// An unexpected store error fails the check.
 impl From<StoreError> for Stop {
     fn from(error: StoreError) -> Self {
         Self::broken(
@@ -60,7 +60,7 @@ impl<'a> Bench<'a> {
         self.lab
     }
 
-    /// A directory that nobody used.
+    /// Creates an unused directory.
     pub(super) fn fresh_dir(&self) -> Result<PathBuf, Stop> {
         self.opened.set(self.opened.get() + 1);
         let dir = self.dir.join(self.opened.get().to_string());
@@ -74,7 +74,7 @@ impl<'a> Bench<'a> {
         opened(self.lab.open(&self.fresh_dir()?))
     }
 
-    /// A store in which `SLOT` is live and in reign 1.
+    /// A store in which `SLOT` is live and in ownership term 1.
     pub(super) fn live(&self) -> Result<Box<dyn Subject>, Stop> {
         let store = self.empty()?;
         store.open_live(&[SLOT])?;
@@ -82,14 +82,14 @@ impl<'a> Bench<'a> {
         Ok(store)
     }
 
-    /// A store with an empty staging copy of `SLOT`, attempt 1.
+    /// A store with an empty staging replica of `SLOT`, in attempt 1.
     pub(super) fn staging(&self) -> Result<Box<dyn Subject>, Stop> {
         let store = self.empty()?;
         store.open_staging(SESSION, 1, &[SLOT])?;
         Ok(store)
     }
 
-    /// A store with a complete staging copy of `SLOT`: k = v at (1, 1).
+    /// A store with a complete staging replica of `SLOT` that holds k = v at position 1:1.
     pub(super) fn staged(&self) -> Result<Box<dyn Subject>, Stop> {
         let store = self.staging()?;
         store.merge(SLOT, STAGING, vec![put("k", at(1, 1), "v")], None)?;
@@ -124,14 +124,14 @@ pub(super) fn tombstone(key: &str, version: Position) -> Record {
     }
 }
 
-/// All records of a cut, by key.
+/// All records of a cut, sorted by key.
 pub(super) fn records(cut: Cut) -> Result<Vec<Record>, StoreError> {
     let mut records = cut.records.collect::<Result<Vec<_>, _>>()?;
     records.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(records)
 }
 
-/// The digest that these records have, by the definition.
+/// The expected digest and count of these records.
 pub(super) fn sum(records: &[Record]) -> ([u8; 32], u64) {
     let sum: Sum = records.iter().collect();
     (sum.to_bytes(), sum.records)
@@ -148,7 +148,7 @@ pub(super) fn same<T: PartialEq + Debug>(what: &str, expected: T, came: T) -> Do
     ))
 }
 
-/// Fails unless the store answers [`StoreError::Missing`].
+/// Fails unless the store returned [`StoreError::Missing`].
 pub(super) fn missing<T: Debug>(what: &str, came: Result<T, StoreError>) -> Done {
     match came {
         Err(StoreError::Missing { .. }) => Ok(()),
@@ -159,7 +159,7 @@ pub(super) fn missing<T: Debug>(what: &str, came: Result<T, StoreError>) -> Done
     }
 }
 
-/// Fails unless nothing is shown: an empty answer, or no live copy at all.
+/// Fails unless the result is empty or [`StoreError::Missing`].
 pub(super) fn nothing<T: Debug + Default + PartialEq>(
     what: &str,
     came: Result<T, StoreError>,
@@ -174,7 +174,7 @@ pub(super) fn nothing<T: Debug + Default + PartialEq>(
     }
 }
 
-/// Which copies of `slot` are held, in order.
+/// The store's replicas of `slot`, sorted.
 pub(super) fn held(store: &dyn Subject, slot: Slot) -> Result<Vec<Copy>, StoreError> {
     let holdings = store.holdings()?;
     let mut copies: Vec<Copy> = holdings
@@ -186,7 +186,7 @@ pub(super) fn held(store: &dyn Subject, slot: Slot) -> Result<Vec<Copy>, StoreEr
     Ok(copies)
 }
 
-/// A live copy's watermark.
+/// The watermark of the given replica of `SLOT`.
 pub(super) fn mark(store: &dyn Subject, copy: Copy) -> Result<Option<Position>, StoreError> {
     Ok(store.watermark(SLOT, copy)?.held)
 }

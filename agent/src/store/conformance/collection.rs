@@ -1,4 +1,4 @@
-//! Collecting tombstones. A store that does not opt in has nothing to violate, and passes.
+//! Checks tombstone collection. A store that does not support it passes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The life of a copy: staged, live, demoted, retained, gone.
+//! Checks a replica's lifecycle: staging, promotion, demotion, retention and deletion.
 
 use annulus_ring::{Epoch, SessionId, Slot};
 
@@ -10,11 +10,11 @@ use crate::store::Copy;
 const FIFTH: Slot = Slot(5);
 const SIXTH: Slot = Slot(6);
 
-pub(super) fn holdings_say_attempt_and_marker(bench: &Bench<'_>) -> Done {
+pub(super) fn holdings_list_attempt_and_marker(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
     store.open_live(&[OTHER])?;
     store.open_staging(SESSION, 3, &[SLOT])?;
-    let mut told = Vec::new();
+    let mut listed = Vec::new();
     for marked in [false, true] {
         if marked {
             store.mark_complete(SLOT, SESSION, at(1, 4))?;
@@ -22,7 +22,7 @@ pub(super) fn holdings_say_attempt_and_marker(bench: &Bench<'_>) -> Done {
         let mut holdings = store.holdings()?;
         holdings.sort_by_key(|holding| holding.slot);
         for one in holdings {
-            told.push((one.slot, one.copy, one.attempt, one.complete));
+            listed.push((one.slot, one.copy, one.attempt, one.complete));
         }
     }
     let (live, staging) = ((OTHER, Copy::Live, 0, true), (SLOT, STAGING, 3));
@@ -35,7 +35,7 @@ pub(super) fn holdings_say_attempt_and_marker(bench: &Bench<'_>) -> Done {
     same(
         "(slot, replica, attempt, complete), before and after the marker",
         expected,
-        told,
+        listed,
     )
 }
 
@@ -120,7 +120,7 @@ pub(super) fn drop_staging_takes(bench: &Bench<'_>) -> Done {
     same("a live replica", vec![Copy::Live], held(&*store, SLOT)?)
 }
 
-pub(super) fn absent_passed_over(bench: &Bench<'_>) -> Done {
+pub(super) fn absent_slots_are_skipped(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     store.demote(SESSION, &[OTHER])?;
     store.retain(SESSION, &[OTHER])?;
@@ -128,7 +128,7 @@ pub(super) fn absent_passed_over(bench: &Bench<'_>) -> Done {
     store.drop_staging(SESSION)?;
     same("slot 4, never opened", vec![], held(&*store, OTHER)?)?;
     same("slot 3, live", vec![Copy::Live], held(&*store, SLOT)?)?;
-    // A new reign is another matter: a copy that is missing is a loss, and said to be one.
+    // Unlike the calls above, `begin_reign` must fail: a missing replica means lost data.
     missing(
         "begin_reign of slot 4",
         store.begin_reign(&[(OTHER, Epoch(1))]),

@@ -1,23 +1,23 @@
-//! What a crash leaves: after a call, inside a call, between two writes.
+//! Checks a store's state after a crash that follows a call, interrupts one, or separates two writes.
 
 use super::{
     bench::{Bench, Done, SLOT, Stop, at, opened, same},
-    story::{Call, Picture, STORY},
+    scenario::{Call, Picture, SCENARIO},
 };
 
-/// More writes to disk than any call makes.
-const MOST_WRITES: u64 = 10_000;
+/// An upper bound on the disk writes of one call.
+const MAX_WRITES: u64 = 10_000;
 
 pub(super) fn after_each_call(bench: &Bench<'_>) -> Done {
     let dir = bench.fresh_dir()?;
     let mut store = opened(bench.lab().open(&dir))?;
-    for call in STORY {
+    for call in SCENARIO {
         let before = Picture::of(&*store)?;
         (call.make)(&*store)?;
         let after = Picture::of(&*store)?;
         store = opened(bench.lab().crash(store, &dir))?;
-        if !call.lasts && Picture::of(&*store)? == before {
-            // Undone whole; the agent makes it again.
+        if !call.durable && Picture::of(&*store)? == before {
+            // The crash undid the whole call, so repeat it as the agent would.
             (call.make)(&*store)?;
         }
         let what = format!("the replicas after {} and a crash", call.name);
@@ -29,7 +29,7 @@ pub(super) fn after_each_call(bench: &Bench<'_>) -> Done {
 pub(super) fn inside_each_call(bench: &Bench<'_>) -> Done {
     let lab = bench.lab();
     let dir = bench.fresh_dir()?;
-    for call in STORY {
+    for call in SCENARIO {
         let store = opened(lab.open(&dir))?;
         let before = Picture::of(&*store)?;
         drop(store);
@@ -51,7 +51,7 @@ fn forked(bench: &Bench<'_>, from: &std::path::Path, to: &std::path::Path) -> Do
     forked.map_err(|error| Stop::broken("a closed store is copied", error.to_string()))
 }
 
-/// The call, stopped after each number of writes until it gets through.
+/// Interrupts the call after 0, 1, 2, ... disk writes until it succeeds, and checks that it is atomic.
 fn interrupted(
     bench: &Bench<'_>,
     dir: &std::path::Path,
@@ -59,7 +59,7 @@ fn interrupted(
     before: &Picture,
     after: &Picture,
 ) -> Done {
-    for writes in 0..MOST_WRITES {
+    for writes in 0..MAX_WRITES {
         let fork = bench.fresh_dir()?;
         forked(bench, dir, &fork)?;
         let Some(store) = bench.lab().open_failing(&fork, writes) else {
@@ -73,9 +73,9 @@ fn interrupted(
         let store = opened(bench.lab().open(&fork))?;
         let found = Picture::of(&*store)?;
         drop(store);
-        // Gone through, or it would fill the disk: the next fork starts from `dir` anyway.
+        // Free the disk space. The next iteration copies `dir` again.
         let _kept = std::fs::remove_dir_all(&fork);
-        if answer.is_ok() && !call.lasts && found == *before {
+        if answer.is_ok() && !call.durable && found == *before {
             return Ok(());
         }
         if answer.is_ok() {
@@ -94,12 +94,12 @@ fn interrupted(
         }
     }
     Err(Stop::broken(
-        format!("{} completes within {MOST_WRITES} writes", call.name),
+        format!("{} completes within {MAX_WRITES} writes", call.name),
         "it was stopped each time",
     ))
 }
 
-pub(super) fn positions_go_on(bench: &Bench<'_>) -> Done {
+pub(super) fn positions_survive(bench: &Bench<'_>) -> Done {
     let dir = bench.fresh_dir()?;
     let mut store = opened(bench.lab().open(&dir))?;
     store.open_live(&[SLOT])?;

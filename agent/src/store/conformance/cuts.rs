@@ -1,4 +1,4 @@
-//! What a copy is made from: cuts and tails.
+//! Checks cuts and tails, the reads from which replicas are copied.
 
 use super::bench::{Bench, Done, SLOT, at, put, records, same, tombstone};
 
@@ -11,7 +11,7 @@ pub(super) fn one_moment(bench: &Bench<'_>) -> Done {
     store.write(SLOT, b"b", None)?;
     store.write(SLOT, b"b", Some(b"4"))?;
     let mut came = records(cut)?;
-    // What was overwritten since may be missing from the cut: it comes with its own position.
+    // Key `b` may be missing from the cut, because it was overwritten afterward.
     came.retain(|record| record.version > at(1, 2) || &*record.key != b"b");
     same(
         "a cut, read after three writes",
@@ -20,7 +20,7 @@ pub(super) fn one_moment(bench: &Bench<'_>) -> Done {
     )
 }
 
-pub(super) fn says_how_far(bench: &Bench<'_>) -> Done {
+pub(super) fn reports_its_position(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     same("nothing written", at(1, 0), store.read_cut(SLOT)?.position)?;
     let mut last = at(1, 0);
@@ -59,7 +59,7 @@ pub(super) fn tail_is_all_above(bench: &Bench<'_>) -> Done {
     same("a cut", all, store.read_cut(SLOT).and_then(records)?)
 }
 
-pub(super) fn tombstones_travel(bench: &Bench<'_>) -> Done {
+pub(super) fn include_tombstones(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     store.write(SLOT, b"k", Some(b"v"))?;
     store.write(SLOT, b"k", None)?;

@@ -1,4 +1,4 @@
-//! What two copies are compared by.
+//! Checks the digests by which replicas are compared.
 
 use annulus_ring::Epoch;
 
@@ -8,9 +8,9 @@ use super::bench::{
 };
 use crate::store::{Copy, Record, StoreError};
 
-fn told(store: &dyn Subject, copy: Copy) -> Result<([u8; 32], u64), StoreError> {
-    let told = store.digest(SLOT, copy, None)?;
-    Ok((told.digest, told.records))
+fn digest_of(store: &dyn Subject, copy: Copy) -> Result<([u8; 32], u64), StoreError> {
+    let result = store.digest(SLOT, copy, None)?;
+    Ok((result.digest, result.records))
 }
 
 pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
@@ -18,7 +18,7 @@ pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     same(
         "digest of empty replica",
         sum(&[]),
-        told(&*store, Copy::Live)?,
+        digest_of(&*store, Copy::Live)?,
     )?;
     let first = vec![
         put("a", at(1, 1), "1"),
@@ -30,7 +30,7 @@ pub(super) fn defined_sum(bench: &Bench<'_>) -> Done {
     same(
         "digest of a@1:3 and b@1:2",
         sum(&newest),
-        told(&*store, Copy::Live)?,
+        digest_of(&*store, Copy::Live)?,
     )?;
     let cut = store.digest(SLOT, Copy::Live, None)?.cut;
     same("the digest's cut", at(1, 3), cut)
@@ -50,7 +50,7 @@ pub(super) fn ignores_arrival(bench: &Bench<'_>) -> Done {
         for record in &fed {
             store.merge(SLOT, Copy::Live, vec![record.clone()], None)?;
         }
-        digests.push((turn, told(&*store, Copy::Live)?));
+        digests.push((turn, digest_of(&*store, Copy::Live)?));
         if turn == 0 {
             fed.reverse();
         } else {
@@ -68,14 +68,14 @@ pub(super) fn ignores_arrival(bench: &Bench<'_>) -> Done {
     Ok(())
 }
 
-/// The digest of a store that holds this one record.
+/// The digest of a store that holds only this record.
 fn alone(bench: &Bench<'_>, record: Record) -> Result<([u8; 32], u64), Stop> {
     let store = bench.live()?;
     store.merge(SLOT, Copy::Live, vec![record], None)?;
-    Ok(told(&*store, Copy::Live)?)
+    Ok(digest_of(&*store, Copy::Live)?)
 }
 
-pub(super) fn tells_a_flipped_value(bench: &Bench<'_>) -> Done {
+pub(super) fn detects_a_flipped_bit(bench: &Bench<'_>) -> Done {
     let long = "v".repeat(1_000);
     let mut flipped = long.clone();
     flipped.replace_range(999.., "w");
@@ -94,7 +94,7 @@ fn shown(digest: [u8; 32]) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-pub(super) fn tells_tombstones(bench: &Bench<'_>) -> Done {
+pub(super) fn distinguishes_tombstones(bench: &Bench<'_>) -> Done {
     let gone = tombstone("k", at(1, 1));
     let of_tombstone = alone(bench, gone.clone())?;
     same("digest of single tombstone", sum(&[gone]), of_tombstone)?;
@@ -114,7 +114,7 @@ pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     same(
         "digest of staging replica",
         expected,
-        told(&*store, STAGING)?,
+        digest_of(&*store, STAGING)?,
     )?;
     store.promote(SESSION, &[SLOT])?;
     store.retain(SESSION, &[SLOT])?;
@@ -122,7 +122,7 @@ pub(super) fn of_every_copy(bench: &Bench<'_>) -> Done {
     same(
         "digest of retained replica",
         expected,
-        told(&*store, retained)?,
+        digest_of(&*store, retained)?,
     )
 }
 
@@ -164,17 +164,17 @@ pub(super) fn at_an_older_cut(bench: &Bench<'_>) -> Done {
     for turn in 0_u64..4 {
         let was = records(store.read_cut(SLOT)?)?;
         let cut = store.last_position(SLOT)?;
-        // Overwritten, deleted and new: what an older cut must undo.
+        // An overwrite, a delete and an insert, all of which a digest at the older cut must undo.
         store.write(SLOT, b"a", Some(turn.to_string().as_bytes()))?;
         store.write(SLOT, b"b", (turn % 2 == 0).then_some(b"v".as_slice()))?;
         store.write(SLOT, format!("c{turn}").as_bytes(), Some(b"v"))?;
         match store.digest(SLOT, Copy::Live, Some(cut)) {
-            Ok(told) => {
+            Ok(result) => {
                 let what = format!("the digest at {cut}, three writes later");
                 same(
                     &what,
                     (cut, sum(&was)),
-                    (told.cut, (told.digest, told.records)),
+                    (result.cut, (result.digest, result.records)),
                 )?;
                 answered += 1;
             }
@@ -190,7 +190,7 @@ pub(super) fn at_an_older_cut(bench: &Bench<'_>) -> Done {
     }
     store.begin_reign(&[(SLOT, Epoch(9))])?;
     let was = records(store.read_cut(SLOT)?)?;
-    let told = store.digest(SLOT, Copy::Live, Some(at(9, 0)))?;
-    let came = (told.digest, told.records);
+    let result = store.digest(SLOT, Copy::Live, Some(at(9, 0)))?;
+    let came = (result.digest, result.records);
     same("at the base of a new term", sum(&was), came)
 }

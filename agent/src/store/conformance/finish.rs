@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Outcome = Result<(), StoreError>;
 
-/// Starts to finish a replica of `SLOT` through (1, 5).
+/// Calls `finish` on a replica of `SLOT`, through position 1:5, without waiting for the result.
 fn start(
     store: &dyn Subject,
     copy: Copy,

@@ -1,4 +1,4 @@
-//! What nobody may see: staging and retained copies (NO-EARLY-READ).
+//! Checks that staging and retained replicas are never served (invariant NO-EARLY-READ).
 
 use super::bench::{Bench, Done, SESSION, SLOT, at, missing, nothing, put};
 use crate::store::Copy;

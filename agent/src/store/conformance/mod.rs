@@ -1,8 +1,7 @@
-//! What any [`RangeStore`] promises, as a list of checks that a store runs against itself.
+//! A conformance suite that checks a [`RangeStore`] against its contract.
 //!
-//! The author of a store writes two small things: a [`Subject`], the store with the few calls of
-//! its serving side that the kit needs, and a [`Lab`], which opens one in a directory and opens it
-//! again after a crash. Then one test:
+//! Implement two small traits. [`Subject`] adds the few client operations that the suite needs to your
+//! store. [`Lab`] opens the store in a directory, and reopens it after a crash. Then write one test:
 //!
 //! ```
 //! # use annulus_agent::conformance::{self, Lab};
@@ -12,28 +11,28 @@
 //! # }
 //! ```
 //!
-//! Each check has a name and a promise; a store that breaks it is told what was promised and what
-//! came. Checks are narrow: one bug is named by one check wherever that is possible, and the kit's
-//! own tests hold a table of broken stores, each caught by exactly one. `docs/guides/store.md`
-//! says in which order to implement what.
+//! Each check has a name and a rule, and a failure reports the expected and the actual result. Checks are
+//! narrow, so that one bug fails one check where possible. The suite's own tests include a table of
+//! broken stores, each caught by exactly one check. `docs/guides/store.md` suggests an order of
+//! implementation.
 //!
-//! A check is added by a function and a line in [`CHECKS`].
+//! To add a check, write a function and list it in [`CHECKS`].
 
-mod again;
 mod bench;
 mod collection;
 mod copies;
 mod crash;
 mod cuts;
 mod digests;
+mod divergent;
 mod finish;
 mod hidden;
+mod idempotence;
 mod order;
 mod repartition;
+mod scenario;
 mod sessions;
 mod splits;
-mod story;
-mod strays;
 mod watermarks;
 
 use std::{fmt, path::Path};
@@ -44,50 +43,50 @@ use bytes::Bytes;
 use self::bench::{Bench, Done, Stop};
 use crate::store::{RangeStore, StoreError};
 
-/// Any error of a store's own that keeps it from opening.
+/// A store's own error from opening.
 pub type OpenError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A store under test: what the agent drives, and what clients would be served from.
+/// A store under test: the agent's interface plus client reads and writes.
 ///
-/// Reads of a slot without a live copy may answer nothing or [`StoreError::Missing`].
+/// A read of a slot without a live replica may return an empty result or [`StoreError::Missing`].
 pub trait Subject: RangeStore {
-    /// As the owner of the slot: stores a write at the next position of the live copy's reign,
-    /// durably, as the store's write path does. The position.
+    /// Stores a write durably as the slot's owner, at the next position of the live replica's ownership
+    /// term. Returns that position.
     ///
     /// # Errors
-    /// As the store's write path.
+    /// Any error of the store's write path.
     fn write(&self, slot: Slot, key: &[u8], value: Option<&[u8]>) -> Result<Position, StoreError>;
 
-    /// What a client's read of one key is answered: the value, or nothing (also for a tombstone).
+    /// Reads a key as a client would. Returns `None` if the key is absent or deleted.
     ///
     /// # Errors
-    /// As the store's read path.
+    /// Any error of the store's read path.
     fn read(&self, slot: Slot, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// All keys with a value that a scan of the slot would show, in any order. A store without
-    /// scans answers the keys that it would serve.
+    /// Lists the slot's keys that have a value, in any order. A store without scans returns the keys that
+    /// it would serve.
     ///
     /// # Errors
-    /// As the store's read path.
+    /// Any error of the store's read path.
     fn scan(&self, slot: Slot) -> Result<Vec<Bytes>, StoreError>;
 
-    /// How many keys with a value the slot counts.
+    /// Counts the slot's keys that have a value.
     ///
     /// # Errors
-    /// As the store's read path.
+    /// Any error of the store's read path.
     fn count(&self, slot: Slot) -> Result<u64, StoreError>;
 }
 
 /// Opens stores for the checks. Slots 0 to 15 are used.
 pub trait Lab: Sync {
-    /// Opens the store in this directory, empty if there is none yet.
+    /// Opens the store in this directory, or creates an empty one.
     ///
     /// # Errors
-    /// Whatever keeps the store from opening; the check fails with it.
+    /// Any error from opening the store. It fails the check.
     fn open(&self, dir: &Path) -> Result<Box<dyn Subject>, OpenError>;
 
-    /// What a killed process leaves, opened again. By default the store is dropped and opened; if
-    /// dropping it writes anything, throw that away here.
+    /// Simulates a killed process and reopens the store. The default drops the store and opens it again.
+    /// If dropping your store writes anything, override this to discard those writes.
     ///
     /// # Errors
     /// As [`Lab::open`].
@@ -104,9 +103,9 @@ pub trait Lab: Sync {
         Ok(copy_files(from, to)?)
     }
 
-    /// Opens a store whose disk fails for good after `writes` more writes: this is how the kit
-    /// stops it in the middle of a call, once per write. `None`, the default: it cannot be stopped
-    /// there, and [`Report::skipped`] says so.
+    /// Opens a store whose disk fails permanently after `writes` more writes. The suite uses this to
+    /// interrupt a call at each of its writes. The default, `None`, means that this is unsupported, and
+    /// those checks appear in [`Report::skipped`].
     fn open_failing(&self, dir: &Path, writes: u64) -> Option<Result<Box<dyn Subject>, OpenError>> {
         let _ = (dir, writes);
         None
@@ -127,12 +126,12 @@ fn copy_files(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// One promise and how it is tried.
+/// One rule of the store contract, with its test.
 #[derive(Clone, Copy)]
 pub struct Check {
-    /// Its name, for reports and for [`run_one`].
+    /// The check's name, for reports and for [`run_one`].
     pub name: &'static str,
-    /// What a store promises.
+    /// The rule that the store must follow.
     pub promise: &'static str,
     run: fn(&Bench<'_>) -> Done,
 }
@@ -149,35 +148,35 @@ const fn check(name: &'static str, promise: &'static str, run: fn(&Bench<'_>) ->
     Check { name, promise, run }
 }
 
-/// Every check, in the order in which a store is best made to pass them.
-#[rustfmt::skip] // One line a check.
+/// All checks, in the suggested order of implementation.
+#[rustfmt::skip] // Keep one check per line.
 pub const CHECKS: &[Check] = &[
     check("bytes_are_bytes", "keys and values come back byte for byte, and an empty value is a value", order::bytes_are_bytes),
     check("slots_are_apart", "keys in different slots are independent", order::slots_are_apart),
     check("newest_version_wins", "the newest version of a key wins, whatever the order of arrival", order::newest_version_wins),
     check("tombstone_outlives_late_put", "a put that arrives after a newer delete stays deleted", order::tombstone_outlives_late_put),
-    check("owner_positions_go_on", "an owner's positions increase by one within an ownership term and restart in the next", order::owner_positions_go_on),
-    check("holdings_say_attempt_and_marker", "holdings list each replica with its attempt and completion marker", copies::holdings_say_attempt_and_marker),
+    check("owner_positions_go_on", "an owner's positions increase by one within an ownership term and restart in the next", order::owner_positions_are_consecutive),
+    check("holdings_say_attempt_and_marker", "holdings list each replica with its attempt and completion marker", copies::holdings_list_attempt_and_marker),
     check("watermark_stops_at_a_hole", "a watermark advances only over contiguous positions", watermarks::stops_at_a_hole),
     check("hole_is_reported", "records above a gap are reported as pending until it is filled", watermarks::hole_is_reported),
     check("watermark_waits_for_the_base", "positions of a newer ownership term count only once its base is held", watermarks::waits_for_the_base),
     check("watermark_never_goes_back", "nothing that arrives late lowers a watermark", watermarks::never_goes_back),
     check("through_moves_the_watermark", "`through` advances the watermark, even without records", watermarks::through_moves_it),
     check("marker_moves_the_watermark", "the completion marker advances the watermark to the cut", watermarks::marker_moves_it),
-    check("reign_begins_at_its_base", "begin_reign raises an older watermark to (ownership term, 0) and leaves a newer one", watermarks::reign_begins),
+    check("reign_begins_at_its_base", "begin_reign raises an older watermark to (ownership term, 0) and leaves a newer one", watermarks::new_term_starts_at_zero),
     check("staging_is_not_read", "a read sees nothing of a staging replica, opened or demoted", hidden::not_read),
     check("staging_is_not_scanned", "a scan sees nothing of a staging replica", hidden::not_scanned),
     check("staging_is_not_counted", "a count sees nothing of a staging replica", hidden::not_counted),
     check("staging_is_no_source", "cuts and tails read only the live replica", hidden::no_source),
     check("retained_is_not_served", "a retained replica is neither read, scanned, counted nor copied", hidden::retained_not_served),
     check("cut_is_one_moment", "a cut contains exactly the records present when it was taken", cuts::one_moment),
-    check("cut_says_how_far", "a cut's position is the last one that the owner assigned", cuts::says_how_far),
+    check("cut_says_how_far", "a cut's position is the last one that the owner assigned", cuts::reports_its_position),
     check("tail_is_all_above", "a tail has every record above its start and none below", cuts::tail_is_all_above),
-    check("tombstones_travel", "cuts and tails carry tombstones", cuts::tombstones_travel),
+    check("tombstones_travel", "cuts and tails carry tombstones", cuts::include_tombstones),
     check("digest_is_the_defined_sum", "a digest is annulus_agent::digest::Sum over the newest records", digests::defined_sum),
     check("digest_ignores_arrival", "two stores fed the same records in different orders have one digest", digests::ignores_arrival),
-    check("digest_tells_a_flipped_value", "one flipped bit of a value changes the digest", digests::tells_a_flipped_value),
-    check("digest_tells_tombstones", "tombstones are digested and counted, and none equals an empty value", digests::tells_tombstones),
+    check("digest_tells_a_flipped_value", "one flipped bit of a value changes the digest", digests::detects_a_flipped_bit),
+    check("digest_tells_tombstones", "tombstones are digested and counted, and none equals an empty value", digests::distinguishes_tombstones),
     check("digest_of_every_copy", "staging and retained replicas have digests too", digests::of_every_copy),
     check("digest_waits_for_holes", "a digest at the watermark is rejected with Pending while records are held above it", digests::waits_for_holes),
     check("digest_is_not_ahead", "a digest at a cut that is not reached is rejected with NotThere", digests::not_ahead),
@@ -188,30 +187,30 @@ pub const CHECKS: &[Check] = &[
     check("retain_keeps_what_was_live", "a retained replica holds what the live one held, and its slot has no live replica", copies::retain_keeps),
     check("retained_goes_only_by_name", "drop_retained deletes only the replicas of the given session and slots", copies::retained_by_name),
     check("drop_staging_takes_its_session", "drop_staging deletes all staging of its session and nothing else", copies::drop_staging_takes),
-    check("absent_slots_are_passed_over", "demote, retain and drop_retained skip slots without a matching replica", copies::absent_passed_over),
+    check("absent_slots_are_passed_over", "demote, retain and drop_retained skip slots without a matching replica", copies::absent_slots_are_skipped),
     check("new_attempt_begins_empty", "a newer attempt or session begins with an empty staging replica", sessions::begins_empty),
     check("late_attempt_changes_nothing", "opening an older attempt again leaves the newer one as it is", sessions::late_attempt),
     check("late_session_changes_nothing", "calls of an older session leave the newer one's staging replica as it is", sessions::late_session),
     check("late_record_finds_no_copy", "a record for staging that was promoted, dropped or never opened is rejected with Missing", sessions::late_record),
     check("late_marker_finds_no_copy", "a marker for staging that was dropped or promoted is rejected with Missing", sessions::late_marker),
-    check("find_has_the_newest", "find returns a key's newest record or tombstone from the live replica only", strays::find_the_newest),
-    check("versions_are_of_all_above", "versions lists every key above its start, including tombstones, for any replica", strays::versions_of_all),
+    check("find_has_the_newest", "find returns a key's newest record or tombstone from the live replica only", divergent::find_the_newest),
+    check("versions_are_of_all_above", "versions lists every key above its start, including tombstones, for any replica", divergent::versions_of_all),
     check("records_are_all_of_any_copy", "records lists each key's newest record or tombstone for any replica, or returns None if \
-     unsupported", strays::records_of_all),
-    check("fork_is_what_was_raised", "fork returns the watermark that begin_reign raised, or None if unsupported", strays::fork_is_what_was_raised),
-    check("strays_alone_are_given_up", "give_up removes exactly the given versions and stores the given replacements", strays::exactly_the_strays),
-    check("split_deals_out", "a split moves each record and tombstone to its key's half and deletes staging replicas", splits::deals_out),
+     unsupported", divergent::records_of_all),
+    check("fork_is_what_was_raised", "fork returns the watermark that begin_reign raised, or None if unsupported", divergent::fork_is_what_was_raised),
+    check("strays_alone_are_given_up", "give_up removes exactly the given versions and stores the given replacements", divergent::discards_only_given_versions),
+    check("split_deals_out", "a split moves each record and tombstone to its key's half and deletes staging replicas", splits::distributes_records),
     check("split_is_of_every_copy", "retained replicas are split as live ones are", splits::of_every_copy),
     check("split_only_once", "a split into the current number of slots does nothing, even after a crash", splits::only_once),
-    check("split_is_whole_or_not_at_all", "a split is atomic across a crash", splits::whole_or_not_at_all),
+    check("split_is_whole_or_not_at_all", "a split is atomic across a crash", splits::is_atomic),
     check("finish_merges_and_marks", "finish stores its records, advances the watermark, and sets the marker only if asked", finish::merges_and_marks),
     check("finish_needs_a_replica", "finish reports Missing for a replica that does not exist", finish::needs_a_replica),
     check("finish_is_not_overtaken", "a later call takes effect after a queued finish", finish::is_not_overtaken),
     check("finish_is_durable", "a finish that reported Ok survives a crash", finish::is_durable),
-    check("each_call_twice", "every call is idempotent", again::each_call_twice),
+    check("each_call_twice", "every call is idempotent", idempotence::each_call_twice),
     check("crash_after_each_call", "a call that returned Ok survives a crash", crash::after_each_call),
     check("crash_inside_each_call", "every call is atomic across a crash", crash::inside_each_call),
-    check("positions_outlive_a_crash", "an owner never assigns a position twice, even after a crash", crash::positions_go_on),
+    check("positions_outlive_a_crash", "an owner never assigns a position twice, even after a crash", crash::positions_survive),
     check("stage_shares_versions", "stage keeps each key's newest record, even if keys share a version", repartition::shares_versions),
     check("cut_over_swaps_replicas", "cut_over retains the live replicas and serves the staged ones", repartition::swaps_replicas),
     check("cut_over_only_once", "a repeated cut_over does nothing, even after a crash", repartition::only_once),
@@ -222,16 +221,16 @@ pub const CHECKS: &[Check] = &[
     check("floor_is_kept", "the floor survives a crash, promotion, retention and a split", collection::floor_is_kept),
 ];
 
-/// A promise that a store did not keep.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The check's name.
     pub check: &'static str,
-    /// What was promised, in general.
+    /// The rule that the store broke.
     pub promise: &'static str,
-    /// What should have come here.
+    /// The expected result.
     pub expected: String,
-    /// What came.
+    /// The actual result.
     pub came: String,
 }
 
@@ -244,19 +243,19 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What the checks found.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Names of the checks that were passed.
+    /// The names of the checks that passed.
     pub passed: Vec<&'static str>,
-    /// Names of those that could not be made, each with the reason.
+    /// The names of the checks that could not run, each with the reason.
     pub skipped: Vec<(&'static str, &'static str)>,
-    /// Promises not kept.
+    /// The checks that failed.
     pub failed: Vec<Failure>,
 }
 
 impl Report {
-    /// Whether every check was made and passed.
+    /// Whether every check ran and passed.
     #[must_use]
     pub fn passed_all(&self) -> bool {
         self.failed.is_empty() && self.skipped.is_empty()
@@ -281,7 +280,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Makes every check, each in a directory of its own below `scratch`.
+/// Runs every check, each in its own directory below `scratch`.
 #[must_use]
 pub fn run(lab: &dyn Lab, scratch: &Path) -> Report {
     let mut report = Report::default();
@@ -291,7 +290,7 @@ pub fn run(lab: &dyn Lab, scratch: &Path) -> Report {
     report
 }
 
-/// Makes the check of this name; none, if there is no such check.
+/// Runs the check with this name. Returns `None` if there is no such check.
 #[must_use]
 pub fn run_one(name: &str, lab: &dyn Lab, scratch: &Path) -> Option<Report> {
     let check = CHECKS.iter().find(|check| check.name == name)?;
@@ -302,7 +301,7 @@ pub fn run_one(name: &str, lab: &dyn Lab, scratch: &Path) -> Option<Report> {
 
 fn make(check: &Check, lab: &dyn Lab, scratch: &Path, report: &mut Report) {
     let bench = Bench::new(lab, scratch.join(check.name));
-    // A store that panics breaks one promise, and the others are still worth knowing.
+    // A panic fails only this check, so that the others still run.
     let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| (check.run)(&bench)));
     let stop = match done {
         Ok(Ok(())) => {

@@ -1,4 +1,4 @@
-//! Records: bytes, slots, versions, the owner's positions.
+//! Checks binary keys and values, slot isolation, version order and the positions that an owner assigns.
 
 use annulus_ring::Epoch;
 use bytes::Bytes;
@@ -86,7 +86,7 @@ pub(super) fn tombstone_outlives_late_put(bench: &Bench<'_>) -> Done {
     same("how many keys that leaves", 0, store.count(SLOT)?)
 }
 
-pub(super) fn owner_positions_go_on(bench: &Bench<'_>) -> Done {
+pub(super) fn owner_positions_are_consecutive(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     same("before any write", at(1, 0), store.last_position(SLOT)?)?;
     for seq in 1..=3 {

@@ -1,4 +1,4 @@
-//! Changing a ring's hash. A store that does not opt in has nothing to violate, and passes.
+//! Checks the calls that change a ring's hash. A store that does not support them passes.
 
 use annulus_ring::{Epoch, Slot};
 
@@ -25,7 +25,7 @@ fn fill(store: &dyn Subject) -> Result<(), StoreError> {
     store.stage(SESSION, vec![(OTHER, put("k", at(1, 1), "v"))])
 }
 
-/// The records of any replica, by key.
+/// The records of any replica, sorted by key.
 fn listed(store: &dyn Subject, slot: Slot, copy: Copy) -> Result<Vec<Record>, Stop> {
     let all = store.records(slot, copy)?;
     let all = all.ok_or_else(|| Stop::broken("`records` is implemented", "None"))?;
@@ -50,7 +50,7 @@ pub(super) fn shares_versions(bench: &Bench<'_>) -> Done {
         store.stage(SESSION, batch.collect())?;
     }
     same("staged records", &newest, &listed(&*store, SLOT, STAGING)?)?;
-    // A later transition copies such records.
+    // A later transition copies records that share a version, so `merge` must accept them too.
     let copy = bench.staging()?;
     copy.merge(SLOT, STAGING, newest.clone(), None)?;
     same("merged records", newest, listed(&*copy, SLOT, STAGING)?)?;

@@ -1,11 +1,12 @@
-//! Sessions and attempts: what begins anew, and what comes too late (NO-RESURRECTION, story F13).
+//! Checks that a new session or attempt starts empty, and that late calls of an old one have no effect
+//! (invariant NO-RESURRECTION).
 
 use annulus_ring::SessionId;
 use bytes::Bytes;
 
 use super::{
     bench::{Bench, Done, SESSION, SLOT, STAGING, at, held, missing, put, same},
-    story::Picture,
+    scenario::Picture,
 };
 use crate::store::Copy;
 

@@ -1,4 +1,4 @@
-//! Doubling the number of slots: each copy becomes two.
+//! Checks doubling the number of slots, which splits each replica in two.
 
 use std::sync::Arc;
 
@@ -15,15 +15,15 @@ use crate::store::{Copy, RangeStore, Record, SlotOf, StoreError};
 const EVEN: Slot = Slot(2 * SLOT.0);
 const ODD: Slot = Slot(2 * SLOT.0 + 1);
 const KEPT: Copy = Copy::Retained(SESSION);
-/// More writes to disk than a split of some records makes.
-const MOST_WRITES: u64 = 10_000;
+/// An upper bound on the disk writes of a small split.
+const MAX_WRITES: u64 = 10_000;
 
-/// A key's last byte says which half it is in.
+/// Assigns a key to one half of the slot by the parity of its last byte.
 fn by_last_byte(of: Slot) -> SlotOf {
     Arc::new(move |key| Slot(2 * of.0 + u32::from(key.last().is_some_and(|last| last % 2 == 1))))
 }
 
-/// `SLOT` live in reign 2 with keys of both halves; `OTHER` staged.
+/// Makes `SLOT` live in term 2 with keys for both halves, and opens staging for `OTHER`.
 fn fill(store: &dyn RangeStore) -> Result<(), StoreError> {
     store.open_live(&[SLOT])?;
     store.begin_reign(&[(SLOT, Epoch(1))])?;
@@ -35,8 +35,8 @@ fn fill(store: &dyn RangeStore) -> Result<(), StoreError> {
     store.open_staging(SESSION, 1, &[OTHER])
 }
 
-/// What each half is to have of these records.
-fn dealt(records: &[Record]) -> [Vec<Record>; 2] {
+/// The records that each half should receive.
+fn expected_halves(records: &[Record]) -> [Vec<Record>; 2] {
     let half = by_last_byte(SLOT);
     [EVEN, ODD].map(|slot| {
         let of_it = records.iter().filter(|record| half(&record.key) == slot);
@@ -44,10 +44,10 @@ fn dealt(records: &[Record]) -> [Vec<Record>; 2] {
     })
 }
 
-pub(super) fn deals_out(bench: &Bench<'_>) -> Done {
+pub(super) fn distributes_records(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
     fill(&*store)?;
-    let [even, odd] = dealt(&records(store.read_cut(SLOT)?)?);
+    let [even, odd] = expected_halves(&records(store.read_cut(SLOT)?)?);
     let mark = store.watermark(SLOT, Copy::Live)?;
     store.split(3, by_last_byte(SLOT))?;
     let whole = held(&*store, SLOT)?;
@@ -100,9 +100,9 @@ pub(super) fn only_once(bench: &Bench<'_>) -> Done {
     same("the halves after a repeated split", before, after)
 }
 
-pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
+pub(super) fn is_atomic(bench: &Bench<'_>) -> Done {
     let lab = bench.lab();
-    for writes in 0..MOST_WRITES {
+    for writes in 0..MAX_WRITES {
         let dir = bench.fresh_dir()?;
         let store = opened(lab.open(&dir))?;
         fill(&*store)?;
@@ -119,7 +119,7 @@ pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
         let whole = held(&*store, SLOT)?;
         let halves = (held(&*store, EVEN)?, held(&*store, ODD)?);
         drop(store);
-        // Gone through, or it would fill the disk.
+        // Free the disk space before the next iteration.
         let _kept = std::fs::remove_dir_all(&dir);
         let live = || vec![Copy::Live];
         let done = whole.is_empty() && halves == (live(), live());
@@ -134,7 +134,7 @@ pub(super) fn whole_or_not_at_all(bench: &Bench<'_>) -> Done {
         }
     }
     Err(Stop::broken(
-        format!("a split completes within {MOST_WRITES} writes"),
+        format!("a split completes within {MAX_WRITES} writes"),
         "it was stopped each time",
     ))
 }

@@ -1,4 +1,4 @@
-//! How far a copy has got: holes, bases, reigns (stories F3 and F9 of the protocol's model).
+//! Checks how a watermark advances across gaps and ownership terms.
 
 use annulus_ring::Epoch;
 
@@ -18,7 +18,7 @@ pub(super) fn stops_at_a_hole(bench: &Bench<'_>) -> Done {
     )?;
     store.merge(SLOT, Copy::Live, one("b", 2), None)?;
     same("and 2", Some(at(1, 3)), mark(&*store, Copy::Live)?)?;
-    // A position counts although its record is superseded by the time it comes.
+    // A position advances the watermark even if its record is already superseded on arrival.
     let batch = vec![put("a", at(1, 5), "v"), put("a", at(1, 4), "v")];
     store.merge(SLOT, Copy::Live, batch, None)?;
     same(
@@ -68,7 +68,7 @@ pub(super) fn never_goes_back(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     store.begin_reign(&[(SLOT, Epoch(2))])?;
     store.merge(SLOT, Copy::Live, vec![put("a", at(2, 1), "v")], None)?;
-    // Of another reign, so nothing is counted across: 1:2 and 1:3 do not make 2:3.
+    // Sequence numbers of another term do not count: 1:2 and 1:3 must not advance 2:1 to 2:3.
     let stray = vec![put("b", at(1, 2), "v"), put("c", at(1, 3), "v")];
     store.merge(SLOT, Copy::Live, stray, Some(at(1, 9)))?;
     let came = mark(&*store, Copy::Live)?;
@@ -104,7 +104,7 @@ pub(super) fn marker_moves_it(bench: &Bench<'_>) -> Done {
     same("a replica cut at 1:2 with 1:3 held", Some(at(1, 3)), came)
 }
 
-pub(super) fn reign_begins(bench: &Bench<'_>) -> Done {
+pub(super) fn new_term_starts_at_zero(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
     store.open_live(&[SLOT])?;
     same("a new live replica", None, mark(&*store, Copy::Live)?)?;

@@ -18,7 +18,7 @@ mod read;
 mod send;
 mod verify;
 
-/// The state of a repartition as this process finds it. The staging replicas must be open.
+/// Loads this node's saved progress in a repartition. The staging replicas must be open.
 pub(crate) async fn open(
     shared: &Arc<Shared>,
     running: Repartition,

@@ -23,14 +23,14 @@ const RECORD_OVERHEAD: usize = 96;
 pub(super) struct Want {
     /// The records above this position.
     pub above: Option<Position>,
-    /// Set if it must also verify the slot, which takes a digest over all of its records.
+    /// Set if the receiver must also verify the slot, which takes a digest over all of its records.
     pub digest: Option<Sum>,
 }
 
 pub(super) type Wants = BTreeMap<Handle, Want>;
 
 pub(super) struct Staged {
-    /// Under the new hash.
+    /// The record's slot under the new hash.
     slot: Slot,
     pub record: Record,
     /// Whether it counts against the copy limits. New writes do not, or they could outrun the stream.
@@ -57,9 +57,9 @@ pub(super) struct Reader {
     intake: Arc<Intake>,
     waiting: std::vec::IntoIter<(Slot, Wants)>,
     open: Option<OpenSlot>,
-    /// Memory of all records read so far.
+    /// The memory size of all records read so far, in bytes.
     pub bytes: usize,
-    /// Whether a slot changed under the round and was left out.
+    /// Whether a slot was skipped because its term or collection floor changed during the round.
     pub skipped: bool,
 }
 

@@ -28,13 +28,14 @@ use crate::{
 const ROUND: Duration = Duration::from_millis(100);
 /// How often an idle receiver is asked whether it has verified its slots or restarted.
 const POLL: Duration = Duration::from_secs(1);
-/// The same once it has verified them all.
+/// The polling interval once the receiver has verified all its slots.
 const POLL_VERIFIED: Duration = Duration::from_secs(5);
 /// The pause after a failed request.
 const RETRY: Duration = Duration::from_millis(500);
 /// A round that read no more than this is short enough to run while the ring is stopped.
 const CURRENT_BYTES: usize = 2 << 20;
-/// A batch is this many requests' worth, at most 32 MiB. Larger ones sort better, and a crash repeats more.
+/// A batch fills this many requests, at most 32 MiB. Larger batches give the receiver more sequential
+/// writes, but more is resent after a crash.
 const REQUESTS_PER_BATCH: usize = 64;
 const REQUEST_RECORDS: usize = 4_096;
 const RECEIVERS_AT_ONCE: usize = 16;
@@ -45,8 +46,8 @@ struct Stream {
     revision: u64,
     /// The receiver durably holds each slot's records up to the position.
     slots: BTreeMap<Slot, (Position, State)>,
-    /// Marks that advanced without a record for this receiver. They go with the next request.
-    untold: BTreeMap<u32, v1::StagedCut>,
+    /// Slot positions that advanced without a record for this receiver. They go with the next request.
+    unsent: BTreeMap<u32, v1::StagedCut>,
     contacted: Option<Instant>,
     error: Option<String>,
 }
@@ -62,7 +63,7 @@ pub(super) async fn run(shared: &Arc<Shared>, intake: &Arc<Intake>) {
     };
     loop {
         views.mark_unchanged();
-        // Read before the watermarks: once a stop is acknowledged, they no longer move.
+        // Read the ack before the watermarks, which are final once the ring's stop is acknowledged.
         let acknowledged = status.borrow_and_update().adopted;
         sender.follow(shared.guard.view());
         let (epoch, stopped) = (sender.view.epoch(), sender.view.converting);
@@ -97,7 +98,7 @@ struct Sender<'a> {
     shared: &'a Arc<Shared>,
     intake: &'a Arc<Intake>,
     view: Arc<NodeView>,
-    /// With their ownership terms.
+    /// The slots that this node owns, with their ownership terms.
     owned: Vec<(Slot, Epoch)>,
     streams: BTreeMap<Handle, Stream>,
 }
@@ -136,7 +137,7 @@ impl Sender<'_> {
         let mut reader = Reader::new(self.view.clone(), self.intake.clone(), slots);
         let limit = self.shared.throttles.batch_bytes(true) as usize * REQUESTS_PER_BATCH;
         let was_paused = self.shared.directive.borrow().paused;
-        // A stream whose receiver listed its slots again no longer matches this round's wants.
+        // If a receiver's revision changes during the round, this round's plan for it is obsolete.
         let revisions: BTreeMap<Handle, u64> = self
             .streams
             .iter()
@@ -222,7 +223,7 @@ impl Sender<'_> {
                 sends.push(stream.send(route(*handle), outbox, poll));
             }
         }
-        // Senders start at different receivers.
+        // Each sender starts at a different receiver, to spread the load.
         let first = self.view.own.map_or(0, |own| own.index()) % sends.len().max(1);
         sends.rotate_left(first);
         let sends = futures::stream::iter(sends).buffer_unordered(RECEIVERS_AT_ONCE);
@@ -235,7 +236,7 @@ impl Stream {
         Self {
             revision: 0,
             slots: BTreeMap::new(),
-            untold: BTreeMap::new(),
+            unsent: BTreeMap::new(),
             contacted: None,
             error: None,
         }
@@ -258,7 +259,7 @@ impl Stream {
     async fn send(&mut self, route: Route<'_>, outbox: Outbox, poll: bool) {
         let Outbox { records, cuts } = outbox;
         let is_needed = poll || !records.is_empty() || cuts.iter().any(|cut| cut.digest.is_some());
-        // A failure resets the stream, so these count only if everything arrives.
+        // Updating the state before sending is safe, because a failure resets the stream.
         for cut in cuts {
             let state = match cut.digest {
                 Some(_) => State::Verifying,
@@ -266,7 +267,7 @@ impl Stream {
             };
             let position = cut.position.map(Position::from).unwrap_or_default();
             self.slots.insert(Slot(cut.slot), (position, state));
-            self.untold.insert(cut.slot, cut);
+            self.unsent.insert(cut.slot, cut);
         }
         if !is_needed {
             return;
@@ -290,7 +291,7 @@ impl Stream {
             }
             let is_last = records.peek().is_none();
             if is_last {
-                request.cuts = std::mem::take(&mut self.untold).into_values().collect();
+                request.cuts = std::mem::take(&mut self.unsent).into_values().collect();
             }
             let response = route.call(request).await;
             route.shared.metrics.served_bytes.inc_by(bytes as u64);
@@ -318,7 +319,7 @@ impl Stream {
         let known = |one: &v1::StagedSlot| Some((Slot(one.slot), (one.mark?.into(), one.state())));
         self.revision = response.revision;
         self.slots = response.slots.iter().filter_map(known).collect();
-        self.untold.clear();
+        self.unsent.clear();
         false
     }
 }
@@ -339,7 +340,7 @@ impl Route<'_> {
             .ok_or("a replica is not a member")?;
         let mut _turn = None;
         if request.copy_bytes > 0 {
-            _turn = Some(shared.throttles.turn_out().await);
+            _turn = Some(shared.throttles.stream_permit_out().await);
             shared.throttles.take_out(request.copy_bytes as usize).await;
         }
         request.session = self.session.0;

@@ -57,7 +57,8 @@ async fn verify(shared: &Shared, intake: &Intake) -> Result<(), StoreError> {
     let view = shared.guard.view();
     let claims = intake.claims(&view);
     drop(quiet);
-    // An earlier process may have reported this stop as flushed, so nothing may be deleted now.
+    // Delete nothing while the ring is stopped: an earlier process may have reported it ready to cut
+    // over.
     if claims.is_empty() || view.converting {
         return Ok(());
     }

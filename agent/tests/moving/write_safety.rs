@@ -1,9 +1,8 @@
-//! How acknowledged writes got lost, or everything stood still, in a model of earlier rules: one
-//! test per story (F3, F6 and F7 are decisions: `membership/tests/lifecycle/stories.rs`).
+//! Scenarios that would lose acknowledged writes, or stall, without one of the protocol's rules.
 //!
-//! O = [a, b, c], N = [a, b, g], w = 2, r = 2: a owns, g gains, c leaves. Somebody is *frozen* when
-//! no epoch and no directive reaches it, *deaf* when replicated writes do not. A write is lost when
-//! it was acknowledged and two members that a client may read do not show it.
+//! Slot 0 moves from [a, b, c] to [a, b, g], with w = 2 and r = 2. Node a is the owner, g is incoming and
+//! c is outgoing. A *frozen* node receives no epochs or directives, and a *deaf* node receives no
+//! replicated writes. An acknowledged write is lost if a client can read two replicas that both lack it.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -20,15 +19,15 @@ use crate::{
 
 pub const SESSION: SessionId = SessionId(1);
 
-/// A ring of three whose transition to g has come to this step.
+/// A ring with three replicas whose transition to g has reached `step`.
 pub async fn moving(step: Step) -> Ring {
     let ring = Ring::of_three().await;
     ring.nodes.write("a", SLOT, "old", Some("1")).await.unwrap();
-    ring.walk(1, "g", step).await;
+    ring.advance_to(1, "g", step).await;
     ring
 }
 
-/// The next writes do not reach these.
+/// Makes exactly these nodes drop replicated writes.
 fn deafen(ring: &Ring, nodes: &[&str]) {
     let deaf = |node: &&Arc<Node>| nodes.contains(&node.name);
     let hearing = |node: &Arc<Node>| node.deaf.store(deaf(&node), Ordering::SeqCst);
@@ -37,13 +36,13 @@ fn deafen(ring: &Ring, nodes: &[&str]) {
 
 type Write = JoinHandle<Result<Position, Refusal>>;
 
-/// A write that is under way.
+/// Starts a write in the background.
 fn begin(ring: &Ring, owner: &'static str, key: &'static str) -> Write {
     let nodes = ring.nodes.clone();
     tokio::spawn(async move { nodes.write(owner, SLOT, key, Some("1")).await })
 }
 
-/// Whether the write is acknowledged; not, when `member` refused it twice more: once was not enough.
+/// Waits until the write ends (true), or until `member` has rejected it three more times (false).
 async fn acknowledged(write: &Write, member: &Node) -> bool {
     let before = member.refused.load(Ordering::SeqCst);
     let again = || member.refused.load(Ordering::SeqCst) > before + 2;
@@ -54,7 +53,7 @@ async fn acknowledged(write: &Write, member: &Node) -> bool {
     write.is_finished()
 }
 
-/// What a client at `epoch` finds that asks these members: the newest of what they have.
+/// Reads `key` from two replicas as a client at `epoch` would, and returns the newer record.
 async fn found(ring: &Ring, members: [&str; 2], epoch: u64, key: &str) -> Option<Record> {
     let stamp = Stamp {
         generation: Generation(1),
@@ -89,14 +88,14 @@ async fn may_read(node: &Node) -> Result<(), Refusal> {
     read.map(drop)
 }
 
-/// The owner hears epochs and not that others were told to refuse it; it stamps with the newest.
+/// The owner receives epochs but does not know that it is fenced, so it stamps with the newest epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f01_a_seal_by_refusals_seals() {
+async fn a_fenced_owner_cannot_acknowledge_writes_even_with_the_newest_epoch() {
     let ring = moving(Step::Verified).await;
-    ring.intend().await;
-    ring.refuse(1, "b", &["b", "c"]).await;
+    ring.announce_failover().await;
+    ring.fence(1, "b", &["b", "c"]).await;
     ring.take_tails(1, "b", &["c"]).await;
-    // Of O only c could take it.
+    // Let the write reach only c, which has sealed the slot.
     deafen(&ring, &["b", "g"]);
     let late = begin(&ring, "a", "late");
     assert!(
@@ -106,14 +105,14 @@ async fn f01_a_seal_by_refusals_seals() {
     deafen(&ring, &[]);
     ring.take_over("b").await;
     assert!(late.await.unwrap().is_err());
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     assert!(found(&ring, ["b", "g"], now(&ring), "old").await.is_some());
     assert_eq!(found(&ring, ["b", "g"], now(&ring), "late").await, None);
 }
 
-/// What the silent owner acknowledged last is with c alone, and F is nowhere written.
+/// Besides the unresponsive owner, only c has the last acknowledged write. No final position is reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f02_what_a_silent_owner_acknowledged_is_in_the_tails() {
+async fn a_failover_recovers_acknowledged_writes_from_the_other_replicas() {
     let ring = moving(Step::Verified).await;
     deafen(&ring, &["b", "g"]);
     ring.nodes.write("a", SLOT, "far", Some("1")).await.unwrap();
@@ -124,7 +123,7 @@ async fn f02_what_a_silent_owner_acknowledged_is_in_the_tails() {
         live(ring.node("b"), SLOT).contains_key(b"far".as_slice()),
         "stored before it owns"
     );
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     for readers in [["b", "g"], ["g", "b"]] {
         assert!(found(&ring, readers, now(&ring), "far").await.is_some());
     }
@@ -134,14 +133,14 @@ async fn f02_what_a_silent_owner_acknowledged_is_in_the_tails() {
     );
 }
 
-/// The switch needs J of the reign that runs: J of the one before is no longer the owner's.
+/// The switch needs the current owner's joint position, because the previous owner's is obsolete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f03_a_failover_in_the_joint_step_gives_a_j_of_its_own() {
+async fn after_a_failover_in_the_joint_step_the_new_owner_reports_its_own_position() {
     let ring = moving(Step::Verified).await;
     ring.join(1, "g").await;
     let joint = |node: &str| position(ring.leader.reported(node).slots[&(1, 0)].joint);
     let before = joint("a");
-    // Acknowledged by two of both lists, without b.
+    // The write is acknowledged by a, c and g, which is two of each replica set, without b.
     deafen(&ring, &["b"]);
     ring.nodes
         .write("a", SLOT, "last", Some("1"))
@@ -156,13 +155,13 @@ async fn f03_a_failover_in_the_joint_step_gives_a_j_of_its_own() {
     assert!(found(&ring, ["b", "g"], now(&ring), "last").await.is_some());
 }
 
-/// Between a look at c's tail and its refusal c still takes, and a acknowledges.
+/// If c served its tail before sealing, it could then accept a write that the old owner acknowledges.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f04_no_tail_is_given_before_the_refusal() {
+async fn a_replica_serves_its_tail_in_a_failover_only_after_sealing() {
     let ring = Ring::of_three().await;
     ring.leader.freeze(&["a", "c"]);
-    ring.intend().await;
-    ring.refuse(1, "b", &["b"]).await;
+    ring.announce_failover().await;
+    ring.fence(1, "b", &["b"]).await;
     ring.ask_for_tails(1, "b", &["c"]);
     deafen(&ring, &["b"]);
     ring.nodes
@@ -170,23 +169,23 @@ async fn f04_no_tail_is_given_before_the_refusal() {
         .await
         .unwrap();
     deafen(&ring, &[]);
-    // It knows of the intent, and was not told yet to refuse.
+    // Node c learns of the failover's epoch, but has no directive to seal yet.
     ring.leader.thaw(&["c"]);
     ring.leader.adopted(&["c"], now(&ring)).await;
-    ring.some_renewals("b").await;
-    ring.some_renewals("b").await;
+    ring.await_heartbeats("b").await;
+    ring.await_heartbeats("b").await;
     assert_eq!(ring.leader.reported("b").succeeded, None);
-    ring.refuse(1, "b", &["c"]).await;
+    ring.fence(1, "b", &["c"]).await;
     ring.take_tails(1, "b", &["c"]).await;
     ring.take_over("b").await;
     assert!(found(&ring, ["b", "c"], now(&ring), "late").await.is_some());
 }
 
-/// From the end on the list is N: c has not heard of the last write, and its word counts nothing.
+/// After the transition, c no longer receives writes, so only the new replicas count in a failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f05_after_the_end_tails_are_of_the_new_list() {
+async fn a_failover_after_a_transition_reads_tails_from_the_new_replica_set() {
     let ring = moving(Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     ring.settle("g").await;
     deafen(&ring, &["b"]);
     ring.nodes.write("a", SLOT, "new", Some("1")).await.unwrap();
@@ -194,20 +193,20 @@ async fn f05_after_the_end_tails_are_of_the_new_list() {
     deafen(&ring, &[]);
     ring.fail_over(1, "b", "g").await;
     assert!(found(&ring, ["b", "g"], now(&ring), "new").await.is_some());
-    // c keeps what it had at the end, unread; whether it would refuse a is no matter.
+    // Node c retains its data as of the end of the transition, and serves none of it.
     let kept = ring.node("c").store.newest(SLOT, Copy::Retained(SESSION));
     assert!(!kept.is_empty() && !kept.contains_key(b"new".as_slice()));
     let refused = may_read(ring.node("c")).await.unwrap_err();
     assert_eq!(refused.kind(), "not_owner");
 }
 
-/// A client of an older epoch reads two members that have not heard of the switch.
+/// A client with an older epoch reads from two replicas that have not seen the switch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f06_through_the_soak_the_old_list_counts_too() {
+async fn writes_during_the_soak_also_need_a_quorum_of_the_old_replica_set() {
     let ring = moving(Step::Verified).await;
     let old = now(&ring);
     ring.leader.freeze(&["b", "c"]);
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     let write = begin(&ring, "a", "new");
     let is_acknowledged = acknowledged(&write, ring.node("b")).await;
     let seen = found(&ring, ["b", "c"], old, "new").await;
@@ -217,11 +216,11 @@ async fn f06_through_the_soak_the_old_list_counts_too() {
     assert!(found(&ring, ["b", "c"], old, "new").await.is_some());
 }
 
-/// b and g still answer reads of the new list; then they have heard of the way back, and g does not.
+/// Nodes b and g have not seen the rollback, so they still serve reads for the new replica set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f08_a_flip_back_has_a_soak_of_its_own() {
+async fn writes_during_a_rollback_also_need_a_quorum_of_the_new_replica_set() {
     let ring = moving(Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     let switched = now(&ring);
     ring.leader.freeze(&["b", "g"]);
     ring.enter(1, "g", Step::FlippingBack).await;
@@ -232,7 +231,7 @@ async fn f08_a_flip_back_has_a_soak_of_its_own() {
     ring.leader.thaw(&["b"]);
     write.await.unwrap().unwrap();
     assert!(found(&ring, ["b", "g"], switched, "new").await.is_some());
-    // What ends it: the gainer heard of it, and refuses reads from now on.
+    // The incoming replica adopts the rollback and rejects reads from now on, so the rollback can end.
     ring.leader.thaw(&["g"]);
     ring.leader.adopted(&["g"], now(&ring)).await;
     let refused = may_read(ring.node("g")).await.unwrap_err();
@@ -240,9 +239,9 @@ async fn f08_a_flip_back_has_a_soak_of_its_own() {
     may_read(ring.node("c")).await.unwrap();
 }
 
-/// The new reign has no write yet: "everything of it is held" would be cheap to say.
+/// The new term has no writes yet, so a replica could claim to be current while it lacks older writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f09_no_watermark_in_a_reign_without_its_base() {
+async fn a_watermark_enters_a_new_term_only_with_all_earlier_writes() {
     let ring = moving(Step::Verified).await;
     deafen(&ring, &["b", "g"]);
     ring.nodes.write("a", SLOT, "far", Some("1")).await.unwrap();
@@ -258,13 +257,13 @@ async fn f09_no_watermark_in_a_reign_without_its_base() {
         .await;
     let staged = ring.node("g").store.newest(SLOT, Copy::Staging(SESSION));
     assert!(staged.contains_key(b"far".as_slice()), "said, and not held");
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     assert!(found(&ring, ["b", "g"], now(&ring), "far").await.is_some());
 }
 
-/// The gainer holds the newest write, and lacks one before it.
+/// The incoming replica holds the newest write, but lacks the one before it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f09_no_watermark_over_a_hole() {
+async fn a_watermark_does_not_advance_past_a_missing_write() {
     let ring = moving(Step::Verified).await;
     deafen(&ring, &["b", "g"]);
     ring.nodes
@@ -286,9 +285,10 @@ async fn f09_no_watermark_over_a_hole() {
     );
 }
 
-/// A write that the deposed owner gave to the gainer alone: without the rule digests never agree.
+/// The deposed owner's write reached only the incoming replica. Unless it is discarded, digests never
+/// match.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f10_strays_of_a_deposed_owner_block_nothing() {
+async fn divergent_records_of_a_deposed_owner_do_not_block_a_transition() {
     let ring = moving(Step::Copying).await;
     deafen(&ring, &["b", "c"]);
     let stray = begin(&ring, "a", "stray");
@@ -302,24 +302,24 @@ async fn f10_strays_of_a_deposed_owner_block_nothing() {
     ring.fail_over(1, "b", "c").await;
     ring.enter(1, "g", Step::CatchingUp).await;
     assert!(!staged().contains_key(b"stray".as_slice()));
-    // The deposed owner itself, when it hears of all this.
+    // The deposed owner discards the write too, once it adopts the new epochs.
     ring.leader.thaw(&["a"]);
     eventually("the deposed owner gives it up", || {
         live(ring.node("a"), SLOT) == live(ring.node("b"), SLOT)
     })
     .await;
     ring.enter(1, "g", Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
 }
 
-/// There is no safety window: an owner that hears nothing goes on acknowledging for as long as w
-/// members take its writes, and not one moment longer.
+/// Without a safety window, an isolated owner keeps acknowledging only while w replicas accept its
+/// writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
+async fn seals_stop_a_deposed_owner_from_acknowledging_without_a_safety_window() {
     let ring = Ring::of_three().await;
     ring.leader.freeze(&["a"]);
     ring.nodes.write("a", SLOT, "k", Some("1")).await.unwrap();
-    // Admitted in time, on its way until b owns.
+    // This write is admitted before the failover, but replicated only after b has become the owner.
     let owner = ring.node("a");
     let admission = owner
         .guard
@@ -345,24 +345,24 @@ async fn f11_without_a_safety_window_refusals_end_late_acknowledgements() {
 
 /// A move copies tombstones like other records, so no deleted key comes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f12_a_move_keeps_tombstones() {
+async fn moving_a_slot_keeps_its_tombstones() {
     let ring = Ring::of_three().await;
     ring.nodes.write("a", SLOT, "k", Some("1")).await.unwrap();
     deafen(&ring, &["b"]);
     let deleted = ring.nodes.write("a", SLOT, "k", None).await.unwrap();
     deafen(&ring, &[]);
-    // By which b sees that it missed something.
+    // This write shows b that it has a gap.
     ring.nodes
         .write("a", SLOT, "next", Some("1"))
         .await
         .unwrap();
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     let tombstone = Some(&(deleted, None));
     let staged = ring.node("g").store.newest(SLOT, Copy::Staging(SESSION));
     assert_eq!(staged.get(b"k".as_slice()), tombstone, "copied");
     ring.enter(1, "g", Step::CatchingUp).await;
     ring.enter(1, "g", Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     ring.settle("g").await;
     for name in ["a", "b", "g"] {
         let node = ring.node(name);
@@ -377,9 +377,9 @@ async fn f12_a_move_keeps_tombstones() {
     }
 }
 
-/// A dual write or a copy of the session arrives once more, after the end.
+/// A replicated write or a copy request of the session arrives again after the transition has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_a_session_ends_with_success_too() {
+async fn requests_of_a_completed_transition_are_rejected() {
     let ring = moving(Step::Verified).await;
     let (gainer, owner) = (ring.node("g"), ring.node("a"));
     let packet = ReplicaStamp {
@@ -389,7 +389,7 @@ async fn f13_a_session_ends_with_success_too() {
         session: Some(SESSION),
     };
     assert!(gainer.guard.admit_replica(SLOT, packet).await.is_ok());
-    ring.walk_on(1, "g").await;
+    ring.advance_to_switch(1, "g").await;
     let settled = Epoch(ring.settle("g").await);
     ring.nodes.write("a", SLOT, "old", None).await.unwrap();
     for epoch in [packet.epoch, settled] {
@@ -412,16 +412,16 @@ async fn f13_a_session_ends_with_success_too() {
     assert_eq!(record.value, None, "deleted stays deleted");
 }
 
-/// Everybody but the owner knows the joint step, and refuses its write for its age.
+/// All nodes but the owner have adopted the joint step, so they reject its write as stale.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f14_a_write_refused_for_its_age_blocks_no_barrier() {
+async fn a_write_rejected_as_stale_is_restamped_and_does_not_block_the_epoch() {
     let ring = moving(Step::Verified).await;
     ring.leader.freeze(&["a"]);
     ring.enter(1, "g", Step::Joint).await;
     let write = begin(&ring, "a", "w");
     assert!(!acknowledged(&write, ring.node("b")).await);
     ring.leader.thaw(&["a"]);
-    // Stamped anew it is taken, by two of both lists; and the owner has drained.
+    // The owner restamps the write, which then reaches both quorums and lets the owner drain.
     ring.leader.adopted(&["a"], now(&ring)).await;
     write.await.unwrap().unwrap();
     ring.join(1, "g").await;

@@ -1,13 +1,13 @@
-//! The agent repeats what it is not sure of, so every call is idempotent.
+//! Checks that every store call is idempotent, because the agent repeats calls after a failure.
 
 use super::{
     bench::{Bench, Done, Stop, same},
-    story::{Effect, Picture, STORY},
+    scenario::{Effect, Picture, SCENARIO},
 };
 
 pub(super) fn each_call_twice(bench: &Bench<'_>) -> Done {
     let store = bench.empty()?;
-    for call in STORY {
+    for call in SCENARIO {
         let before = Picture::of(&*store)?;
         (call.make)(&*store)?;
         let once = Picture::of(&*store)?;

@@ -1,5 +1,4 @@
-//! C52: "complete", but data is missing. What a node says without having it, (e) and (f), is asked of
-//! a real leader in `tests/it/c52_words_without_data.rs`.
+//! Verification catches a staging replica that is marked complete but has missing or wrong data.
 //!
 //! Both slots move: `[a, b]` to `[a, g]`, and `[b, a]` to `[b, g]`.
 
@@ -17,9 +16,9 @@ use crate::{
 const SESSION: SessionId = SessionId(1);
 const KEYS: usize = 100;
 
-/// Both slots are written, and g has opened staging for both.
+/// A ring with records in both slots, whose next transition moves both to g.
 async fn both_move() -> Ring {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader.publish(|script| {
         script.members = vec!["a", "b", "g"];
         script.other = Some(vec!["b", "g"]);
@@ -51,14 +50,13 @@ type Fault = fn(&MemoryStore, Slot, Copy) -> bool;
 const FAULTS: [(&str, Fault); 3] = [
     ("a record is lost", MemoryStore::damage),
     ("a value is altered", MemoryStore::alter),
-    ("a record is extra", MemoryStore::slip_in),
+    ("a record is extra", MemoryStore::add_extra_record),
 ];
 
-/// Both copies are complete, and that of one slot has the fault. A ring in which the copies are
-/// compared next.
+/// A ring just before verification. Both staging replicas are complete, and that of slot 0 has the fault.
 async fn faulty(what: &str, fault: Fault) -> Ring {
     let ring = both_move().await;
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     ring.leader
         .until("g", "the other copy", |one| is_copied(one, OTHER))
         .await;
@@ -79,10 +77,9 @@ fn copies_are_equal(ring: &Ring, what: &str) {
     }
 }
 
-/// (a), (c), (d): each is found by the digest, said of no attempt that has it, and mended by
-/// copying that very range again.
+/// The store cannot list records, so a digest mismatch makes the node copy that whole slot again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c52_a_copy_with_a_lost_altered_or_extra_record_is_copied_again_alone() {
+async fn only_the_slot_with_a_lost_altered_or_extra_record_is_copied_again() {
     for (what, fault) in FAULTS {
         let ring = faulty(what, fault).await;
         ring.node("g").store.list_nothing();
@@ -90,7 +87,7 @@ async fn c52_a_copy_with_a_lost_altered_or_extra_record_is_copied_again_alone() 
         let verified = ring
             .leader
             .until("g", what, |one| {
-                // Evidence of the first attempt would let the faulty copy through to the switch.
+                // A digest reported for the first attempt would let the faulty replica reach the switch.
                 assert!(
                     !is_verified(one, SLOT) || attempt(one, SLOT) > 1,
                     "{what}: verified as it was"
@@ -108,9 +105,9 @@ async fn c52_a_copy_with_a_lost_altered_or_extra_record_is_copied_again_alone() 
     }
 }
 
-/// (a), (c), (d), where the store can say what a copy holds: nothing but the record is fetched.
+/// The store can list records, so only the differing record is fetched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c52_of_a_copy_with_a_lost_altered_or_extra_record_that_record_alone_is_mended() {
+async fn a_lost_altered_or_extra_record_is_repaired_without_copying_the_slot_again() {
     for (what, fault) in FAULTS {
         let ring = faulty(what, fault).await;
         let metrics = ring.node("g").agent.metrics();
@@ -133,11 +130,11 @@ async fn c52_of_a_copy_with_a_lost_altered_or_extra_record_that_record_alone_is_
     }
 }
 
-/// (b): an error for one range and success for the other.
+/// The incoming replica's store fails for one slot and works for the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c52_a_range_that_fails_is_never_said_to_be_copied_and_keeps_no_other_waiting() {
+async fn a_failing_slot_is_not_reported_as_copied_and_delays_no_other_slot() {
     let ring = both_move().await;
-    ring.walk(1, "g", Step::Writing).await;
+    ring.advance_to(1, "g", Step::Writing).await;
     let store = &ring.node("g").store;
     store.break_slot(Some(SLOT));
     let copying = ring.leader.step(1, Step::Copying, &["a", "g"]);

@@ -1,5 +1,4 @@
-//! C50: clean-up that deletes too much or too soon. Step 4, what a removed node still holds, is asked of
-//! real processes in `tests/it/c15_removing_the_dead.rs`.
+//! The deletion of retained replicas never deletes too much or too early.
 
 use annulus_agent::Copy;
 use annulus_proto::v1;
@@ -11,17 +10,17 @@ use crate::{
     ring::{Ring, eventually},
 };
 
-/// Slot 0 is at [a, g] since transition 1, and b keeps its copy of then.
+/// A ring in which transition 1 has moved slot 0 to [a, g], and b retains its replica.
 pub async fn moved() -> Ring {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     for n in 0..50 {
         let key = format!("k{n}");
         ring.nodes.write("a", SLOT, &key, Some("x")).await.unwrap();
     }
-    ring.walk(1, "g", Step::Verified).await;
-    ring.walk_on(1, "g").await;
+    ring.advance_to(1, "g", Step::Verified).await;
+    ring.advance_to_switch(1, "g").await;
     settle(&ring, ["a", "g"]).await;
     ring.leader
         .until("b", "its copy is kept", |one| {
@@ -52,16 +51,16 @@ fn permits(sessions: &[u64], epoch: u64) -> v1::Directive {
     }
 }
 
-/// The node has heard what was said to it last: its link keeps the order.
-async fn has_heard(ring: &Ring, node: &str) {
+/// Waits a few heartbeats, so that the node has received the leader's last message.
+async fn await_delivery(ring: &Ring, node: &str) {
     let before = ring.leader.reported(node).renewals;
     ring.leader
         .until(node, "what was said", |one| one.renewals > before + 2)
         .await;
 }
 
-/// b was told to clean up, and the leader's word that it may is still on its way to it.
-async fn with_a_clean_up_on_its_way() -> Ring {
+/// A ring in which b has a deletion permit, and the leader's confirmation of it is delayed.
+async fn with_delayed_permit() -> Ring {
     let ring = moved().await;
     ring.leader.script().permits_late = true;
     ring.leader.direct("b", permits(&[0, 1, 2, 3], 0));
@@ -73,7 +72,7 @@ async fn with_a_clean_up_on_its_way() -> Ring {
     ring
 }
 
-async fn cleans_up(ring: &Ring) {
+async fn confirm_deletion(ring: &Ring) {
     ring.leader.answer();
     let kept = (SLOT, Copy::Retained(SessionId(1)));
     let store = &ring.node("b").store;
@@ -83,24 +82,24 @@ async fn cleans_up(ring: &Ring) {
     .await;
 }
 
-/// Step 1: g has joined, and leaves at once, so that b gains the range which it gave up. b cleans up
-/// in the middle of that, and once without having heard of it.
+/// Node g joins and is drained at once, so slot 0 returns to b. Node b deletes its retained replica
+/// during that drain, once knowing of the drain and once not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c50_a_clean_up_in_the_middle_of_a_drain_drops_nothing_that_its_node_gains() {
+async fn deleting_a_retained_replica_during_a_drain_spares_the_incoming_replica() {
     for knows in [false, true] {
-        let ring = with_a_clean_up_on_its_way().await;
+        let ring = with_delayed_permit().await;
         let back = ring.node("b");
         if knows {
-            ring.walk(2, "b", Step::Copying).await;
-            cleans_up(&ring).await;
+            ring.advance_to(2, "b", Step::Copying).await;
+            confirm_deletion(&ring).await;
         } else {
             ring.leader.freeze(&["b"]);
             let drains = ring.leader.step(2, Step::Prepared, &["a", "b"]);
             ring.leader.adopted(&["a", "g"], drains).await;
-            cleans_up(&ring).await;
+            confirm_deletion(&ring).await;
             assert!(ring.leader.reported("b").adopted < drains);
             ring.leader.thaw(&["b"]);
-            ring.walk(2, "b", Step::Copying).await;
+            ring.advance_to(2, "b", Step::Copying).await;
         }
         ring.nodes
             .write("a", SLOT, "more", Some("x"))
@@ -109,27 +108,27 @@ async fn c50_a_clean_up_in_the_middle_of_a_drain_drops_nothing_that_its_node_gai
         ring.enter(2, "b", Step::CatchingUp).await;
         let staged = back.store.newest(SLOT, Copy::Staging(SessionId(2)));
         assert_eq!(staged.len(), 51, "knows: {knows}");
-        ring.walk_on(2, "b").await;
+        ring.advance_to_switch(2, "b").await;
         settle(&ring, ["a", "b"]).await;
         assert_eq!(live(back, SLOT), live(ring.node("a"), SLOT));
         assert_eq!(live(back, SLOT).len(), 51, "knows: {knows}");
     }
 }
 
-/// Step 2: b joins again in the place of g, and that is withdrawn after the switch, while b and g are
-/// told to clean up whatever they may have heard of.
+/// Node b rejoins in place of g, and the join is rolled back after the switch. Meanwhile both nodes get
+/// deletion permits for every session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c50_a_clean_up_on_its_way_while_a_join_is_withdrawn_drops_nothing_that_is_served() {
-    let ring = with_a_clean_up_on_its_way().await;
-    ring.walk(2, "b", Step::Verified).await;
-    ring.walk_on(2, "b").await;
+async fn a_delayed_deletion_during_a_rollback_spares_live_replicas() {
+    let ring = with_delayed_permit().await;
+    ring.advance_to(2, "b", Step::Verified).await;
+    ring.advance_to_switch(2, "b").await;
     ring.leader.direct("g", permits(&[0, 1, 2, 3], 0));
     ring.enter(2, "b", Step::FlippingBack).await;
-    cleans_up(&ring).await;
+    confirm_deletion(&ring).await;
     settle(&ring, ["a", "g"]).await;
     for node in ["b", "g"] {
         ring.leader.direct(node, permits(&[0, 1, 2, 3], 0));
-        has_heard(&ring, node).await;
+        await_delivery(&ring, node).await;
     }
     assert_eq!(live(ring.node("g"), SLOT).len(), 50, "dropped");
     ring.nodes
@@ -142,18 +141,17 @@ async fn c50_a_clean_up_on_its_way_while_a_join_is_withdrawn_drops_nothing_that_
     assert!(live(ring.node("b"), SLOT).is_empty(), "it never joined");
 }
 
-/// Step 3: an instruction of long ago meets a range that is just being received again, and one that
-/// is served again.
+/// An old permit arrives while the slot is being copied back, and again once it is served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c50_an_old_clean_up_drops_nothing_that_came_back() {
+async fn an_old_deletion_permit_spares_a_slot_that_moved_back() {
     let ring = moved().await;
-    ring.walk(2, "b", Step::CatchingUp).await;
+    ring.advance_to(2, "b", Step::CatchingUp).await;
     let back = ring.node("b");
     let staging = Copy::Staging(SessionId(2));
     assert_eq!(back.store.newest(SLOT, staging).len(), 50);
-    // Every session that this node may have heard of, and the leader says yes to all.
+    // The permits name every session so far, and the leader confirms them all.
     ring.leader.direct("b", permits(&[0, 1, 2, 3], 0));
-    has_heard(&ring, "b").await;
+    await_delivery(&ring, "b").await;
     assert_eq!(
         back.store.newest(SLOT, staging).len(),
         50,
@@ -161,10 +159,10 @@ async fn c50_an_old_clean_up_drops_nothing_that_came_back() {
     );
 
     ring.verified(2, "b").await;
-    ring.walk_on(2, "b").await;
+    ring.advance_to_switch(2, "b").await;
     ring.leader.direct("b", permits(&[0, 1, 2, 3], 0));
     settle(&ring, ["a", "b"]).await;
-    has_heard(&ring, "b").await;
+    await_delivery(&ring, "b").await;
     assert_eq!(live(back, SLOT).len(), 50, "what is served is not dropped");
     ring.nodes
         .write("a", SLOT, "more", Some("x"))
@@ -173,10 +171,9 @@ async fn c50_an_old_clean_up_drops_nothing_that_came_back() {
     assert_eq!(live(back, SLOT).len(), 51);
 }
 
-/// An instruction made under an epoch that the node has not heard of waits for it; and one that
-/// the leader does not stand by when it is asked again is none.
+/// A permit from a newer epoch waits for that epoch, and is void unless the leader confirms it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c50_a_clean_up_waits_for_its_epoch_and_for_the_leaders_word() {
+async fn deletion_waits_for_the_permits_epoch_and_the_leaders_confirmation() {
     let ring = moved().await;
     let kept = || {
         let copies = ring.node("b").store.copies();
@@ -184,16 +181,16 @@ async fn c50_a_clean_up_waits_for_its_epoch_and_for_the_leaders_word() {
     };
     let next = ring.leader.script().epoch + 1;
     ring.leader.direct("b", permits(&[1], next));
-    has_heard(&ring, "b").await;
+    await_delivery(&ring, "b").await;
     assert!(kept(), "dropped by an epoch that it does not know");
 
-    // The epoch comes, but the permit was taken back meanwhile (step 2).
+    // The epoch arrives, but the leader has revoked the permit meanwhile.
     ring.leader.script().permits = false;
     let published = ring.leader.publish(|_| {});
     assert_eq!(published, next);
     ring.leader.adopted(&["b"], next).await;
     ring.leader.direct("b", permits(&[1], next));
-    has_heard(&ring, "b").await;
+    await_delivery(&ring, "b").await;
     assert!(kept(), "dropped without the leader's word");
 
     ring.leader.script().permits = true;

@@ -1,4 +1,4 @@
-//! One legal history that makes every call, and a picture of all that a store shows.
+//! A valid sequence of store calls, and a capture of a store's visible state to compare between them.
 
 use annulus_ring::{Epoch, SessionId, Slot};
 use bytes::Bytes;
@@ -9,31 +9,31 @@ use super::{
 };
 use crate::store::{Copy, DigestAt, Holding, StoreError, Stray, Watermark};
 
-/// The slots of the story.
+/// The slots that the scenario uses.
 const SLOTS: [Slot; 6] = [Slot(0), Slot(1), Slot(2), Slot(3), Slot(4), Slot(5)];
 const GAIN: SessionId = SessionId(7);
 const LOSS: SessionId = SessionId(9);
 const ABORTED: SessionId = SessionId(11);
 const STAGED: Copy = Copy::Staging(GAIN);
 
-/// What a call changes.
+/// Whether a call changes the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Something, the first time.
+    /// Only the first call has an effect.
     Once,
-    /// Nothing: it was made earlier in the story.
+    /// No effect, because the scenario made the same call earlier.
     Nothing,
-    /// Something each time: a client's write is another write.
+    /// Every call has an effect, as a client's write does.
     Always,
 }
 
-/// One call of the story.
+/// One call of the scenario.
 pub(super) struct Call {
     pub name: &'static str,
-    /// What it changes, made once and made again.
+    /// Whether the call, and a repeat of it, change the store.
     pub effect: Effect,
-    /// Whether it outlives a crash by itself.
-    pub lasts: bool,
+    /// Whether the call must survive a crash that directly follows it.
+    pub durable: bool,
     pub make: fn(&dyn Subject) -> Result<(), StoreError>,
 }
 
@@ -41,15 +41,15 @@ const fn call(name: &'static str, make: fn(&dyn Subject) -> Result<(), StoreErro
     Call {
         name,
         effect: Effect::Once,
-        lasts: true,
+        durable: true,
         make,
     }
 }
 
-/// One that a crash may undo until something that lasts came after it.
-const fn fleeting(name: &'static str, make: fn(&dyn Subject) -> Result<(), StoreError>) -> Call {
+/// A call that a crash may undo until a durable call follows it.
+const fn volatile(name: &'static str, make: fn(&dyn Subject) -> Result<(), StoreError>) -> Call {
     Call {
-        lasts: false,
+        durable: false,
         ..call(name, make)
     }
 }
@@ -58,21 +58,21 @@ const fn repeated(name: &'static str, make: fn(&dyn Subject) -> Result<(), Store
     Call {
         name,
         effect: Effect::Nothing,
-        lasts: true,
+        durable: true,
         make,
     }
 }
 
-/// Every call that changes something, in an order in which an agent might make them.
-pub(super) const STORY: &[Call] = &[
+/// The calls that change a store, in an order in which an agent might make them.
+pub(super) const SCENARIO: &[Call] = &[
     call("open_live", |store| store.open_live(&SLOTS[..2])),
-    fleeting("begin_reign", |store| {
+    volatile("begin_reign", |store| {
         store.begin_reign(&[(Slot(0), Epoch(1)), (Slot(1), Epoch(1))])
     }),
     Call {
         name: "write",
         effect: Effect::Always,
-        lasts: true,
+        durable: true,
         make: |store| store.write(Slot(0), b"k", Some(b"v")).map(drop),
     },
     call("merge above a gap", |store| {
@@ -116,7 +116,7 @@ pub(super) const STORY: &[Call] = &[
         store.mark_complete(Slot(3), GAIN, at(1, 0))
     }),
     call("promote", |store| store.promote(GAIN, &[Slot(2), Slot(3)])),
-    fleeting("begin_reign of an incoming replica", |store| {
+    volatile("begin_reign of an incoming replica", |store| {
         store.begin_reign(&[(Slot(2), Epoch(5)), (Slot(3), Epoch(5))])
     }),
     call("demote", |store| store.demote(GAIN, &[Slot(2), Slot(3)])),
@@ -140,18 +140,18 @@ pub(super) const STORY: &[Call] = &[
 /// Keys and values.
 type Shown = Vec<(Bytes, Option<Bytes>)>;
 
-/// One copy as the agent sees it.
+/// One replica's visible state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Seen {
     holding: Holding,
     watermark: Watermark,
-    /// None where the store says that it is pending.
+    /// `None` if the store returned [`StoreError::Pending`].
     digest: Option<DigestAt>,
-    /// Of a live copy: keys with a value, and how many are counted.
+    /// For a live replica: its keys and values, and its key count.
     shown: Option<(Shown, u64)>,
 }
 
-/// All that a store shows of its copies.
+/// The visible state of all of a store's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Picture(Vec<Seen>);
 

@@ -1,4 +1,4 @@
-//! What a deposed owner left: how it is found, compared and given up (story F10).
+//! Checks the calls that find and discard the divergent records of a deposed owner.
 
 use annulus_ring::{Epoch, Position};
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub(super) fn find_the_newest(bench: &Bench<'_>) -> Done {
     )
 }
 
-/// Keys and versions, by key.
+/// A replica's keys and versions, sorted by key.
 fn versions(
     store: &dyn Subject,
     copy: Copy,
@@ -54,16 +54,16 @@ pub(super) fn versions_of_all(bench: &Bench<'_>) -> Done {
             tombstone("c", at(1, 3)),
         ]
     };
-    let said = |key: &'static str, seq| (Bytes::from_static(key.as_bytes()), at(1, seq));
+    let entry = |key: &'static str, seq| (Bytes::from_static(key.as_bytes()), at(1, seq));
     let live = bench.live()?;
     live.merge(SLOT, Copy::Live, records(), None)?;
     let staging = bench.staging()?;
     staging.merge(SLOT, STAGING, records(), None)?;
     let both: [(&dyn Subject, Copy); 2] = [(&*live, Copy::Live), (&*staging, STAGING)];
     for (store, copy) in both {
-        let all = vec![said("a", 1), said("b", 2), said("c", 3)];
+        let all = vec![entry("a", 1), entry("b", 2), entry("c", 3)];
         same("all versions", all, versions(store, copy, None)?)?;
-        let above = vec![said("b", 2), said("c", 3)];
+        let above = vec![entry("b", 2), entry("c", 3)];
         let came = versions(store, copy, Some(at(1, 1)))?;
         same("versions above 1:1", above, came)?;
     }
@@ -102,7 +102,7 @@ pub(super) fn records_of_all(bench: &Bench<'_>) -> Done {
             Copy::Live => store.promote(SESSION, &[SLOT])?,
             Copy::Retained(_) => store.retain(SESSION, &[SLOT])?,
         }
-        // A store need not know.
+        // `records` is optional.
         if let Some(found) = listed(copy)? {
             same(what, expected.clone(), found)?;
         }
@@ -122,7 +122,7 @@ pub(super) fn fork_is_what_was_raised(bench: &Bench<'_>) -> Done {
         "the fork after a repeated begin_reign",
     ] {
         store.begin_reign(&[(SLOT, Epoch(2))])?;
-        // A store need not know.
+        // `fork` is optional.
         if let Some(fork) = store.fork(SLOT)? {
             same(what, at(1, 2), fork)?;
         }
@@ -141,7 +141,7 @@ fn stray(key: &str, version: Position) -> Stray {
     }
 }
 
-pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
+pub(super) fn discards_only_given_versions(bench: &Bench<'_>) -> Done {
     let store = bench.live()?;
     let held = vec![
         put("older", at(1, 2), "stray"),
@@ -155,7 +155,7 @@ pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
             instead: Some(kept.clone()),
             ..stray("older", at(1, 2))
         };
-        // Of the last one something newer has come since.
+        // The key "newer" has been overwritten since version 1:3, so it must stay.
         vec![older, stray("none", at(1, 3)), stray("newer", at(1, 3))]
     };
     store.give_up(SLOT, Copy::Live, strays())?;
@@ -179,8 +179,8 @@ pub(super) fn exactly_the_strays(bench: &Bench<'_>) -> Done {
     let never = bench.live()?;
     never.merge(SLOT, Copy::Live, vec![kept, newer], Some(at(1, 4)))?;
     let digest = |store: &dyn Subject| {
-        let said = store.digest(SLOT, Copy::Live, None)?;
-        Ok::<_, StoreError>((said.digest, said.records))
+        let entry = store.digest(SLOT, Copy::Live, None)?;
+        Ok::<_, StoreError>((entry.digest, entry.records))
     };
     let expected = digest(&*never)?;
     same(

@@ -1,5 +1,4 @@
-//! C53: catch-up under a write load that does not let up, and among many ranges of which one always
-//! fails. What outruns a copy that is not whole yet is in `tests/it/c53_write_load.rs`.
+//! Catching up under a constant write load, and copying many slots of which one always fails.
 
 use std::sync::{
     Arc,
@@ -19,15 +18,15 @@ use crate::{
 };
 
 const STAGING: Copy = Copy::Staging(SessionId(1));
-/// Writes that come between any two looks of the gainer.
+/// How many writes the owner makes between two digest attempts of the incoming replica.
 const BURST: u64 = 40;
-/// Ranges, all but one of which move from one source, one at a time.
+/// The number of slots. All but one move from the same source, one at a time.
 const RANGES: u32 = 2_048;
-/// The first in every order.
+/// The slot whose copy always fails. It comes first among that source's slots.
 const FAILS: Slot = Slot(1);
 
-/// Whenever the gainer would compare its copy, the owner has made more writes, and only the last of
-/// them has arrived.
+/// Before each digest of the incoming replica, makes a burst of writes on the owner and delivers only the
+/// last one. Stops once `eased` is set.
 fn outrun(gainer: &Arc<MemoryStore>, owner: &Arc<MemoryStore>, eased: &Arc<AtomicBool>) {
     let (store, owner, eased) = (gainer.clone(), owner.clone(), eased.clone());
     gainer.while_digesting(move || {
@@ -47,14 +46,14 @@ fn outrun(gainer: &Arc<MemoryStore>, owner: &Arc<MemoryStore>, eased: &Arc<Atomi
     });
 }
 
-/// Steps 1, 3 and 4, for a copy that is whole and never comes to be compared.
+/// The copy is complete, but new writes keep leaving gaps that prevent the digest comparison.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c53_a_gainer_that_writes_outrun_tells_its_lag_and_ends_by_itself_when_they_ease() {
-    let ring = Ring::founded(&["a", "b", "g"]).await;
+async fn an_incoming_replica_reports_lag_under_heavy_writes_and_verifies_when_they_stop() {
+    let ring = Ring::bootstrapped(&["a", "b", "g"]).await;
     ring.leader
         .publish(|script| script.members = vec!["a", "b", "g"]);
     ring.nodes.write("a", SLOT, "k", Some("x")).await.unwrap();
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     let eased = Arc::new(AtomicBool::new(false));
     outrun(&ring.node("g").store, &ring.node("a").store, &eased);
     ring.leader.step(1, Step::CatchingUp, &["a", "g"]);
@@ -64,7 +63,7 @@ async fn c53_a_gainer_that_writes_outrun_tells_its_lag_and_ends_by_itself_when_t
         let standing = &behind.slots[&(1, 0)];
         assert_eq!(standing.digest, None, "verified while it lags");
         assert_eq!(standing.attempt, 1, "copied again, which does not help");
-        ring.some_renewals("g").await;
+        ring.await_heartbeats("g").await;
     }
 
     eased.store(true, Ordering::SeqCst);
@@ -75,10 +74,10 @@ async fn c53_a_gainer_that_writes_outrun_tells_its_lag_and_ends_by_itself_when_t
     assert_eq!(staged, live(ring.node("a"), SLOT));
 }
 
-/// Step 2. Its tries take their turns like every other copy's, and keep no place.
+/// Retries of the failing slot queue for a stream permit like any other copy, and release it on failure.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c53_one_range_that_always_fails_starves_none_of_many_that_are_copied_one_by_one() {
-    let ring = Ring::of_many_ranges(&["a", "b", "g"], RANGES).await;
+async fn a_slot_that_always_fails_does_not_starve_other_sequential_copies() {
+    let ring = Ring::with_many_slots(&["a", "b", "g"], RANGES).await;
     ring.leader.publish(|script| {
         script.members = vec!["a", "b", "g"];
         script.other = Some(vec!["b", "g"]);
@@ -86,7 +85,7 @@ async fn c53_one_range_that_always_fails_starves_none_of_many_that_are_copied_on
     for slot in (1..RANGES).map(Slot) {
         ring.nodes.write("b", slot, "k", Some("x")).await.unwrap();
     }
-    ring.walk(1, "g", Step::Writing).await;
+    ring.advance_to(1, "g", Step::Writing).await;
     let store = &ring.node("g").store;
     store.break_slot(Some(FAILS));
     ring.leader.step(1, Step::Copying, &["a", "g"]);
@@ -118,7 +117,7 @@ async fn c53_one_range_that_always_fails_starves_none_of_many_that_are_copied_on
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incoming_replica_that_missed_the_last_write_of_an_idle_slot_is_verified() {
     let ring = Ring::of_three().await;
-    ring.walk(1, "g", Step::Copying).await;
+    ring.advance_to(1, "g", Step::Copying).await;
     let owner = &ring.node("a").store;
     owner.assign(SLOT, Bytes::from_static(b"last"), Some(Bytes::new()));
     owner.forgets_cuts.store(true, Ordering::SeqCst);

@@ -1,12 +1,12 @@
-//! A failover of slot 0, as a leader drives it, one move at a time.
+//! Helpers that drive a failover of slot 0 step by step, as the leader would.
 
 use annulus_proto::v1;
 
 use crate::{leader::Reported, ring::Ring};
 
 impl Ring {
-    /// The intent: an epoch that changes the slot for writes. The epoch.
-    pub async fn intend(&self) -> u64 {
+    /// Publishes the epoch that announces a failover of slot 0, and returns it.
+    pub async fn announce_failover(&self) -> u64 {
         let intent = self
             .leader
             .publish(|script| script.last_changes[0] = script.epoch);
@@ -35,8 +35,8 @@ impl Ring {
         }
     }
 
-    /// These members are told to refuse the owner, and do.
-    pub async fn refuse(&self, id: u64, successor: &str, members: &[&str]) {
+    /// Directs these replicas to seal the owner's term, and waits until they have.
+    pub async fn fence(&self, id: u64, successor: &str, members: &[&str]) {
         for member in members {
             self.leader.direct(member, self.wave(id, successor, None));
             let fenced = |one: &Reported| one.fenced == Some(id);
@@ -44,13 +44,13 @@ impl Ring {
         }
     }
 
-    /// The successor is told to store the tails of these others.
+    /// Directs the successor to store the tails of `others`.
     pub fn ask_for_tails(&self, id: u64, successor: &str, others: &[&str]) {
         let wave = self.wave(id, successor, Some(others));
         self.leader.direct(successor, wave);
     }
 
-    /// The same, and it has.
+    /// Directs the successor to store the tails of `others`, and waits until it has.
     pub async fn take_tails(&self, id: u64, successor: &str, others: &[&str]) {
         self.ask_for_tails(id, successor, others);
         let stored = |one: &Reported| one.succeeded.as_ref().is_some_and(|it| it.wave == id);
@@ -58,7 +58,7 @@ impl Ring {
         assert_eq!(stored.succeeded.unwrap().read, others);
     }
 
-    /// The successor is first in O and N, under a new reign. The epoch.
+    /// Makes the successor the owner of slot 0 in a new term, and returns the epoch.
     pub async fn take_over(&self, successor: &'static str) -> u64 {
         let lead = |list: &mut Vec<&'static str>| {
             list.retain(|node| *node != successor);
@@ -76,10 +76,10 @@ impl Ring {
         committed
     }
 
-    /// All of it, where the successor and one other are enough.
+    /// Runs a whole failover, in which the successor and one other replica seal. Returns the new term.
     pub async fn fail_over(&self, id: u64, successor: &'static str, other: &str) -> u64 {
-        self.intend().await;
-        self.refuse(id, successor, &[successor, other]).await;
+        self.announce_failover().await;
+        self.fence(id, successor, &[successor, other]).await;
         self.take_tails(id, successor, &[other]).await;
         self.take_over(successor).await
     }

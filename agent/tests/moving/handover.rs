@@ -1,4 +1,4 @@
-//! The owner of a range changes; no data moves.
+//! Handover: a slot's owner changes, and no data moves.
 
 use std::sync::Arc;
 
@@ -13,16 +13,16 @@ use crate::{
     ring::{Ring, eventually, stamp},
 };
 
-/// A word that may not wait is said, also where nobody else turns the clock: everything runs on one
-/// thread here, and another one looks whether it stands still.
+/// An urgent report must be sent even on a single-threaded runtime, where a busy loop would starve the
+/// timers. The test's own thread detects a hang.
 #[test]
-fn an_urgent_word_waits_for_no_timer() {
+fn a_seal_is_reported_on_a_single_threaded_runtime() {
     let (done, ended) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().unwrap();
         runtime.block_on(async {
-            let ring = Ring::founded(&["a", "b"]).await;
+            let ring = Ring::bootstrapped(&["a", "b"]).await;
             let wave = v1::Wave {
                 id: 1,
                 owner: "a".into(),
@@ -45,13 +45,13 @@ fn an_urgent_word_waits_for_no_timer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hand_over_seals_drains_confirms_and_begins_a_reign() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_handover_seals_drains_confirms_and_begins_a_new_term() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     ring.nodes.write("a", SLOT, "k0", Some("x")).await.unwrap();
     let (owner, successor) = (ring.node("a"), ring.node("b"));
     let reign = owner.guard.view().reign(SLOT);
 
-    // A write is in flight that the successor has not got.
+    // A write is in flight that the successor has not received.
     let held = owner
         .guard
         .admit(crate::placed(SLOT), stamp(owner), Intent::Write)
@@ -111,7 +111,7 @@ async fn a_hand_over_seals_drains_confirms_and_begins_a_reign() {
         "F is held, not just claimed"
     );
 
-    // "Over" of an epoch that is not adopted yet lifts nothing: it may have been committed.
+    // The end of a batch in an epoch not yet adopted lifts no seal: the handover may have committed.
     let next = ring.leader.script().epoch + 1;
     ring.leader.direct(
         "a",
@@ -161,7 +161,7 @@ async fn a_hand_over_seals_drains_confirms_and_begins_a_reign() {
     );
     let version = ring.nodes.write("b", SLOT, "k2", None).await.unwrap();
     assert_eq!(version, Position::new(Epoch(committed), 1));
-    // The old owner holds the base of the new reign and what came after.
+    // The old owner catches up with the new term and its write.
     eventually("the old owner follows", || {
         let mark = owner.store.watermark(SLOT, Copy::Live).unwrap();
         mark.held == Some(version) && !mark.pending
@@ -172,7 +172,7 @@ async fn a_hand_over_seals_drains_confirms_and_begins_a_reign() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
-    let ring = Ring::founded(&["a", "b"]).await;
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let seal = v1::Directive {
         wave: Some(v1::Wave {
             id: 4,
@@ -197,13 +197,13 @@ async fn a_seal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
     } = ring;
     let first = nodes.remove(0);
     let (dir, store) = Arc::into_inner(first).unwrap().stop().await;
-    // A new leader may not have come to the wave yet: the node must know by itself.
+    // A new leader may not list the batch yet, so the node must remember the seal itself.
     let nothing = v1::Directive {
         waves_over: 3,
         ..Default::default()
     };
     leader.direct("a", nothing);
-    // The endpoint is another one after the restart; the leader publishes it.
+    // The node restarts on a new port, which the leader publishes.
     let again = Node::start_on("a", &leader, &control, dir, store, None).await;
     let moved = leader.publish(|_| {});
     leader.adopted(&["a"], moved).await;
@@ -231,10 +231,10 @@ async fn a_seal_survives_a_restart_and_is_lifted_by_a_committed_abort_only() {
     task.abort();
 }
 
-/// A new owner's first writes may find no quorum among the living until the very epoch that brings one.
+/// A new owner's write may have no quorum until a later epoch, so it must not block that epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_admitted_since_the_change_holds_up_no_later_epoch() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_write_admitted_after_its_slot_changed_blocks_no_later_epoch() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let owner = ring.node("a");
     let admit = || {
         owner
@@ -262,8 +262,8 @@ async fn a_write_admitted_since_the_change_holds_up_no_later_epoch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_at_all_is_in_flight_when_a_ring_is_converted() {
-    let ring = Ring::founded(&["a", "b"]).await;
+async fn a_conversion_is_acknowledged_only_after_restamped_writes_finish() {
+    let ring = Ring::bootstrapped(&["a", "b"]).await;
     let owner = ring.node("a");
     let admitted = owner
         .guard
@@ -280,7 +280,7 @@ async fn nothing_at_all_is_in_flight_when_a_ring_is_converted() {
     let anew = older.restamp().unwrap();
     drop(older);
     ring.leader.adopted(&["b"], converting).await;
-    ring.some_renewals("a").await;
+    ring.await_heartbeats("a").await;
     assert!(
         ring.leader.reported("a").adopted < converting,
         "a write is on its way"
