@@ -131,8 +131,7 @@ impl Agent {
         self.shared.guard.clone()
     }
 
-    /// The gRPC service from which other nodes copy data. Add it to the store's own server, at
-    /// [`AgentConfig::endpoint`].
+    /// The gRPC service that peers copy from. Add it to the server at [`AgentConfig::endpoint`].
     #[must_use]
     pub fn peer_service(&self) -> PeerServer {
         peer::server(self.shared.clone())

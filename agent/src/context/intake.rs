@@ -36,8 +36,7 @@ struct Received {
 }
 
 impl Received {
-    /// The state in `term`. A new term resets it, because the new owner may lack unacknowledged records
-    /// that its predecessor sent.
+    /// The state in `term`. A new term resets it: the new owner may lack records sent by the old one.
     fn check_in(&self, term: Epoch) -> Check {
         match self.mark {
             Some(mark) if mark.reign == term => self.check,

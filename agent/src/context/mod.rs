@@ -376,8 +376,7 @@ impl StoreHandle {
         self.store.clone()
     }
 
-    /// Returns the store for use on the caller's own blocking thread, and a guard to hold during the
-    /// calls.
+    /// The store, for the caller's own blocking thread, and a guard to hold during the calls.
     pub(crate) async fn borrow(&self) -> (Arc<dyn RangeStore>, OwnedRwLockReadGuard<()>) {
         (self.store.clone(), self.calls.clone().read_owned().await)
     }

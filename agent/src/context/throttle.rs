@@ -91,9 +91,8 @@ impl Throttle {
         self.state().taken > 0
     }
 
-    /// Adjusts the rate after a latency check: halves it while transfers slow requests down, and
-    /// otherwise raises it by a quarter. Returns `Some(Some(rate))` when throttling begins, and
-    /// `Some(None)` when it ends.
+    /// Halves the rate while transfers slow requests down, and otherwise raises it by a quarter. Returns
+    /// `Some(Some(rate))` when throttling begins, and `Some(None)` when it ends.
     fn ease(&self, strained: bool) -> Option<Option<u64>> {
         let mut state = self.state();
         let taken = std::mem::take(&mut state.taken);

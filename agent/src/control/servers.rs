@@ -85,8 +85,7 @@ impl Servers {
     pub(super) fn rewind(&mut self, last: &Endpoint) {
         let mut first = self.learned.endpoints.clone();
         if self.is_unlisted(last) {
-            // `last` may be an alias or load balancer, and the only way to reach the servers, so retry it
-            // first.
+            // Retry `last` first: it may be an alias, and the only way to reach the servers.
             first = vec![last.clone()];
         } else {
             // Try the listed servers for an extra round. That leaves time for an election before dialing

@@ -1,5 +1,4 @@
-//! The control stream to the leader. It sends the handshake, heartbeats and reports, and receives views
-//! and directives.
+//! The control stream to the leader: sends heartbeats and reports, and receives views and directives.
 //!
 //! The data path never waits for it. Without a control plane the agent keeps enforcing the last view, and
 //! it sends a full report when it reconnects.
@@ -256,8 +255,7 @@ impl ControlStream {
                     hops = 0;
                     self.send_view = ack.send_view;
                     let at_once = ack.send_view && !sent_view;
-                    // Do not stay with a server that predates a restore: newer ones may run at another
-                    // address.
+                    // Leave a server that predates a restore: newer ones may run elsewhere.
                     hint = (at_once || !outdated).then_some(endpoint);
                     if at_once {
                         Duration::ZERO
@@ -442,8 +440,7 @@ impl ControlStream {
             }
         }
         *welcomed = true;
-        // The welcome renews the safety window: a majority confirmed the leader after it read the
-        // `Hello`.
+        // Renew the safety window, because a majority confirmed the leader after it read the `Hello`.
         self.shared.guard.renewed(hello_sent);
         info!(%endpoint, epoch = %self.shared.guard.view().epoch(), "connected to the leader");
         self.shared.metrics.linked.set(1);

@@ -232,8 +232,7 @@ pub(crate) fn view(
     })
 }
 
-/// Builds a table of one epoch per slot, from a full list or by patching `before`. `None` if the lengths
-/// or slot numbers do not fit.
+/// One epoch per slot, from a full list or by patching `before`. `None` if the list does not fit.
 fn epochs(
     message: &v1::View,
     listed: &[u64],
@@ -351,8 +350,7 @@ impl From<ReportData> for v1::Report {
                 staged: standing.staged,
                 copied: standing.copied.map(Into::into),
                 watermark: standing.watermark.map(Into::into),
-                // Only the source's digest names a peer, which is how the leader tells the two reports
-                // apart.
+                // The leader recognizes the source's digest by its peer name, so send none here.
                 digest: standing.digest.map(|at| digest(at, String::new())),
                 joint: standing.joint.map(Into::into),
                 lag: standing.lag,

@@ -138,8 +138,7 @@ where
                 };
                 request.extensions_mut().insert(Arc::clone(&admission));
                 let answer = inner.call(request).await?;
-                // The handler ran but the safety window has expired, so the outcome is unknown, not
-                // rejected.
+                // If the safety window expired while the handler ran, the outcome is unknown.
                 if intent != Intent::ReadAny
                     && let Err(refusal) = admission.may_answer()
                 {
@@ -187,8 +186,7 @@ async fn pass_on(
     guard.count_forwarded();
     let error = match timeout_at(until, request.send_over(channel)).await {
         Ok(Ok(mut answer)) => {
-            // The epoch shows the caller that its snapshot is outdated. A rejection keeps the owner's
-            // epoch.
+            // Show the caller that its epoch is outdated. A rejection keeps the owner's epoch.
             let epoch = HeaderValue::from(view.epoch().0);
             answer.headers_mut().entry(headers::EPOCH).or_insert(epoch);
             return Some(answer);

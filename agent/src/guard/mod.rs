@@ -52,9 +52,8 @@ pub use annulus_ring::admission::{
 /// How long a request waits for an epoch that its sender has seen and this node has not.
 pub const BEHIND_WAIT: Duration = Duration::from_millis(500);
 
-/// Permission to run one request under one view. Keep it until the request ends, which for a write means
-/// acknowledged or finally failed. While it exists, this node does not acknowledge an epoch that changes
-/// the slot.
+/// Permission to run one request under one view. Keep it until the request has finally succeeded or
+/// failed. While it exists, this node does not acknowledge an epoch that changes the slot.
 #[derive(Debug)]
 pub struct Admission {
     /// The generation under which the request was admitted.
@@ -379,9 +378,8 @@ impl EpochGuard {
 
     /// Admits a client's request. Waits up to [`BEHIND_WAIT`] if the client has a newer epoch.
     ///
-    /// The current owner also serves a client with an old epoch, which learns the new one from the
-    /// response. On [`Refusal::Converted`], the slots were renumbered since `place` was computed, so
-    /// locate the key again.
+    /// The owner also serves a client with an old epoch, which learns the new one from the response. On
+    /// [`Refusal::Converted`], the slots were renumbered, so locate the key again.
     ///
     /// # Errors
     /// [`Refusal`]. The request then does not count as in flight.

@@ -1,9 +1,7 @@
-//! The safety window: a lease that runs from when this node sent the last heartbeat that a majority of
-//! the servers confirmed.
+//! The safety window: a lease that starts when this node sends a heartbeat that a majority confirms.
 //!
-//! The leader starts counting later, and counts longer, before it assumes that an unresponsive node has
-//! stopped serving. That is safe only if this clock never pauses, so it keeps running during system
-//! sleep.
+//! The leader starts counting later, and counts longer, before it assumes that a node has stopped
+//! serving. That is safe only if this clock never pauses, so it keeps running during system sleep.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},

@@ -183,8 +183,7 @@ mod tests {
             fs::read(self.path()).unwrap()
         }
 
-        /// Opens a file with these contents. Returns its record, and whether one of its copies is
-        /// damaged.
+        /// Opens a file with these contents. Returns its record, and whether one copy is damaged.
         fn with(&self, bytes: &[u8]) -> Option<(Vec<u8>, bool)> {
             let path = self.0.path().join("other");
             fs::write(&path, bytes).unwrap();

@@ -125,8 +125,7 @@ struct Known {
 }
 
 impl IdentityFile {
-    /// Opens and locks the directory. Creates it, and an identity with a new data-directory ID, if
-    /// missing.
+    /// Opens and locks the directory. Creates it, with a new data-directory ID, if it is missing.
     ///
     /// # Errors
     /// [`IdentityError`].

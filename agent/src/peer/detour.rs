@@ -190,8 +190,7 @@ impl Shared {
                 let endpoint = view.endpoint(source_node).map(tracing::field::display);
                 warn!(%slot, owner = %source_node, endpoint, reason = message, "slot owner is unreachable");
             }
-            // Any other result means that the owner was reached. Only a direct call ends the use of a
-            // proxy.
+            // The owner was reached. Stop using a proxy only if this call was direct.
             _ => {
                 if self.detours.all().is_empty() {
                     return;

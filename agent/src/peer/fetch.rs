@@ -373,8 +373,7 @@ impl Shared {
             .await?;
         let joins = from.is_none_or(|held| held.reign < cut.reign);
         if joins {
-            // The fork applies only to a replica in the fork's term. An older replica checks all its
-            // records.
+            // Only a replica in the fork's term can use it. An older one checks all its records.
             let above = fork.filter(|fork| from.is_some_and(|held| held.reign == fork.reign));
             self.sift(&source, slot, copy, session, above).await?;
         }

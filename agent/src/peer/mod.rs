@@ -219,8 +219,7 @@ impl Meter {
     }
 }
 
-/// Sends the records in chunks. The last chunk, which may be empty, carries the cut. Stops early if
-/// `send` returns false.
+/// Sends chunks until `send` returns false. The last one, which may be empty, carries the cut.
 fn send_chunks(
     cut: Cut,
     mut send: impl FnMut(Vec<Record>, Option<Position>) -> bool,
@@ -339,8 +338,7 @@ fn summary(held: v1::HeldRecord) -> Result<RecordSummary, convert::ConvertError>
     })
 }
 
-/// Reports a digest to the leader and builds the peer's response. `adopted` is the epoch under which its
-/// computation began.
+/// Reports a digest begun under the epoch `adopted` to the leader, and builds the peer's response.
 fn report_digest(
     shared: &Shared,
     session: u64,

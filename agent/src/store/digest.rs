@@ -1,14 +1,12 @@
 //! A replica's digest: a sum over its records that does not depend on their order.
 //!
-//! Each record is hashed with SHA-256 over an unambiguous encoding. The hash is read as four 64-bit
-//! lanes, which are summed separately with wrapping addition. A replica can therefore be digested in
-//! pieces and in any order, and an owner can subtract records to get its digest at an older cut. The sum
-//! also counts the records.
+//! Each record is hashed with SHA-256 over an unambiguous encoding. The hashes are summed as four
+//! wrapping 64-bit lanes, and the records are counted. A replica can therefore be digested in pieces and
+//! in any order, and an owner can subtract records to get its digest at an older cut.
 //!
-//! The digest detects corruption, missing records and bugs. It does not resist an adversary who chooses
-//! records, because collisions of additive multiset hashes with 64-bit lanes can be computed (D. Clarke
-//! and others, Incremental Multiset Hash Functions and Their Application to Memory Integrity Checking,
-//! 2003).
+//! The digest detects corruption, missing records and bugs. An adversary who chooses records can compute
+//! collisions of such additive multiset hashes (D. Clarke and others, Incremental Multiset Hash Functions
+//! and Their Application to Memory Integrity Checking, 2003).
 
 use annulus_ring::Position;
 use sha2::{Digest as _, Sha256};

@@ -254,13 +254,11 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Missing`] without a live replica.
     fn tail(&self, slot: Slot, from: Option<Position>) -> Result<Cut, StoreError>;
 
-    /// Stores `records`, which may be empty. The newest version of a key wins, whatever the order of
-    /// arrival.
+    /// Stores `records`, which may be empty. The newest version of a key wins, in any arrival order.
     ///
     /// `through` states that, with these records, the replica has every write up to that position. The
-    /// watermark rises to `through` if it is lower, and then advances over contiguous stored records of
-    /// the same ownership term. A `through` in a newer term than the watermark's states that the replica
-    /// holds that term's base.
+    /// watermark rises to at least `through`, and then advances over contiguous stored records of the
+    /// same ownership term. A `through` in a newer term states that the replica holds that term's base.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if there is no such replica.
@@ -348,8 +346,7 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Missing`].
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError>;
 
-    /// Makes the session's staging replicas live. A slot with a live replica and no staging replica
-    /// counts as already promoted.
+    /// Makes the session's staging replicas live. A slot with only a live replica is already promoted.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if a slot has neither.
@@ -374,8 +371,7 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Backend`].
     fn drop_staging(&self, session: SessionId) -> Result<(), StoreError>;
 
-    /// Deletes retained replicas of the session, for which the agent holds a deletion permit. Skips slots
-    /// without such a replica.
+    /// Deletes the session's retained replicas of `slots`, if any. The agent holds the deletion permit.
     ///
     /// # Errors
     /// [`StoreError::Backend`].
@@ -405,8 +401,7 @@ pub trait RangeStore: Send + Sync + 'static {
     /// [`StoreError::Missing`] if there is no such replica.
     fn find(&self, slot: Slot, copy: Copy, key: &[u8]) -> Result<Option<Record>, StoreError>;
 
-    /// Lists the keys and versions of a replica's records above `from` (all records for `None`),
-    /// tombstones included.
+    /// Lists a replica's keys and versions above `from` (all for `None`), tombstones included.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if there is no such replica.

@@ -9,13 +9,11 @@
 //! ```
 //!
 //! Leaves are requested only if the roots differ, or to seed a replica from a retained one. The two nodes
-//! then compare leaves, and transfer only the differing records of differing leaves. One level is enough:
-//! 4,096 leaves are 128 KiB, and in a slot of a million records one difference costs about 250 keys on
-//! the wire.
+//! compare leaves, and transfer only the records that differ. One level is enough: 4,096 leaves are 128
+//! KiB, and in a slot of a million records one difference costs about 250 keys on the wire.
 //!
-//! The two nodes do not read at the same cut, so a concurrent write can make a leaf differ and be fetched
-//! twice. That is harmless, because merging is by version. Only the digest comparison that follows, at a
-//! single cut, counts as proof.
+//! The nodes do not read at the same cut, so a concurrent write may be fetched twice. That is harmless,
+//! because merging is by version. Only the digest comparison that follows counts as proof.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -101,8 +99,7 @@ impl Leaves {
         sums.collect::<Vec<u8>>().into()
     }
 
-    /// The indexes of the leaves that differ from `other`. `None` if `other` has the wrong length for
-    /// this depth.
+    /// The indexes of the leaves that differ from `other`. `None` if `other` has the wrong length.
     pub(crate) fn differing(&self, other: &[u8]) -> Option<Vec<u32>> {
         if other.len() != self.leaves.len() * 32 {
             return None;

@@ -29,8 +29,7 @@ const VERIFY_BACKOFF: (std::time::Duration, std::time::Duration) = (
     std::time::Duration::from_secs(60),
 );
 
-/// Maintains live replicas until the agent stops: after each view change, on the store's request, and
-/// periodically.
+/// Checks live replicas after each view change, on the store's request, and periodically.
 pub(crate) async fn maintain_replicas(shared: Arc<Shared>) {
     let mut views = shared.guard.changes();
     let mut directives = shared.directive.subscribe();

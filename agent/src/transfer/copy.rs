@@ -1,5 +1,4 @@
-//! Fills one incoming replica: copies the slot, fills gaps, verifies it and reaches the joint position
-//! (J).
+//! Fills one incoming replica: copies, verifies, and catches up to the owner's joint position (J).
 //!
 //! ```text
 //!   staged --step 3--> pull --> complete --step 4--> fill gaps -----> digests equal?
@@ -143,8 +142,7 @@ impl IncomingReplica {
             } else if paused && !self.complete {
                 Ok(Next::Paused)
             } else if terms.is_cache() {
-                // A cache only warms up, during the copying step. It skips verification and the joint
-                // position.
+                // A cache only warms up, during the copying step, and is never verified.
                 if self.complete || !terms.copies || step > Step::Copying {
                     Ok(Next::Wait)
                 } else {
@@ -217,8 +215,7 @@ impl IncomingReplica {
                     .board
                     .update_replica(self.session, self.slot, |standing| {
                         standing.copied = Some(cut);
-                        // After the catch-up step, the leader would take a watermark as proof of a
-                        // verified replica.
+                        // After the catch-up step, the leader would take a watermark as verification.
                         if !late {
                             standing.watermark = standing.watermark.max(Some(cut));
                         }
@@ -410,8 +407,7 @@ impl IncomingReplica {
             });
     }
 
-    /// Repairs the records that differ from the owner's, once per attempt. Returns false if the slot must
-    /// be copied again.
+    /// Repairs differing records, once per attempt. Returns false if the slot must be copied again.
     async fn repair_differences(&mut self) -> Result<bool, FetchError> {
         if std::mem::replace(&mut self.mended, true) {
             return Ok(false);

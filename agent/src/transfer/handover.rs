@@ -1,5 +1,4 @@
-//! The successor's part in a handover: it catches up to the owner's final position (F), and confirms
-//! that.
+//! The successor's part in a handover: catch up to the owner's final position (F), and confirm that.
 
 use std::{sync::Arc, time::Duration};
 

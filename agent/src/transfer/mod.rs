@@ -1,5 +1,4 @@
-//! The tasks that move slots. They start and stop as the view, the directive and the stored replicas
-//! change.
+//! The tasks that move slots. They start and stop as the view, directive and stored replicas change.
 //!
 //! Every task is idempotent for its session and attempt. It resumes from the durable state, so starting
 //! it twice or after a restart is harmless.
@@ -99,8 +98,7 @@ impl Work {
         let gain = copy::IncomingReplica::new(self.shared.clone(), session, slot, holding, kept);
         let (stop, wake) = (running.stop.clone(), running.wakers.of(slot));
         let task = self.tasks.spawn(async move {
-            // Canceling is safe: merged records stay merged, and a store call in progress finishes on its
-            // own thread.
+            // Canceling is safe: a store call in progress finishes on its own thread.
             let _over = stop.run_until_cancelled(gain.run(wake)).await;
         });
         running.gains.insert(slot, task);
@@ -140,8 +138,7 @@ impl Work {
         self.take_over(wave, handover::confirm);
     }
 
-    /// As successor in a failover, starts storing the tails of the sealed replicas, unless that is
-    /// running.
+    /// As successor in a failover, starts storing the sealed replicas' tails, unless that is running.
     pub(crate) fn succeed(&mut self, wave: &Wave) {
         self.take_over(wave, failover::succeed);
     }

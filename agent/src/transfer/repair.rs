@@ -1,5 +1,4 @@
-//! Repairs a replica by fetching only the records that differ from the owner's: the requesting side of
-//! [`crate::store::tree`].
+//! Repairs a replica by fetching only the records that differ, using [`crate::store::tree`].
 
 use std::{collections::BTreeSet, sync::Arc};
 

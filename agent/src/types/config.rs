@@ -20,8 +20,7 @@ pub struct AgentConfig {
     pub ring: RingName,
     /// This node's permanent ID.
     pub node_id: NodeId,
-    /// The address at which clients and other nodes reach this node. A change is announced in the next
-    /// handshake.
+    /// The address at which clients and peers reach this node. Each handshake announces it.
     pub endpoint: Endpoint,
     /// The node's failure domain.
     pub zone: Zone,
@@ -48,9 +47,8 @@ pub struct AgentConfig {
     pub dial: Dial,
 }
 
-/// Limits on one node's data transfers, in payload bytes per second and in concurrent streams. `None`
-/// means unlimited. Lower limits protect client traffic but lengthen transitions. Repairs of live
-/// replicas are never throttled.
+/// Limits on one node's data transfers, in payload bytes per second and concurrent streams. `None` is
+/// unlimited. Lower limits protect clients but slow transitions. Live replicas' repairs are exempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyLimits {
     /// Bytes per second received, over all sources.

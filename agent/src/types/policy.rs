@@ -33,8 +33,7 @@ impl RingPolicy {
         self.kind == RingKind::Cache
     }
 
-    /// Parses a view's policy. An unknown ring kind is an error, because the node could not serve it
-    /// correctly.
+    /// Parses a view's policy. An unknown ring kind is an error, because serving it could be wrong.
     pub(crate) fn read(message: Option<&v1::RingTerms>) -> Result<Self, annulus_ring::UnknownKind> {
         let Some(message) = message else {
             return Ok(Self::default());

@@ -21,8 +21,7 @@ thread_local! {
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Starts a single-threaded simulation: seeds this thread's RNG, and runs blocking work as ordinary tasks
-/// on this thread.
+/// Starts a simulation on this thread: seeds its RNG, and runs blocking work as ordinary tasks.
 pub fn seed_this_thread(seed: u64) {
     fastrand::seed(seed);
     SINCE.set(Some(Instant::now()));
@@ -34,8 +33,7 @@ pub fn is_simulated() -> bool {
     SINCE.get().is_some()
 }
 
-/// Like [`tokio::task::spawn_blocking`]. In a simulation it spawns an ordinary task, so that scheduling
-/// is deterministic.
+/// Like [`tokio::task::spawn_blocking`], but an ordinary, deterministic task in a simulation.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {

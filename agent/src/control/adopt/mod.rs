@@ -46,8 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) enum Order {
     /// The control plane has registered this directory and assigned its incarnation.
     Welcomed,
-    /// Stop serving until the next handshake succeeds, for example because another process took this node
-    /// ID.
+    /// Stop serving until the next handshake, for example because another process took this node ID.
     StopServing,
     /// Discard the data of an aborted join, choose a new data-directory ID, and send the result.
     Discard(oneshot::Sender<Result<(), StepError>>),
@@ -79,8 +78,7 @@ pub(crate) enum StepError {
 /// How often to warn about requests that block the acknowledgment of an epoch.
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The slots that must drain before an epoch is acknowledged, each with the `seq` of the view that
-/// changed it.
+/// The slots that must drain before an ack, each with the `seq` of the view that changed it.
 type Waits = BTreeMap<Slot, u64>;
 
 /// This is not `Sync`, so methods that await must borrow the adopter mutably.
@@ -96,8 +94,7 @@ pub(crate) struct Adopter {
     again: Option<View>,
     unheld: Arc<BTreeSet<Slot>>,
     session: Option<SessionId>,
-    /// Closed sessions that still have staging replicas, with the epoch in which this process saw them
-    /// end.
+    /// Closed sessions that still have staging replicas, with the epoch in which their end was seen.
     gone: BTreeMap<SessionId, Epoch>,
     /// The newest directive, whether or not its epoch is adopted.
     directive: Option<Arc<Directive>>,
@@ -250,8 +247,7 @@ impl Adopter {
     async fn order(&mut self, order: Order) -> Result<(), StepError> {
         match order {
             Order::Welcomed => match self.current.clone() {
-                // Adopt the view again, because the incarnation decides whether this node is a member in
-                // it.
+                // Adopt the view again, because membership depends on the incarnation.
                 Some(current) => self.adopt(current.view).await,
                 None => Ok(()),
             },
@@ -560,8 +556,7 @@ impl Adopter {
         }
     }
 
-    /// Runs once older requests have drained: retains unassigned replicas, then persists and reports the
-    /// ack.
+    /// After older requests have drained: retains unassigned replicas, then syncs and reports the ack.
     async fn drained(&mut self) -> Result<(), StepError> {
         let Some(Current { view, own }) = self.current.clone() else {
             return Ok(());
@@ -670,8 +665,7 @@ impl Adopter {
         Ok(())
     }
 
-    /// In the joint step, reports J for each moving slot that this node owns: its last position after
-    /// draining.
+    /// In the joint step, reports the last position (J) of each moving slot that this node owns.
     async fn joint(&mut self, view: &View, own: Option<Handle>) -> Result<(), StepError> {
         self.joint_trusted = None;
         let snapshot = view.lookup.snapshot();

@@ -1,10 +1,8 @@
-//! Detects a directory restored from an old copy: a node must hold everything that a peer has seen it
-//! hold.
+//! Detects a restored directory: a node must hold everything that a peer has seen it hold.
 //!
-//! Every second, the node advances its directory's [mark](crate::identity::marks) and sends it to the
-//! next peers in rotation. After a start it first asks every peer for the mark that the peer holds, and
-//! for records that this node lacks as owner. The periodic write and calls also reveal a stalled disk and
-//! unreachable peers.
+//! Every second, the node advances its directory's [mark](crate::identity::marks) and sends it to peers
+//! in rotation. After a start it first asks every peer for its last known mark, and for records that this
+//! node lacks as owner. The same writes and calls reveal a stalled disk and unreachable peers.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -216,8 +214,7 @@ impl<'a> Round<'a> {
             let replicas = view.sets(*slot).read_set();
             let others = replicas.iter().filter(|one| Some(**one) != view.own);
             let answers = others.filter(|one| !unresponsive.contains(one)).count();
-            // Require no more responses than a write or a fence needs, so the check costs no
-            // availability.
+            // Need no more responses than a write or a fence does, to preserve availability.
             let w = view.confirmations(*slot);
             let to_write = w.saturating_sub(1);
             let to_fence = replicas.len().saturating_sub(w);

@@ -100,8 +100,7 @@ async fn send_queued(shared: Arc<Shared>, mut peer: Peer, route: Route) {
                 for queued in batch.drain(..) {
                     let _gone = queued.reply.send(Err(status.clone()));
                 }
-                // Send the queued reads to the per-slot RPC, so that they do not fail one batch at a
-                // time.
+                // Send the queued reads to the per-slot RPC instead of failing them batch by batch.
                 throttles.reads.clear(&route);
             }
         }

@@ -11,10 +11,9 @@
 //! # }
 //! ```
 //!
-//! Each check has a name and a rule, and a failure reports the expected and the actual result. Checks are
-//! narrow, so that one bug fails one check where possible. The suite's own tests include a table of
-//! broken stores, each caught by exactly one check. `docs/guides/store.md` suggests an order of
-//! implementation.
+//! A failure reports the check's name, its rule, and the expected and actual results. Checks are narrow,
+//! so that one bug fails one check where possible. The suite's own tests include broken stores, each
+//! caught by exactly one check. `docs/guides/store.md` suggests an order of implementation.
 //!
 //! To add a check, write a function and list it in [`CHECKS`].
 
@@ -50,8 +49,7 @@ pub type OpenError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// A read of a slot without a live replica may return an empty result or [`StoreError::Missing`].
 pub trait Subject: RangeStore {
-    /// Stores a write durably as the slot's owner, at the next position of the live replica's ownership
-    /// term. Returns that position.
+    /// Stores a write durably as the slot's owner, at the next position, and returns that position.
     ///
     /// # Errors
     /// Any error of the store's write path.
@@ -63,8 +61,7 @@ pub trait Subject: RangeStore {
     /// Any error of the store's read path.
     fn read(&self, slot: Slot, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Lists the slot's keys that have a value, in any order. A store without scans returns the keys that
-    /// it would serve.
+    /// Lists the keys with a value that a client could read or scan in the slot, in any order.
     ///
     /// # Errors
     /// Any error of the store's read path.

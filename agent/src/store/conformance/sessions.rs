@@ -1,5 +1,4 @@
-//! Checks that a new session or attempt starts empty, and that late calls of an old one have no effect
-//! (invariant NO-RESURRECTION).
+//! Checks that a new session or attempt starts empty, and that late calls of an old one have no effect.
 
 use annulus_ring::SessionId;
 use bytes::Bytes;

@@ -57,8 +57,7 @@ async fn verify(shared: &Shared, intake: &Intake) -> Result<(), StoreError> {
     let view = shared.guard.view();
     let claims = intake.claims(&view);
     drop(quiet);
-    // Delete nothing while the ring is stopped: an earlier process may have reported it ready to cut
-    // over.
+    // Delete nothing while the ring is stopped: an earlier process may have approved the cutover.
     if claims.is_empty() || view.converting {
         return Ok(());
     }
