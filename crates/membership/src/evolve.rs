@@ -1,4 +1,4 @@
-//! Folds events into the state. Cannot fail: whatever could be wrong was refused by `decide`.
+//! Applies events to the state. This cannot fail, because `decide` has already rejected invalid commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,7 @@ impl State {
             .iter()
             .any(|event| event.publishes(|node| ring.members.contains_key(node)));
         if publishes {
-            // One entry makes at most one epoch, whatever number of events it has.
+            // An entry creates at most one epoch, however many events it has.
             ring.epoch = ring.epoch.next();
             ring.previous_checksum = ring.checksum;
             ring.published_at_ms = wall_ms;
@@ -135,7 +135,7 @@ impl State {
         }
     }
 
-    /// Keeps an answer; drops those that are over age or over number.
+    /// Caches a request's outcome, and evicts outcomes that exceed the age or count limit.
     pub(crate) fn remember(&mut self, id: RequestId, outcome: Outcome) {
         self.answers.by_id.insert(id, outcome);
         self.answers.order.push_back((self.ring_time_ms, id));
@@ -197,7 +197,7 @@ impl RingState {
         }
     }
 
-    /// `self.epoch` is already that of the snapshot that the events make, if they make one.
+    /// Applies one event. If the entry publishes a snapshot, `self.epoch` is already the new epoch.
     fn evolve(&mut self, event: &Event, now_ms: u64, wall_ms: u64) {
         match event {
             Event::Initialised { .. }
@@ -349,7 +349,7 @@ impl RingState {
             Event::WaveCommitted { wave, lists } => {
                 for (slot, list) in lists {
                     self.slots.set(*slot, list);
-                    // The owner of O is the owner of N where it stays: the rule of the target.
+                    // An owner that stays must also come first in the new replica set.
                     if let Some(transition) = &mut self.transition
                         && let Some(new) = transition.target.get_mut(slot)
                         && let Some(at) = new.iter().position(|handle| *handle == list[0])
@@ -449,7 +449,7 @@ impl RingState {
             Event::MemberRemoved { node } => {
                 self.maintenance.remove(node);
                 self.members.remove(node);
-                // Copies that a dead node kept are out of reach; nobody waits for their release.
+                // A dead node cannot delete its retained replicas, so stop waiting for that.
                 self.retained.retain(|copies| copies.node != *node);
                 self.end_registration(node, false);
                 self.layout_epoch = self.epoch;
@@ -478,7 +478,7 @@ impl RingState {
         entry.registered = Some(registered.clone());
     }
 
-    /// The incarnation is over: removed for good, or a join that came to nothing.
+    /// Ends a node's incarnation, because the node was removed or its join was aborted.
     fn end_registration(&mut self, node: &NodeId, aborted: bool) {
         let Some(entry) = self.roster.get_mut(node) else {
             return;
@@ -644,7 +644,7 @@ impl RingState {
         }
         if let Some(replication) = replication {
             self.config.replication = replication;
-            // Every list is new, so none is longer.
+            // The transition replaced every replica set, so none exceeds the new rf.
             self.slots = self.slots.resized(replication.rf);
         }
         for (node, zone) in zones {
@@ -668,7 +668,7 @@ impl RingState {
         let Some(transition) = self.transition.take() else {
             return;
         };
-        // The lists were O all along; only who receives and who acknowledges goes back.
+        // The table still holds the old replica sets. Only the write sets and quorums revert.
         if transition.step >= Step::Writing {
             for slot in transition.target.keys() {
                 self.last_changes[slot.index()] = self.epoch;
@@ -694,7 +694,7 @@ impl RingState {
             } else if !record.phase.ended() {
                 record.phase = ChangePhase::Queued;
             }
-            // Withdrawn, or refused with this: what the joiner copied is nobody's.
+            // The join was aborted or rejected, so no slot depends on the data that the node copied.
             if record.phase.ended() {
                 joiners.extend(record.change.joiner().cloned());
             }
@@ -704,7 +704,7 @@ impl RingState {
             .for_each(|node| self.end_registration(node, true));
     }
 
-    /// Keeps a plan; the oldest go where there are too many, or too much of them.
+    /// Stores a plan, and evicts the oldest plans beyond the count or size limit.
     fn keep_plan(&mut self, id: PlanId, plan: &Plan, wall_ms: u64) {
         let plan = Plan {
             created_at_ms: wall_ms,
@@ -742,14 +742,14 @@ impl RingState {
         });
     }
 
-    /// F of nothing: the position at which a reign that had no write stands.
+    /// The position at which the slot's ownership term starts, before any write.
     #[must_use]
     pub fn reign_start(&self, slot: annulus_ring::Slot) -> Position {
         Position::new(self.reigns[slot.index()], 0)
     }
 }
 
-/// `value` is now `new`, and was among the last what it was before.
+/// Sets `value` to `new`, and records its previous value in the bounded history `before`.
 fn former<T: PartialEq>(before: &mut Vec<T>, value: &mut T, new: T) {
     let old = std::mem::replace(value, new);
     before.retain(|one| *one != old && *one != *value);

@@ -1,16 +1,17 @@
-//! Decisions: the replicated state machine of rings, members and transitions.
+//! The replicated state machine of rings, members and transitions.
 //!
-//! No I/O, no clock, no chance, no floats, no map order: the same log gives the same bytes on
-//! every server and in ten years. Time enters in entries (`wall_ms` for people, `Tick` for what
-//! must run out); random choices and targets are made by the proposer and checked here.
+//! The same log must produce the same bytes on every server and in every later version, so this crate
+//! uses no I/O, clock, randomness, floats or hash-map order. Time enters through log entries: `wall_ms`
+//! for display and `Tick` for deadlines. The proposer makes random choices and computes placement, and
+//! the state machine only checks the results.
 //!
 //! ```text
 //!   Entry --> State::apply --> Effect { outcome, published }
-//!               |    decide(&self)  may this happen? which events follow?   may refuse
-//!               |    evolve(&mut)   fold the events in                      cannot fail
+//!               |    decide(&self)  validate the command, derive events   may reject
+//!               |    evolve(&mut)   apply the events                      cannot fail
 //!
 //!   (State, Reports) --> due() --> the next command the leader should propose
-//!   (State, Reports) --> directive(node) --> what that data node should do
+//!   (State, Reports) --> directive(node) --> that agent's instructions
 //! ```
 //!
 //! | Source | Contents |
@@ -76,41 +77,42 @@ pub use told::{Moved, change_waits, moved};
 pub use wanted::{Directive, WaveOrder, directive};
 pub use window::SAFETY_WINDOW_MS;
 
-/// Most ranges of one hand-over wave.
+/// The most slots in one planned handover batch.
 pub const MAX_WAVE: usize = 64;
-/// Most slots of a durable ring that planned handovers seal at a time.
+/// The most slots of a durable ring that planned handovers seal at a time.
 pub const MAX_SEALED: usize = 1_024;
-/// Most batches that run at a time in one ring.
+/// The most batches that run at a time in one ring.
 pub const MAX_WAVES: usize = 8_192;
-/// Most ranges of one failover: nothing is sealed for it that was not silent already.
+/// The most slots in one failover batch. It exceeds [`MAX_WAVE`] because these slots are unavailable
+/// already.
 pub const MAX_FAILOVER: usize = 1_024;
-/// Members are not removed by themselves sooner than this after they went down, in ms.
+/// The shortest delay before a member that is down is removed automatically, in ms.
 pub const MIN_AUTO_REMOVE_MS: u64 = 10 * 60 * 1000;
-/// Longest tick, in ms.
+/// The most ring time that one tick may add, in ms.
 pub const MAX_TICK_MS: u64 = 10_000;
-/// k of a ring that the log carries: one entry can found 2^18 ranges of rf 7, and not twice as many.
+/// The allowed k for a ring of 2^k slots. One log entry can bootstrap 2^18 slots at rf 7, but not 2^19.
 pub const SLOT_BITS: std::ops::RangeInclusive<u8> = 1..=18;
-/// Most rings of one control plane.
+/// The most rings in one cluster.
 pub const MAX_RINGS: usize = 256;
-/// Most changes that wait in one ring.
+/// The most queued changes in one ring.
 pub const MAX_QUEUE: usize = 1_000;
-/// Ended changes that one ring remembers.
+/// How many ended changes a ring keeps in its history.
 pub const MAX_ENDED_CHANGES: usize = 1_000;
-/// Longest reason of a pause or a hold, in bytes.
+/// The longest reason for a pause or deletion hold, in bytes.
 pub const MAX_REASON: usize = 256;
-/// Most pins of one ring, as (slot, node) pairs.
+/// The most pins in one ring, counted as (slot, node) pairs.
 pub const MAX_PINS: usize = 10_000;
-/// Most changes of one row.
+/// The most steps into which a gradual drain or weight change can be split.
 pub const MAX_ROW: u32 = 100;
-/// Longest maintenance, in ms of ring time.
+/// The longest maintenance period, in ms of ring time.
 pub const MAX_MAINTENANCE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
-/// Zones, and weights, remembered that a member had before the present one.
+/// How many previous zones, and how many previous weights, are kept per member.
 pub const MAX_FORMER: usize = 8;
-/// Births remembered per node id.
+/// How many data-directory IDs are kept per node ID.
 pub const MAX_BIRTHS: usize = 16;
-/// Answers kept for retries.
+/// The most outcomes that are cached to answer retried requests.
 pub const MAX_ANSWERS: usize = 100_000;
-/// How long an answer is kept at least, in ms of ring time, while fewer than [`MAX_ANSWERS`].
+/// How long an outcome stays cached for retries, in ms of ring time, unless [`MAX_ANSWERS`] evicts it.
 pub const ANSWER_AGE_MS: u64 = 24 * 60 * 60 * 1000;
-/// Most members of one ring.
+/// The most members in one ring.
 pub const MAX_MEMBERS: usize = annulus_ring::node::MAX_MEMBERS;

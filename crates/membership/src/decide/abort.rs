@@ -1,5 +1,5 @@
-//! Withdrawing a change: from the queue, or with its transition. In steps 1 to 6 that is one entry;
-//! from the switch the lists flip back first, since gainers may have answered reads.
+//! Aborting a queued or running change. Before the switch this takes one entry. After it, the transition
+//! must roll back first, because incoming replicas may have served reads.
 
 use annulus_ring::{Step, TransitionId};
 

@@ -1,4 +1,4 @@
-//! From one step of a transition to the next, on evidence (EVIDENCE).
+//! Advancing a transition to its next step, after checking the evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub(super) fn decide(
             found: transition.step,
         });
     }
-    // A flip back is no movement but its undoing.
+    // A rollback undoes movement, so it continues during a pause.
     if from_step != Step::FlippingBack {
         super::brake::moves(ring)?;
     }
@@ -63,7 +63,7 @@ pub(super) fn decide(
     };
     let mut events = vec![event];
     if from_step == Step::Switched {
-        // Whoever drains and leaves no copy behind is gone in the same epoch.
+        // Remove a draining member in this same epoch if it retains no replicas or was declared dead.
         let losers: BTreeSet<Handle> = transition
             .target
             .keys()
@@ -84,7 +84,8 @@ pub(super) fn decide(
     Ok(events.into())
 }
 
-/// Removals of a member that died while its own drain ran: with the drain they are done.
+/// Completes the queued forced removals of a member that died during its drain, since the drain removed
+/// it.
 fn overtaken(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
     let waits = move |record: &ChangeRecord| {
         let buries = record.change.buries().is_some_and(|(dead, _)| dead == node);
@@ -116,17 +117,17 @@ pub(super) fn settle(ring: &RingState) -> Result<Decision, Rejection> {
     }
 }
 
-/// Ring time until the soak is over.
+/// The ring time left in the soak, in ms.
 pub(crate) fn soak_left_ms(ring: &RingState, transition: &TransitionState, now_ms: u64) -> u64 {
-    // Where no list changed there is nothing to go back to.
+    // If no replica set changed, there is nothing to roll back and so no need to soak.
     if transition.settle_now || transition.target.is_empty() {
         return 0;
     }
     (transition.step_since_ms + ring.config.soak_ms).saturating_sub(now_ms)
 }
 
-/// Ranges whose owner leaves and has not handed over yet. None on a cache ring or with one replica,
-/// where the switch itself makes the first of the new list owner.
+/// Counts the slots whose outgoing owner has not handed over yet. It is 0 on a cache ring or with one
+/// replica, where the switch itself changes the owner.
 pub(crate) fn leaving_owners(ring: &RingState, transition: &TransitionState) -> u32 {
     if ring.config.is_cache() || ring.seals_at_switch() {
         return 0;

@@ -1,4 +1,4 @@
-//! Ranges of which nobody survives begin anew, empty, at members that are there.
+//! Recreating slots that have no surviving replica, empty, on live members.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,15 @@ pub(super) fn decide(
         return Err(Rejection::StaleTarget);
     }
     let acked = acked(ring, evidence)?;
-    // Pins count later, when lists are filled up: whoever the range is pinned to is gone, or never had it.
+    // Ignore pins: a pinned node is dead or never held the slot. A later transition satisfies them.
     let whole = Whole::over(&burial::living(ring), ring.config.replication.rf);
     for SlotChange { slot, to } in lists {
         whole.check(to).map_err(|reason| Rejection::BadTarget {
             slot: *slot,
             reason,
         })?;
-        // Else it may hold a copy of before, and take it for that of the range which begins.
+        // A node that has not acknowledged the slot's last change could mistake old data for the new
+        // replica.
         let wanted = ring.last_changes[slot.index()];
         let late = |handle: &&Handle| acked.get(*handle).is_none_or(|acked| *acked < wanted);
         if let Some(member) = to.iter().find(late).and_then(|one| ring.by_handle(*one)) {
@@ -48,7 +49,7 @@ pub(super) fn decide(
     .into())
 }
 
-/// What members say that they acked, each in its life.
+/// Each member's acknowledged epoch, after checking that it comes from the current incarnation.
 fn acked(
     ring: &RingState,
     evidence: &[NodeEvidence],

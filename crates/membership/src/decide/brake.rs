@@ -1,4 +1,4 @@
-//! What slows things down and moves nothing: pause, hold, and who is tried last.
+//! Commands that move no data: pause, deletion hold, automatic removal, and marking members down or up.
 
 use std::iter;
 
@@ -7,7 +7,7 @@ use annulus_ring::{Availability, Incarnation, NodeId};
 use super::Decision;
 use crate::{Event, MAX_REASON, MIN_AUTO_REMOVE_MS, Rejection, RingState};
 
-/// Refuses what moves data or ownership while the ring is paused.
+/// Rejects a command that moves data or ownership while the ring is paused.
 pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
     match &ring.paused {
         None => Ok(()),
@@ -17,7 +17,7 @@ pub(super) fn moves(ring: &RingState) -> Result<(), Rejection> {
     }
 }
 
-/// Refuses what deletes while the ring is held.
+/// Rejects a command that deletes data while deletion is on hold.
 pub(super) fn deletes(ring: &RingState) -> Result<(), Rejection> {
     match &ring.held {
         None => Ok(()),
@@ -62,7 +62,7 @@ fn checked(reason: Option<&String>) -> Result<(), Rejection> {
     reason.map_or(Ok(()), |text| checked_reason(text))
 }
 
-/// Refuses words that say nothing, or too much.
+/// Rejects a reason that is blank, too long or not printable.
 pub(crate) fn checked_reason(text: &str) -> Result<(), Rejection> {
     let garbled = text.chars().any(char::is_control);
     if text.trim().is_empty() || text.len() > MAX_REASON || garbled {
@@ -87,7 +87,7 @@ pub(super) fn availability(
             .get(node)
             .filter(|member| member.incarnation == incarnation)
             .ok_or_else(|| Rejection::NotMember { node: node.clone() })?;
-        // Or it was said already by another leader: nothing a client could notice.
+        // Another leader may already have committed this value, in which case no epoch is needed.
         if member.availability != availability {
             let node = node.clone();
             events.push(Event::AvailabilityChanged { node, availability });

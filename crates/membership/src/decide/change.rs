@@ -1,4 +1,4 @@
-//! An operator's request: accepted (and queued) or refused at once.
+//! Accepting an operator's change into the queue, or rejecting it.
 
 use annulus_ring::{Epoch, NodeId, Weight};
 
@@ -51,8 +51,8 @@ pub(crate) fn decide(
     Ok(Decision { events, notes })
 }
 
-/// The end of a member that was drained and has died since. Nothing moves, so no transition carries it
-/// out; what it kept on its disk is out of reach, and nobody counted on it.
+/// Removes a member that died after its drain. No slots move, so this needs no transition, and no slot
+/// depends on the member's retained replicas.
 fn removed(ring: &RingState, change: &Change, node: &NodeId) -> Decision {
     let id = ring.next_change;
     Decision {
@@ -71,14 +71,14 @@ fn removed(ring: &RingState, change: &Change, node: &NodeId) -> Decision {
     }
 }
 
-/// The same as a row of changes, each carried out by a transition of its own.
+/// Queues a change as a series of smaller ones, each with its own transition.
 pub(super) fn by_steps(
     ring: &RingState,
     change: &Change,
     steps: u32,
     expected_layout_epoch: Option<Epoch>,
 ) -> Result<Decision, Rejection> {
-    // What holds for the whole holds for its parts: each takes less.
+    // If the whole change passes preflight, so does each smaller step.
     let whole = decide(ring, change, expected_layout_epoch)?;
     if !(2..=MAX_ROW).contains(&steps) {
         return Err(Rejection::BadSteps {
@@ -107,7 +107,8 @@ pub(super) fn by_steps(
     Ok(Decision { events, notes })
 }
 
-/// Weights in equal parts from what the node will have then, the change itself last.
+/// Splits a change into equal weight steps from the node's projected weight, ending with the change
+/// itself.
 fn row(ring: &RingState, change: &Change, steps: u32) -> Result<Vec<Change>, Rejection> {
     let (node, to) = match change {
         Change::Drain { node } => (node, 0),

@@ -1,4 +1,4 @@
-//! Another hash, or twice as many slots: at rest, with everybody there.
+//! Starting, finishing and canceling a conversion. It needs an idle ring with every member up.
 
 use annulus_ring::{Epoch, HashName, RingName, Strategy};
 
@@ -92,7 +92,7 @@ pub(super) fn begin(
     Ok(Decision { events, notes })
 }
 
-/// Nothing moves, waits or is handed over: all of that names slots.
+/// Checks that no transition, batch, chain or change is pending, since these refer to slot numbers.
 pub(super) fn at_rest(ring: &RingState) -> Result<(), Rejection> {
     let what = if let Some(transition) = &ring.transition {
         format!("transition {} is running", transition.id)
@@ -118,7 +118,7 @@ pub(super) fn finish(
     Ok(vec![Event::Converted].into())
 }
 
-/// Every member, in the life that the ring knows, serves nobody since `begun`.
+/// Checks that the current incarnation of every member has acknowledged `begun`, and so stopped serving.
 fn check(ring: &RingState, begun: Epoch, evidence: &[NodeEvidence]) -> Result<(), EvidenceFault> {
     let named = evidence.iter().map(|one| &one.node);
     if !named.eq(ring.members.keys()) {

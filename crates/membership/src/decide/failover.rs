@@ -1,5 +1,5 @@
-//! Failover: a hand-over without the owner. Members refuse its reign first and tell what they hold
-//! after (story F4); the successor stores all of it before it owns anything.
+//! Failover: a handover without the owner's help. Replicas first seal the owner's term and only then
+//! supply their tails. The successor stores those before it becomes the owner.
 
 use annulus_ring::{Availability, Handle, NodeId, Slot};
 
@@ -12,9 +12,10 @@ use crate::{
     burial,
 };
 
-/// How many members of a list must refuse and give their tails: [`burial::quorum`]. Of a range that
-/// an operator gave up as possibly lost: those that are left, if with those that surely serve nothing
-/// any more they are as many. Whoever neither refuses nor is silent might gather w with its like.
+/// How many of a slot's replicas must seal and supply their tails; normally [`burial::quorum`]. If the
+/// operator accepted data loss for the slot, the live replicas suffice, provided that they and the
+/// certainly stopped ones make up that quorum. Otherwise the remaining replicas could still form a write
+/// quorum.
 pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     let given_up = |(_, burial): (&NodeId, &Burial)| burial.gives_up(slot);
     let quorum = burial::quorum(ring, w, slot);
@@ -30,16 +31,16 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     left.max(quorum.saturating_sub(burial::silent(ring, list)))
 }
 
-/// Who may take a range over from its silent owner: another member of the old list and, while the
-/// range moves, of the new one too.
+/// The replicas that may take over a slot in a failover: the other members of its old replica set. While
+/// the slot moves, they must be in the new set too.
 pub(crate) fn successors(ring: &RingState, slot: Slot) -> impl Iterator<Item = Handle> {
     let sets = ring.sets(slot);
     let stays = move |handle: &Handle| sets.step.is_none() || sets.new.contains(handle);
     sets.old.iter().skip(1).copied().filter(stays)
 }
 
-/// A failover is no movement: it goes on while the ring is paused. With `by_slot` the owner may be
-/// up, and may then be one of the replicas that fence: the seals make a failover safe, not its absence.
+/// Starts a failover, even while the ring is paused. With `by_slot` the owner may be up, and may then be
+/// one of the sealing replicas: safety comes from the seals, not from the owner being down.
 pub(super) fn intend(
     ring: &RingState,
     owner: &NodeId,
@@ -98,7 +99,8 @@ pub(super) fn succeed(
     };
     let successor = handle(ring, &wave.successor)?;
     let old = handle(ring, &wave.owner)?;
-    // Whose refusal and tail count: in the member's life, since the intent, and read after it.
+    // A replica counts if its current incarnation sealed after the failover began, and its tail was
+    // stored.
     let mut counted = Vec::with_capacity(fenced.len());
     for node in fenced {
         let Some(member) = ring.members.get(&node.node) else {

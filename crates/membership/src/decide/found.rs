@@ -1,4 +1,4 @@
-//! Founding: all founders to `active` in one epoch. Legal only while nobody ever owned anything.
+//! Bootstrapping a ring: all initial members become `active` in one epoch. It can happen only once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,7 +114,7 @@ pub(super) fn decide(
     Ok(Decision { events, notes })
 }
 
-/// Nodes whose join was collected before founding, in the order of their joins.
+/// The nodes whose joins were queued before the bootstrap, in the order of their joins.
 pub(crate) fn collected(ring: &RingState) -> Vec<NodeId> {
     let waiting = ring
         .changes

@@ -1,4 +1,4 @@
-//! Hand-over: a change of order inside one list and nothing else; it moves no data.
+//! Handovers, which change a slot's owner by reordering its replica set. They move no replicas.
 
 use std::collections::BTreeSet;
 
@@ -115,7 +115,7 @@ fn step(
     }
 }
 
-/// Whether a step of a hand-over would be taken.
+/// Whether `decide` would accept this step of a batch.
 pub(crate) fn passes(ring: &RingState, hand_over: &HandOver) -> bool {
     decide(ring, hand_over).is_ok()
 }
@@ -181,7 +181,7 @@ pub(super) fn handle(ring: &RingState, node: &NodeId) -> Result<Handle, Rejectio
     }
 }
 
-/// Sorted, unique, of this ring, and not more than `most`.
+/// Checks that there are 1 to `most` slots, and that they are sorted, unique and within the ring.
 pub(super) fn in_order(ring: &RingState, slots: &[Slot], most: usize) -> Result<(), Rejection> {
     let sorted = slots.windows(2).all(|pair| pair[0] < pair[1]);
     let known = slots
@@ -196,7 +196,7 @@ pub(super) fn in_order(ring: &RingState, slots: &[Slot], most: usize) -> Result<
     Ok(())
 }
 
-/// The list of a slot with its new owner first.
+/// A slot's replica set with `owner` moved to the front.
 pub(crate) fn reordered(ring: &RingState, slot: Slot, owner: Handle) -> (Slot, List) {
     let old = ring.slots.list(slot);
     let mut list = List::from_slice(&[owner]);
@@ -239,7 +239,7 @@ fn commit(
     }]
     .into());
     if ring.config.is_cache() {
-        // Nothing is sealed, so there is no F: a change of order is all of it.
+        // A cache ring seals nothing, so there are no positions to compare.
         return done;
     }
     if sealed.len() != wave.slots.len() || confirmed.len() != wave.slots.len() {
@@ -249,7 +249,7 @@ fn commit(
         });
     }
     for (at, slot) in wave.slots.iter().enumerate() {
-        // F belongs to the present reign: a seal of an older one proves nothing (story F3).
+        // The sealed position must be from the current term. A seal of an older term proves nothing.
         let of_reign = sealed[at].reign == ring.reigns[slot.index()];
         let held = sealed[at] == confirmed[at];
         if !of_reign || !held {

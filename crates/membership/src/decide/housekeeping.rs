@@ -22,7 +22,7 @@ pub(super) fn delete(
     let generation = match &ring.recovery {
         None => ring.generation,
         Some(recovery) if force => recovery.generation.max(ring.generation),
-        // It may have members that the servers do not know.
+        // A ring in recovery may have members that the servers do not know.
         Some(_) => return Err(Rejection::Recovering { ring: name.clone() }),
     };
     Ok(vec![Event::RingDeleted { generation }].into())

@@ -1,4 +1,4 @@
-//! Maintenance: a member is about to be stopped, and everybody knows.
+//! Starting and ending maintenance, a period in which a member is expected to be stopped.
 
 use annulus_ring::{Availability, NodeId};
 
@@ -27,7 +27,7 @@ pub(super) fn decide(
             limit: MAX_MAINTENANCE_MS,
         });
     }
-    // What the state itself knows; who is silent just now only the leader does, and says so.
+    // Use only committed availability. The leader alone knows which members are unresponsive right now.
     let up = |other: &NodeId| {
         let member = ring.members.get(other);
         let up = member.is_some_and(|one| one.availability == Availability::Up);

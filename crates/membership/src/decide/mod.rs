@@ -1,6 +1,7 @@
-//! May this happen, and which events follow? One file per kind of command.
+//! Validates a command and derives its events, with one file per kind of command.
 //!
-//! Nothing here mutates. A rejection is an answer, the same on every server.
+//! The decision functions never mutate the state. A rejection is a normal outcome, the same on every
+//! server.
 
 mod abort;
 mod access;
@@ -39,10 +40,10 @@ use crate::{
     RequestId, RingCommand, RingConfig, RingState, SLOT_BITS, State, recovery, window,
 };
 
-/// Events, and what the caller should be told.
+/// The events of an accepted command, and notes for its caller.
 #[derive(Debug, Default)]
 pub(crate) struct Decision {
-    /// In order.
+    /// The events to apply, in order.
     pub events: Vec<Event>,
     /// Sentences for the operator.
     pub notes: Vec<String>,
@@ -58,16 +59,16 @@ impl From<Vec<Event>> for Decision {
 }
 
 impl State {
-    /// A control plane that has decided nothing.
+    /// The empty state of an uninitialized cluster.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Applies one committed entry: all of it or none of it, the same on every server.
+    /// Applies one committed entry atomically and deterministically.
     ///
-    /// If `published` names a ring, its new snapshot is to be encoded and its checksum noted
-    /// with [`State::note_checksum`] before the next entry.
+    /// If `published` names a ring, the caller must encode its new snapshot and pass the checksum to
+    /// [`State::note_checksum`] before it applies the next entry.
     pub fn apply(&mut self, entry: &Entry) -> Effect {
         self.wall_ms = self.wall_ms.max(entry.wall_ms);
         if let Some(known) = entry.request_id.and_then(|id| self.answer(id)) {
@@ -89,21 +90,21 @@ impl State {
         Effect { outcome, published }
     }
 
-    /// What `apply` would refuse now, so that nothing hopeless is proposed.
+    /// Checks whether `apply` would accept the request now, to avoid proposing one that will be rejected.
     ///
     /// # Errors
-    /// The rejection.
+    /// The rejection that `apply` would return.
     pub fn check(&self, request: &Request) -> Result<(), Rejection> {
         self.decide(&request.command).map(|_| ())
     }
 
-    /// The answer given to a request id, while it is remembered.
+    /// The cached outcome of a request, unless it has been evicted.
     #[must_use]
     pub fn answer(&self, id: RequestId) -> Option<&Outcome> {
         self.answers.by_id.get(&id)
     }
 
-    /// Notes the checksum of the snapshot that was just published.
+    /// Records the checksum of the snapshot that was just published.
     pub fn note_checksum(&mut self, ring: &RingName, checksum: Checksum) {
         if let Some(ring) = self.rings.get_mut(ring) {
             ring.checksum = checksum;
@@ -194,7 +195,7 @@ impl State {
         crate::strategy::check(config, std::iter::empty())?;
         window::check(config)?;
         config.liveness.checked()?;
-        // A cache that splits or loses an entry has a miss, or an old entry for its lifetime.
+        // Weak quorums are acceptable for a cache: the cost is a miss, or a stale entry until it expires.
         let accept = accept || config.is_cache();
         window::quorums(config.safety_window_ms, config.replication, accept)?;
         Ok(vec![Event::RingCreated {
@@ -344,7 +345,7 @@ fn decide_ring(
     }
 }
 
-/// Whether a command speaks of slots, or leads to what does: not while they get other names.
+/// Whether a command uses slot numbers or starts work that does. A conversion blocks such commands.
 fn names_slots(command: &RingCommand) -> bool {
     match command {
         RingCommand::Change { .. }
@@ -392,7 +393,7 @@ fn names_slots(command: &RingCommand) -> bool {
     }
 }
 
-/// Tells what an applied command means for its caller.
+/// Builds the caller's response from the decision's events.
 pub(crate) fn applied(decision: &Decision, epoch: Epoch) -> Applied {
     let mut applied = Applied {
         epoch,
@@ -405,7 +406,7 @@ pub(crate) fn applied(decision: &Decision, epoch: Epoch) -> Applied {
             Event::PlanStored { id, .. } => applied.plan = Some(*id),
             Event::PlanCommitted { id, changes } => {
                 applied.plan = Some(*id);
-                // The first stands for all: they run, and end, together.
+                // The first change represents them all, because they run and end together.
                 applied.change = changes.first().copied();
                 applied.changes.clone_from(changes);
             }

@@ -1,4 +1,5 @@
-//! Deleting: the only leave to delete a copy, and the note that it is gone (LAST-COPY).
+//! Deletion permits, the only way to delete a retained replica. They ensure that a slot's last copy
+//! survives.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ fn no_such(copies: &CopySet, slot: Slot) -> Rejection {
     }
 }
 
-/// Gives up the grace, and with it the cheap way back; what else a permit asks for stays.
+/// Ends the grace period, and with it the cheap way to move slots back. All other permit checks remain.
 pub(super) fn discard(ring: &RingState, node: Option<&NodeId>) -> Result<Decision, Rejection> {
     let of_it = |copies: &&RetainedCopies| node.is_none_or(|node| copies.node == *node);
     if !ring.retained.iter().any(|copies| of_it(&copies)) {
@@ -56,7 +57,7 @@ pub(super) fn permit(
         return not(first, PermitFault::Grace(left_ms));
     }
     if ring.config.is_cache() {
-        // An entry that is deleted is a miss: there is no last copy to look after.
+        // A deleted cache entry only causes a miss, so no evidence is needed.
         if let Some(slot) = copies.slots.iter().find(|slot| !known.kept.contains(slot)) {
             return Err(no_such(copies, *slot));
         }
@@ -101,8 +102,8 @@ fn deletable(
         .iter()
         .filter_map(|handle| ring.by_handle(*handle))
         .collect();
-    // A node that gained the range again holds a live copy beside the retained one; they are
-    // separate, so deleting the old one takes nothing from the list.
+    // A node that regained the slot stores its live replica separately from the retained one, so it may
+    // count as evidence for deleting the retained one.
     let listed: BTreeSet<&NodeId> = members.iter().map(|member| &member.node_id).collect();
     if !proof.members.iter().map(|member| &member.node).eq(listed) {
         return Err(PermitFault::Unverified);
@@ -128,8 +129,8 @@ fn deletable(
     }
 }
 
-/// How long a list can be, and over how many zones, as a ring's members allow. Found once for all lists that are
-/// looked at: O(members).
+/// The replica count and zone spread that a ring's members allow. Computing it is O(members), so callers
+/// reuse it for all slots.
 pub(crate) struct Room {
     members: usize,
     zones: usize,
@@ -147,7 +148,7 @@ impl Room {
         }
     }
 
-    /// Whether a slot's list uses it. O(rf).
+    /// Whether a slot's replica set reaches both the possible size and the possible zone spread. O(rf).
     pub(crate) fn is_used(&self, ring: &RingState, slot: Slot) -> bool {
         let list = ring.slots.list(slot).iter();
         let members: Vec<_> = list.filter_map(|handle| ring.by_handle(*handle)).collect();

@@ -1,4 +1,4 @@
-//! Plans: kept, dropped, and committed whole or not at all.
+//! Storing, dropping and committing plans. A commit accepts all of a plan's changes or none.
 
 use annulus_ring::{Epoch, RingName, SlotChange};
 
@@ -28,7 +28,7 @@ pub(super) fn store(
         assigner_version,
         target: lists.to_vec(),
         holders: holders(ring, &fold),
-        // Stamped when it is kept.
+        // `evolve` sets the creation time.
         created_at_ms: 0,
         committed: Vec::new(),
     };
@@ -62,7 +62,7 @@ pub(super) fn commit(name: &RingName, ring: &RingState, id: PlanId) -> Result<De
         });
     }
     start::may_start(name, ring)?;
-    // What preflight looks at beside the layout: who is down, and how newcomers registered.
+    // Repeat preflight, since availability and registrations can change without a new layout epoch.
     let fold = whole(ring, &plan.changes)?;
     let found = holders(ring, &fold);
     let other = plan.holders.iter().find(|holder| !found.contains(holder));

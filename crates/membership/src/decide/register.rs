@@ -1,4 +1,4 @@
-//! The roster: a directory gets its incarnation, a node listens elsewhere.
+//! Registering a data directory with a new incarnation, and updating a node's addresses.
 
 use annulus_ring::{Endpoint, Incarnation, NodeId};
 
@@ -19,7 +19,7 @@ pub(super) fn register(
     }) {
         let living = entry.and_then(|entry| entry.registered.as_ref());
         return if living.is_some_and(|living| living.birth == registration.birth) {
-            // The agent asks again: its answer was lost. The same life, nothing new.
+            // The agent is retrying because the response was lost. It keeps its incarnation.
             Ok(Decision::default())
         } else {
             Err(Rejection::RemovedIncarnation {
@@ -47,7 +47,7 @@ pub(super) fn register(
     .into())
 }
 
-/// No member listens there: two behind one address would answer for each other.
+/// Checks that no other member uses this address, since one node would then receive the other's requests.
 fn free(ring: &RingState, node: &NodeId, endpoint: &Endpoint) -> Result<(), Rejection> {
     let taken =
         |member: &&annulus_ring::Member| member.node_id != *node && member.endpoint == *endpoint;
@@ -101,7 +101,7 @@ pub(super) fn set_endpoint(
     if registered(ring, node, incarnation)?.endpoint == *endpoint {
         return Ok(Decision::default());
     }
-    // Only who is no member yet: members that change places must not wait for each other.
+    // Members skip this check, so that two of them can swap addresses without a deadlock.
     if !ring.members.contains_key(node) {
         free(ring, node, endpoint)?;
     }

@@ -1,4 +1,4 @@
-//! A transition that waits for a node that is gone starts again without it.
+//! Restarting a transition without a node that is down and blocks it.
 
 use annulus_ring::{NodeId, Step, TransitionId};
 
@@ -14,7 +14,7 @@ pub(super) fn decide(
         Some(transition) if transition.id == id => transition,
         _ => return Err(Rejection::NoTransition { transition: id }),
     };
-    // From the switch on there is the flip back, which an operator asks for.
+    // After the switch, the way back is a rollback, which an operator must request.
     if transition.step >= Step::Switched {
         return Err(Rejection::TooLateToReplan {
             step: transition.step,
@@ -27,7 +27,7 @@ pub(super) fn decide(
             node: without.clone(),
         })?;
     burial::is_down(ring, member)?;
-    // Of a member that stays, the next target would be the same.
+    // If the member stays in the ring, the next target would include it again.
     let is_going = transition.joining.contains(without) || ring.buried(without);
     if !is_going || !ring.moves_with(member.handle) {
         return Err(Rejection::NothingToReplan {

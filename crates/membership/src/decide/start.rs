@@ -1,4 +1,4 @@
-//! Folding waiting changes into one transition with one target.
+//! Starting a transition that combines queued changes into one target.
 
 use annulus_ring::{Epoch, RingName, SlotChange};
 
@@ -20,7 +20,8 @@ pub(super) fn decide(
     let fold = match changes {
         [] if !lists.is_empty() && all.accepted.is_empty() && all.refused.is_empty() => {
             let fold = fold::fold_only(ring, &[]);
-            // Only where the lists are not as the last change should have left them.
+            // A transition without changes is allowed only to fix replica sets that break the placement
+            // rules.
             if may_be(ring, &fold, &[]).is_ok() {
                 return Err(Rejection::StaleTarget);
             }
@@ -30,7 +31,7 @@ pub(super) fn decide(
         some if all.accepted == some => Some(all.clone()),
         some => Some(fold::fold_only(ring, some)),
     };
-    // Nothing to start is said where there is nothing, or where the rest waits for who is refused.
+    // A command that starts nothing is valid only if no change can run, or if it records rejections.
     let starts = match &fold {
         None => all.accepted.is_empty() || !all.refused.is_empty(),
         Some(fold) => {
@@ -72,7 +73,7 @@ pub(super) fn realign(
     .into())
 }
 
-/// Whether any transition may start now.
+/// Checks that the ring is bootstrapped, not paused, and has no running transition or batch.
 pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejection> {
     if !ring.founded {
         return Err(Rejection::NotFounded { ring: name.clone() });
@@ -89,7 +90,7 @@ pub(super) fn may_start(name: &RingName, ring: &RingState) -> Result<(), Rejecti
     }
 }
 
-/// The start of the transition that carries out `fold`, if its lists are such as may be.
+/// The event that starts the transition for `fold`, after validating the proposed replica sets.
 pub(super) fn started(
     ring: &RingState,
     mut fold: Fold,
@@ -111,7 +112,7 @@ pub(super) fn started(
     })
 }
 
-/// Whether these lists may carry out `fold`.
+/// Checks that the proposed replica sets are a valid target for `fold`.
 pub(crate) fn may_be(ring: &RingState, fold: &Fold, lists: &[SlotChange]) -> Result<(), Rejection> {
     checked_link(ring, fold, lists).map(|_| ())
 }

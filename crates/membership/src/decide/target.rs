@@ -1,5 +1,5 @@
-//! Checks a target that the proposer computed. It is never recomputed here, so that servers of
-//! different assigner versions agree.
+//! Validates the target that the proposer computed. It is never recomputed here, so servers with
+//! different versions of the placement algorithm still agree.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use annulus_ring::{
 
 use crate::{Rejection, RingState, TargetFault};
 
-/// What a new list must be like, whatever was before: as long and as spread as candidates allow.
+/// What every new replica set must meet: eligible nodes, and the size and zone spread that they allow.
 pub(crate) struct Whole {
     pub(crate) zones: ZonesOf,
     length: usize,
@@ -29,7 +29,7 @@ impl Whole {
         }
     }
 
-    /// Whether no list with these pins could keep a member of `old` that may stay.
+    /// Whether these pins leave no room for any replica of `old` that is eligible to stay.
     fn hinder(&self, pins: &[Handle], old: &[Handle]) -> bool {
         let fits = |holder: &Handle| {
             let mut list = pins.to_vec();
@@ -65,10 +65,12 @@ impl Whole {
     }
 }
 
-/// Every slot must end up with a list that is distinct, eligible, as long and as spread as the
-/// candidates allow, with its pins honoured and the owner rule of design section 5 kept. With
-/// `all_change` every slot is in the target, also where its list stays: its quorums do not. With
-/// `pins_yield` a pin gives way where nobody who holds the range could stay beside it.
+/// Checks that every slot ends up with distinct, eligible replicas that include its pins, and as many
+/// replicas and zones as the candidates allow. An owner that stays must remain first, and any other owner
+/// must be a current replica.
+///
+/// With `all_change` the quorums change, so the target must list every slot. With `pins_yield` a pin may
+/// be left unsatisfied if it leaves no room for a current replica.
 pub(super) fn check(
     ring: &RingState,
     candidates: &[Candidate],
@@ -102,7 +104,7 @@ pub(super) fn check(
             if all_change {
                 return fault(TargetFault::Missing);
             }
-            // By a member that leaves, or will have no weight.
+            // An unchanged slot must not stay on a member that leaves or gets weight 0.
             if let Some(held) = old.iter().find(|handle| zones.zone(**handle).is_none()) {
                 return fault(TargetFault::StillHeld(held.0));
             }
@@ -112,7 +114,7 @@ pub(super) fn check(
                     expected: length,
                 });
             }
-            // Another zone may leave a list less spread than it was.
+            // A zone change can leave an unchanged replica set with too little spread.
             let found = zones.over(old);
             if found < spread {
                 let expected = spread;

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Most revoked identities. Every node and relay receives the whole list.
+/// The most revoked identities. Every node and relay receives the whole list.
 pub const MAX_REVOKED: usize = 1_000;
 
 /// The identities that every daemon refuses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations {
-    /// Rises with each change.
+    /// A counter that rises with each revocation or restoration.
     pub version: u64,
-    /// By `ROLE/NAME`.
+    /// The revocations, keyed by `ROLE/NAME`.
     pub identities: BTreeMap<String, Revocation>,
 }
 
@@ -29,6 +29,6 @@ pub struct Revocation {
     pub wall_ms: u64,
     /// The caller that revoked the identity.
     pub actor: String,
-    /// May be empty.
+    /// The caller's reason; may be empty.
     pub reason: String,
 }

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ChangeId, PlanId, RequestId, State};
 
-/// Records kept of changes to rings.
+/// How many records of ring changes are kept.
 pub const MAX_RING_RECORDS: usize = 5_000;
-/// Records kept of server changes, backups and access changes.
+/// How many records of server changes, backups and access changes are kept.
 pub const MAX_CLUSTER_RECORDS: usize = 1_000;
-/// Records kept of rejected requests.
+/// How many records of rejected requests are kept.
 pub const MAX_REJECTED_RECORDS: usize = 1_000;
 /// The actor of an action that has no caller.
 pub const SYSTEM: &str = "system";
@@ -25,7 +25,7 @@ pub struct Action {
     pub actor: String,
     /// The operation, such as `drain_node`.
     pub name: String,
-    /// Absent for an action on the cluster.
+    /// The affected ring; `None` for an action on the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ring: Option<RingName>,
     /// The arguments, for display.
@@ -83,7 +83,7 @@ impl Verdict {
 /// One entry of the trail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Consecutive, from 1.
+    /// The record's number. Numbers are consecutive, from 1.
     pub id: u64,
     /// Unix time in ms.
     pub wall_ms: u64,

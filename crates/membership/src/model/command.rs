@@ -1,7 +1,7 @@
-//! What may be asked of the replicated state.
+//! The commands that the replicated state machine accepts.
 //!
-//! Each type here is part of a wire format (log entries, in a self-describing serde form):
-//! fields are added, never re-meant. Lists of many ranges are packed in it (`packed`).
+//! Every type here is stored in log entries as JSON, so fields may be added but never renamed or
+//! reinterpreted. Long lists of replica sets use the compact encoding in `packed`.
 
 use std::fmt;
 
@@ -34,7 +34,7 @@ macro_rules! id128 {
                 write!(f, "{:08x}..", self.0 >> 96)
             }
         }
-        // Hex, because readers of JSON that know only doubles would bend the number.
+        // Written as hex, because JSON readers that use doubles would lose precision.
         impl Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
                 to.collect_str(self)
@@ -50,15 +50,15 @@ macro_rules! id128 {
 }
 
 id128!(
-    /// What makes a retry harmless: the same id gets the same answer.
+    /// An idempotency key: a retry with the same ID gets the same outcome.
     RequestId
 );
 id128!(
-    /// Drawn and synced by an agent with a new directory.
+    /// A data-directory ID: a random value that an agent persists when it creates its directory.
     Birth
 );
 id128!(
-    /// Drawn at each start of an agent's process.
+    /// A random ID that an agent generates each time its process starts.
     Boot
 );
 
@@ -67,7 +67,7 @@ impl Birth {
     pub(crate) const UNKNOWN: Self = Self(u128::MAX);
 }
 
-/// Number of an accepted change within its ring, from 1.
+/// The ID of an accepted change, counted from 1 within its ring.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -80,7 +80,7 @@ impl fmt::Display for ChangeId {
     }
 }
 
-/// Number of a hand-over wave within its ring, from 1.
+/// The ID of a handover or failover batch, counted from 1 within its ring.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -93,38 +93,38 @@ impl fmt::Display for WaveId {
     }
 }
 
-/// One committed log entry: the leader's stamp on somebody's request.
+/// One committed log entry: a request with the leader's timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Leader's wall clock in ms since 1970; never decreases in the log (`State` takes the
-    /// larger of it and the last one). Shown to people, decides nothing.
+    /// The leader's wall clock, as Unix time in ms, for display only. `State` keeps the maximum so far,
+    /// so its time never decreases.
     pub wall_ms: u64,
-    /// Absent for what the leader proposes by itself.
+    /// The idempotency key; `None` for the leader's own proposals.
     pub request_id: Option<RequestId>,
-    /// What is asked.
+    /// The command to apply.
     pub command: Command,
 }
 
-/// What a follower passes on and the leader turns into an [`Entry`].
+/// A proposal that a follower forwards and the leader turns into an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// See [`Entry::request_id`].
     pub request_id: Option<RequestId>,
-    /// What is asked.
+    /// The command to apply.
     pub command: Command,
 }
 
 /// A change proposed to the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Names the cluster; the first entry of a control plane, harmless when repeated.
+    /// Sets the cluster ID. It is the first entry of a cluster, and is safe to repeat.
     Init {
-        /// Drawn by whoever initialises.
+        /// A random ID that the proposer generates.
         cluster_id: ClusterId,
     },
-    /// Raises `ring_time`.
+    /// Advances ring time.
     Tick {
-        /// At most [`crate::MAX_TICK_MS`].
+        /// The time to add, in ms; at most [`crate::MAX_TICK_MS`].
         elapsed_ms: u64,
     },
     /// Raises the feature level. The proposer checks that every server and agent supports it.
@@ -159,7 +159,7 @@ pub enum Command {
         identity: String,
         /// The caller's identity.
         actor: String,
-        /// May be empty.
+        /// The caller's reason; may be empty.
         reason: String,
     },
     /// Ends a revocation.
@@ -167,11 +167,11 @@ pub enum Command {
         /// `ROLE/NAME`.
         identity: String,
     },
-    /// Something about one ring.
+    /// A command for one ring.
     Ring {
-        /// Which.
+        /// The ring's name.
         ring: RingName,
-        /// What.
+        /// The command.
         command: RingCommand,
     },
 }
@@ -199,33 +199,32 @@ impl Command {
 /// A command about one ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RingCommand {
-    /// Publishes epoch 1, without members.
+    /// Creates the ring and publishes epoch 1, without members.
     Create {
         /// Its settings.
         config: RingConfig,
         /// Accept quorums that break `w + r > rf` or `w > rf/2`.
         accept: bool,
     },
-    /// Takes all founders to `active` in one epoch.
+    /// Bootstraps the ring: all initial members become `active` in one epoch.
     Found {
-        /// Whom, with the evidence that each reported an empty directory on its present link.
-        /// Empty: all whose join was collected.
+        /// The initial members. Each reported an empty directory on its current control stream.
         founders: Vec<Founder>,
-        /// Accept fewer nodes than rf, or than zones for the spread.
+        /// Accept fewer nodes or zones than rf.
         accept: bool,
-        /// The lists, computed by the proposer; handles are given in order of node id from 0.
+        /// The replica sets that the proposer computed. Handles are assigned from 0 in node ID order.
         #[serde(with = "crate::packed")]
         target: Vec<SlotChange>,
     },
-    /// An agent's greeting with an unknown birth and an empty directory.
+    /// Registers an agent that connected with a new, empty data directory.
     Register(Registration),
-    /// A known agent listens elsewhere.
+    /// Records a registered agent's new advertised address.
     SetEndpoint {
-        /// Who.
+        /// The node.
         node: NodeId,
-        /// In which life.
+        /// The node's incarnation.
         incarnation: Incarnation,
-        /// Where now.
+        /// The new address.
         endpoint: Endpoint,
     },
     /// An agent reports a different service address.
@@ -237,43 +236,42 @@ pub enum RingCommand {
         /// The new address, if any.
         service: Option<Endpoint>,
     },
-    /// An operator's request.
+    /// Queues an operator's change.
     Change {
-        /// What for.
+        /// The requested change.
         change: Change,
-        /// Refused if the ring's `layout_epoch` is another.
+        /// If set, the command is rejected unless this is the ring's current layout epoch.
         expected_layout_epoch: Option<Epoch>,
     },
-    /// An operator's request, carried out by a row of transitions, each a part of it: a drain or
-    /// another weight.
+    /// Queues a drain or weight change that is applied gradually, over several transitions.
     ChangeBySteps {
-        /// What for.
+        /// The requested change.
         change: Change,
-        /// How many transitions at most, 2 to [`crate::MAX_ROW`].
+        /// The most transitions to use, from 2 to [`crate::MAX_ROW`].
         steps: u32,
         /// As for [`RingCommand::Change`].
         expected_layout_epoch: Option<Epoch>,
     },
-    /// Keys are to be hashed, or the circle to be cut, in another way.
+    /// Starts a conversion, which changes a cache ring's hash function or doubles a ring's slots.
     Convert {
-        /// Another hash.
+        /// The new hash function; `None` keeps the current one.
         hash: Option<HashName>,
-        /// Another kind of layout, by its word.
+        /// A layout name. Only `slots` is accepted; [`Change::Layout`] changes the layout.
         layout: Option<String>,
-        /// Every slot is split in two.
+        /// Whether to split every slot in two.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         double: bool,
     },
-    /// The running conversion takes effect.
+    /// Makes the running conversion take effect.
     FinishConversion {
-        /// The epoch that began it.
+        /// The epoch that began the conversion.
         begun: Epoch,
-        /// That every member serves nobody since, sorted by node.
+        /// Each member's acknowledgement that it has stopped serving, sorted by node.
         evidence: Vec<NodeEvidence>,
     },
-    /// The running conversion is given up: all goes on as before.
+    /// Cancels the running conversion, so that members serve again with the old settings.
     AbortConversion {
-        /// The epoch that began it.
+        /// The epoch that began the conversion.
         begun: Epoch,
     },
     /// Starts copying a durable ring's data to its places under another hash or seed.
@@ -303,16 +301,16 @@ pub enum RingCommand {
         /// The transition.
         transition: TransitionId,
     },
-    /// Folds queued changes into one transition.
+    /// Combines queued changes into one transition and starts it.
     Start {
-        /// The changes folded, in order of acceptance: those that wait and may go on, or some of them.
+        /// The changes to run, in order of acceptance: all queued ones that pass preflight, or a subset.
         changes: Vec<ChangeId>,
         /// The `layout_epoch` that `target` was computed on.
         base_layout_epoch: Epoch,
-        /// Version of the assigner that computed it.
+        /// The version of the placement algorithm that computed `target`.
         assigner_version: u32,
-        /// Changed slots and their new lists. Handles of joiners are as
-        /// [`crate::fold::new_members`] gives them.
+        /// The changed slots and their new replica sets. Joining nodes have the handles that
+        /// [`crate::fold::new_members`] assigns.
         #[serde(with = "crate::packed")]
         target: Vec<SlotChange>,
     },
@@ -326,14 +324,14 @@ pub enum RingCommand {
     },
     /// Takes the running transition from one step to the next.
     Advance {
-        /// Which transition.
+        /// The running transition.
         transition: TransitionId,
-        /// The step it is in.
+        /// The step that the transition must be in.
         from_step: Step,
-        /// Why it may go on.
+        /// The node reports which prove that the step is complete.
         evidence: Evidence,
     },
-    /// One wave of changes of owner.
+    /// Starts or ends a handover batch that runs alone.
     HandOver(HandOver),
     /// Steps of several batches, all or none, in at most one epoch. Batches started this way may run
     /// beside others, on disjoint slots.
@@ -345,117 +343,117 @@ pub enum RingCommand {
         /// The down time, in ms.
         down_ms: Option<u64>,
     },
-    /// Withdraws a change: from the queue, or with its transition in steps 1 to 6.
+    /// Aborts a change. If its transition is running, the transition is undone too.
     Abort {
-        /// Which.
+        /// The change to abort.
         change: ChangeId,
     },
-    /// The running transition starts again without a node that gains and is down: a joiner, whose
-    /// join is refused, or a member that is to be removed. The other changes wait again.
+    /// Aborts the running transition so that it can restart without a node that is down: a joining node,
+    /// whose join is then rejected, or a member that was declared dead. The other changes are requeued.
     Replan {
-        /// Which transition.
+        /// The running transition.
         transition: TransitionId,
-        /// Who is down.
+        /// The node that is down.
         without: NodeId,
     },
     /// Ends the soak now.
     Settle,
-    /// The leader finds members silent for too long, or well again: clients try them last, or not.
+    /// Marks members as down or up again. Clients try members that are down last.
     Availability {
-        /// Who.
+        /// The first affected member.
         node: NodeId,
-        /// In which life.
+        /// That member's incarnation.
         incarnation: Incarnation,
-        /// From now on.
+        /// The new availability.
         availability: Availability,
-        /// Who else, in which life: a zone falls silent in one epoch.
+        /// Further members and their incarnations, so that a whole zone can be marked in one epoch.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         others: Vec<(NodeId, Incarnation)>,
     },
-    /// A member is about to be stopped for a while: its ranges are handed over before, and its
-    /// silence means nothing until the end.
+    /// Starts or ends a member's maintenance. The member hands over its slots first, and its missed
+    /// heartbeats are then ignored until the maintenance ends.
     Maintain {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// For how long, in ms of ring time, at most [`crate::MAX_MAINTENANCE_MS`]; none: it is
-        /// over.
+        /// The duration in ms of ring time, at most [`crate::MAX_MAINTENANCE_MS`]; `None` ends the
+        /// maintenance.
         for_ms: Option<u64>,
-        /// Accept that ranges may have fewer members up than their quorums need.
+        /// Accept that slots may have fewer live replicas than their quorums need.
         accept: bool,
     },
-    /// All movement stops where it is: no step, no wave, no copying, no deletion. Every step is
-    /// safe to stay in; aborts and flips back go on.
+    /// Pauses or resumes transition steps, planned handovers, copying and deletion. A transition can stay
+    /// in any step safely. Aborts, rollbacks and failovers continue during a pause.
     Pause {
-        /// Why, for people; none: movement goes on.
+        /// The operator's reason; `None` resumes the ring.
         reason: Option<String>,
     },
-    /// Nothing is deleted on this ring, however old.
+    /// Sets or releases the deletion hold, which keeps all retained replicas regardless of their age.
     Hold {
-        /// Why, for people; none: permits are given again.
+        /// The operator's reason; `None` releases the hold.
         reason: Option<String>,
     },
-    /// Members that stay down are removed by themselves, as far as no operator's word is needed.
+    /// Configures automatic removal of members that stay down. It skips removals that need an operator's
+    /// confirmation.
     AutoRemove {
-        /// After so long, in ms of the leader's clock, at least [`crate::MIN_AUTO_REMOVE_MS`]; none:
-        /// never, which is the default.
+        /// The delay in ms of the leader's clock, at least [`crate::MIN_AUTO_REMOVE_MS`]. `None`, the
+        /// default, disables automatic removal.
         after_ms: Option<u64>,
     },
-    /// Retained copies are given up: permits to delete them need no grace any more, and all the rest
-    /// of their evidence as before.
+    /// Ends the grace period of retained replicas. Their deletion permits still need all other evidence.
     DiscardRetained {
-        /// Whose; none: all of the ring.
+        /// The node that holds the replicas; `None` means every node.
         node: Option<NodeId>,
     },
-    /// Leave to delete retained copies.
+    /// Grants a deletion permit for retained replicas.
     Permit {
-        /// Whose copies.
+        /// The replicas that may be deleted.
         copies: CopySet,
-        /// Per slot: the read set holds verified complete copies.
+        /// For each slot, proof that its read set holds complete, verified replicas.
         evidence: Vec<SlotEvidence>,
     },
-    /// A member that this change takes for dead has not been heard for its safety window: it serves
-    /// nothing any more. The leader's own.
+    /// Records that the safety window of a member that was declared dead has expired, so the member can
+    /// no longer be serving. Only the leader proposes this.
     WindowRanOut {
-        /// The change.
+        /// The change that declared the member dead.
         change: ChangeId,
     },
-    /// Ranges whose every member is taken for dead and surely silent, and that an operator quoted, begin
-    /// anew, empty, at members that are there. The leader's own.
+    /// Recreates slots empty on live members. The operator must have given up their data, and all their
+    /// replicas must be declared dead and known to have stopped. Only the leader proposes this.
     BeginEmpty {
         /// The `layout_epoch` that `lists` was computed on.
         base_layout_epoch: Epoch,
-        /// All such ranges, in order, each with a whole list of members that are up.
+        /// All such slots in order, each with a complete replica set of live members.
         #[serde(with = "crate::packed")]
         lists: Vec<SlotChange>,
-        /// That each of those has acked the last change of its ranges, sorted by node: what it held of
-        /// before is set aside.
+        /// Each new replica's acknowledgement of its slots' last change, sorted by node. It shows that
+        /// the node has set aside any older data for them.
         evidence: Vec<NodeEvidence>,
     },
-    /// Copies deleted under their permit.
+    /// Records that a node has deleted retained replicas under a permit.
     Released {
-        /// Which.
+        /// The deleted replicas.
         copies: CopySet,
     },
-    /// Keeps what a set of changes would make of the ring; changes nothing else.
+    /// Stores a plan, which previews a set of changes without applying them.
     StorePlan {
-        /// What is to be changed, in order; see [`crate::plan::MAX_PLAN_CHANGES`].
+        /// The planned changes, in order; at most [`crate::plan::MAX_PLAN_CHANGES`].
         changes: Vec<Change>,
         /// The `layout_epoch` that `target` was computed on.
         base_layout_epoch: Epoch,
-        /// Version of the assigner that computed it.
+        /// The version of the placement algorithm that computed `target`.
         assigner_version: u32,
-        /// Changed slots and their new lists, as in [`RingCommand::Start`].
+        /// The changed slots and their new replica sets, as in [`RingCommand::Start`].
         #[serde(with = "crate::packed")]
         target: Vec<SlotChange>,
     },
-    /// Accepts all changes of a plan and starts the transition to its very target, in one epoch.
+    /// Accepts all changes of a plan and starts a transition to exactly its target, in one epoch.
     CommitPlan {
-        /// Which.
+        /// The plan to commit.
         plan: PlanId,
     },
-    /// Keeps a plan no longer.
+    /// Deletes a stored plan.
     DropPlan {
-        /// Which.
+        /// The plan to delete.
         plan: PlanId,
     },
     /// Changes soak and grace, including those that are running.
@@ -486,35 +484,35 @@ pub enum RingCommand {
     Adopt(Part),
 }
 
-/// Settings of a ring. The seed, kind, cache settings and safety window never change.
+/// A ring's settings. The kind, cache settings and safety window never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingConfig {
-    /// k: 2^k slots.
+    /// The ring has 2^`slot_bits` slots.
     pub slot_bits: u8,
-    /// Hash of keys.
+    /// The hash function for keys.
     pub hash: HashName,
-    /// Seed of the hash.
+    /// The seed of the hash function.
     pub seed: u64,
-    /// rf, w, r.
+    /// The replication factor and the write and read quorums.
     pub replication: Replication,
-    /// How long the old lists go on getting every write after the switch, in ms of ring time.
-    /// Longer: an instant way back for longer; the price is writes to both lists.
+    /// How long the old replica sets keep receiving writes after the switch, in ms of ring time. A longer
+    /// soak allows an instant rollback for longer, at the cost of writing to both sets.
     pub soak_ms: u64,
-    /// How long a loser's copy is kept after the end of a transition, in ms of ring time.
+    /// How long an outgoing replica retains its data after a transition ends, in ms of ring time.
     pub grace_ms: u64,
-    /// Data, or entries of a cache.
+    /// Whether the ring holds durable data or a cache.
     #[serde(default, skip_serializing_if = "RingKind::is_durable")]
     pub kind: RingKind,
-    /// Cache: how long gainers are filled before they are switched on. Longer: fewer misses after
-    /// the switch; the price is a longer transition.
+    /// For cache rings: how long incoming replicas are filled before the switch. A longer warm-up means
+    /// fewer misses afterward, but a longer transition.
     #[serde(default, skip_serializing_if = "WarmUp::is_none")]
     pub warm_up: WarmUp,
-    /// Cache: whether a node that hears nothing of the control plane goes on serving. `false`
-    /// trades its hits for the certainty that it serves nothing that was invalidated elsewhere.
+    /// For cache rings: whether a node keeps serving while it cannot reach the control plane. `false`
+    /// gives up those hits so that the node never serves an entry that was invalidated elsewhere.
     #[serde(default = "yes", skip_serializing_if = "is_yes")]
     pub serve_when_isolated: bool,
-    /// Durable: how long a member that hears nothing from the control plane goes on serving, in ms;
-    /// none: for ever. In [`crate::SAFETY_WINDOW_MS`].
+    /// For durable rings: how long a member keeps serving without the control plane, in ms, within
+    /// [`crate::SAFETY_WINDOW_MS`]. `None` means indefinitely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub safety_window_ms: Option<u64>,
     /// How slots are assigned to nodes.
@@ -557,23 +555,23 @@ impl Default for RingConfig {
     }
 }
 
-/// A founder, with what the leader saw of it.
+/// An initial member of a ring, as the leader observed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founder {
-    /// Who.
+    /// The node.
     pub node: NodeId,
-    /// In which life it reported an empty directory on its present link.
+    /// The incarnation that reported an empty directory on its current control stream.
     pub incarnation: Incarnation,
 }
 
-/// What an agent says of itself when it has a new directory.
+/// The details with which an agent registers a new data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// Its name.
+    /// The node's ID.
     pub node: NodeId,
-    /// Drawn with the directory.
+    /// The data-directory ID.
     pub birth: Birth,
-    /// Where it listens.
+    /// The node's advertised address.
     pub endpoint: Endpoint,
     /// Its zone, as configured at the agent.
     pub zone: Zone,
@@ -581,80 +579,80 @@ pub struct Registration {
     pub weight: Weight,
 }
 
-/// An operator's request.
+/// A change of membership or placement that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Make a registered node a member.
     Join {
-        /// Who.
+        /// The node that joins.
         node: NodeId,
-        /// Must agree with the registration, where given.
+        /// The expected zone. If given, it must match the registration.
         zone: Option<Zone>,
-        /// Must agree with the registration, where given.
+        /// The expected weight. If given, it must match the registration.
         weight: Option<Weight>,
-        /// Accept that it gets a copy of every range, as the first of a new zone may.
+        /// Accept that the node gets a replica of every slot, as the first node of a new zone may.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         accept: bool,
     },
-    /// Move every range off a member, then let it leave.
+    /// Move every slot off a member, then remove the member.
     Drain {
-        /// Who.
+        /// The member to drain.
         node: NodeId,
     },
-    /// Give a member another share; 0: it stays a member and owns nothing.
+    /// Change a member's weight. With weight 0 it stays a member but holds no slots.
     Weight {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// Its share from the end of the transition on.
+        /// The new weight, which takes effect when the transition ends.
         weight: Weight,
     },
-    /// A registered node takes the very ranges of a member of its zone, which leaves.
+    /// Give exactly a member's slots to a registered node in the same zone, and remove the member.
     Replace {
-        /// Who leaves.
+        /// The member that leaves.
         node: NodeId,
-        /// Who comes.
+        /// The node that replaces it.
         by: NodeId,
-        /// The one that leaves is dead.
+        /// Set if the replaced member is dead.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         burial: Option<Burial>,
     },
-    /// Take a dead member out: what it held is rebuilt from the others. From acceptance on its
-    /// agent is refused, and nothing waits for it.
+    /// Force the removal of a dead member, and rebuild its replicas from the others. Once the change is
+    /// accepted, the member's agent is refused.
     Remove {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
-        /// What the operator says of it.
+        /// The risks that the operator has confirmed.
         burial: Burial,
     },
-    /// The lists of these slots name a member, whatever balance says.
+    /// Keep a member in the replica sets of these slots, regardless of balance.
     Pin {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// Which slots.
+        /// The slots to pin.
         slots: Spans,
-        /// Whether it owns them too.
+        /// Whether the member must also own the slots.
         kind: PinKind,
     },
-    /// Lifts pins to a node; balance decides again.
+    /// Remove a node's pins, so that its slots are placed by balance again.
     Unpin {
-        /// To whom.
+        /// The node whose pins are removed.
         node: NodeId,
-        /// In which slots; none: in all.
+        /// The slots to unpin; `None` means all.
         slots: Option<Spans>,
     },
-    /// A member stands in another zone: the lists are spread anew.
+    /// Change a member's zone and rebalance replicas across zones.
     Zone {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// Where it stands from the end of the transition on.
+        /// The new zone, which takes effect when the transition ends.
         zone: Zone,
-        /// Accept that it gets a copy of every range, as the first of a new zone may.
+        /// Accept that the node gets a replica of every slot, as the first node of a new zone may.
         accept: bool,
     },
-    /// Another number of replicas, or other quorums. Every range keeps the old w until the new
-    /// lists are read by everybody.
+    /// Change the replication factor or the quorums. The old write quorum applies until every node reads
+    /// from the new replica sets.
     Replication {
-        /// From the end of the transition on.
+        /// The new settings, which take effect when the transition ends.
         to: Replication,
         /// Accept quorums that break `w + r > rf` or `w > rf/2`.
         accept: bool,
@@ -664,34 +662,35 @@ pub enum Change {
         /// The new strategy.
         to: Strategy,
     },
-    /// Every member of a zone leaves, in one transition.
+    /// Drain every member of a zone in one transition.
     DrainZone {
-        /// Which.
+        /// The zone to drain.
         zone: Zone,
-        /// Accept that lists spread over fewer zones.
+        /// Accept that replica sets will span fewer zones.
         accept: bool,
     },
 }
 
-/// What an operator says of a member that will not come back.
+/// The risks that an operator confirms for a forced removal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Burial {
-    /// Ranges of which too few other members are up to prove that no acknowledged write is lost,
-    /// quoted.
+    /// The slots that may lose acknowledged writes, because too few other replicas are up to rule that
+    /// out.
     #[serde(default, skip_serializing_if = "Spans::is_empty")]
     pub lost: Spans,
-    /// Ranges of which no other member is up, quoted: all that they held is gone, and they begin anew,
-    /// empty, once every member of them is taken for dead.
+    /// The slots without another live replica, whose data the operator gives up. They are recreated empty
+    /// once all their replicas are declared dead.
     #[serde(default, skip_serializing_if = "Spans::is_empty")]
     pub empty: Spans,
-    /// The operator's word that its process is stopped, with who says so and why: stands in for
-    /// the refusals that too few members can give (r = 1), and for its safety window. At most [`crate::MAX_REASON`] bytes.
+    /// The operator's confirmation that the node's process is stopped, with who confirmed it and why; at
+    /// most [`crate::MAX_REASON`] bytes. It replaces fencing where too few replicas remain (as with r =
+    /// 1), and the wait for the safety window.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped: Option<String>,
 }
 
 impl Burial {
-    /// Whether the operator accepts that acknowledged writes of this range are lost.
+    /// Whether the operator accepts the loss of acknowledged writes in this slot.
     #[must_use]
     pub fn gives_up(&self, slot: Slot) -> bool {
         self.lost.contains(slot) || self.empty.contains(slot)
@@ -699,7 +698,7 @@ impl Burial {
 }
 
 impl Change {
-    /// The node it is about; of a replacement the one that leaves.
+    /// The node that the change concerns. For a replacement, this is the node that leaves.
     #[must_use]
     pub fn node(&self) -> Option<&NodeId> {
         match self {
@@ -715,7 +714,7 @@ impl Change {
         }
     }
 
-    /// What it is about besides the node, for people; may be empty.
+    /// The change's arguments other than the node, for display; may be empty.
     #[must_use]
     pub fn about(&self) -> String {
         match self {
@@ -745,7 +744,7 @@ impl Change {
         }
     }
 
-    /// Who becomes a member by it.
+    /// The node that this change makes a member.
     #[must_use]
     pub fn joiner(&self) -> Option<&NodeId> {
         match self {
@@ -762,7 +761,8 @@ impl Change {
         }
     }
 
-    /// Who gives up every range by it; a zone's members are named by the ring.
+    /// The node that this change moves all slots off. `None` for a zone drain, whose nodes depend on the
+    /// ring.
     #[must_use]
     pub fn vacates(&self) -> Option<&NodeId> {
         match self {
@@ -781,7 +781,7 @@ impl Change {
         }
     }
 
-    /// Who is dead, and what is said of it.
+    /// The node that this change declares dead, and the risks that the operator confirmed.
     #[must_use]
     pub fn buries(&self) -> Option<(&NodeId, &Burial)> {
         match self {
@@ -799,7 +799,7 @@ impl Change {
         }
     }
 
-    /// One word, or two: "join", "drain zone".
+    /// The name of this kind of change, such as "join" or "drain zone".
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -818,59 +818,59 @@ impl Change {
     }
 }
 
-/// A hand-over wave's life: begun, then committed or aborted.
+/// A step of a handover or failover batch, which is started and then committed or aborted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandOver {
-    /// The owner is to seal these ranges.
+    /// Starts a planned handover: the owner must seal these slots.
     Begin {
-        /// Who owns them now.
+        /// The current owner.
         owner: NodeId,
-        /// Who shall.
+        /// The next owner.
         successor: NodeId,
-        /// Sorted, at most [`crate::MAX_WAVE`].
+        /// The slots, sorted; at most [`crate::MAX_WAVE`].
         slots: Vec<Slot>,
     },
-    /// Reorders the lists, in one epoch.
+    /// Completes a planned handover: the successor becomes the owner of all its slots in one epoch.
     Commit {
-        /// Which wave.
+        /// The batch.
         wave: WaveId,
-        /// F of each slot in the wave's order, as the owner reported it after sealing.
+        /// Each slot's final position, in the batch's order, as the owner reported it after sealing.
         sealed: Vec<Position>,
-        /// The same as the successor confirmed it. `decide` compares.
+        /// The positions that the successor confirmed holding. They must equal `sealed`.
         confirmed: Vec<Position>,
-        /// In which life the owner sealed.
+        /// The incarnation of the owner that sealed.
         owner_incarnation: Incarnation,
-        /// In which life the successor confirmed.
+        /// The incarnation of the successor that confirmed.
         successor_incarnation: Incarnation,
     },
-    /// Lifts the seal, or the refusals.
+    /// Aborts a batch, which lifts its seals.
     Abort {
-        /// Which wave.
+        /// The batch.
         wave: WaveId,
     },
-    /// Failover: the owner is silent, so the members of its lists are to refuse its reign, durably.
-    /// An epoch that changes the ranges for writes (story F1).
+    /// Starts a failover: the slots' replicas must durably seal the owner's term. This publishes an epoch
+    /// and updates the slots' last change.
     Intend {
-        /// Who owns them now, committed as down.
+        /// The current owner. Below feature level 3 it must be marked down.
         owner: NodeId,
-        /// Who shall.
+        /// The next owner.
         successor: NodeId,
-        /// Sorted, at most [`crate::MAX_FAILOVER`].
+        /// The slots, sorted; at most [`crate::MAX_FAILOVER`].
         slots: Vec<Slot>,
     },
-    /// The successor holds what enough members held after they refused; reorders the lists, in one
-    /// epoch.
+    /// Completes a failover in one epoch. The successor has stored the tails of enough sealed replicas to
+    /// hold every acknowledged write.
     Succeed {
-        /// Which wave.
+        /// The batch.
         wave: WaveId,
-        /// Members that refuse the owner's reign since they adopted the intent, sorted by node.
+        /// The replicas that sealed the owner's term after the failover began, sorted by node.
         fenced: Vec<NodeEvidence>,
-        /// Those of them whose tails the successor stored, sorted; itself not among them.
+        /// The nodes in `fenced` whose tails the successor stored, sorted. The successor is not included.
         read: Vec<NodeId>,
     },
 }
 
-/// SHA-256 root over what one side reported; see [`crate::evidence`].
+/// A SHA-256 hash over what one side of a copy reported; see [`crate::evidence`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Root(#[serde(with = "hex32")] pub [u8; 32]);
@@ -897,67 +897,66 @@ mod hex32 {
     }
 }
 
-/// What the leader saw that lets a transition go on. `decide` checks that it is complete for the
-/// state, of these incarnations and session, and that both sides agree.
+/// The node reports that allow a transition to advance. `decide` checks that they are complete, belong to
+/// the current incarnations and session, and agree between owners and incoming replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
-    /// One per node of the step's barrier, sorted by node.
+    /// One acknowledgement from each node that the step waits for, sorted by node.
     pub nodes: Vec<NodeEvidence>,
-    /// One per member that copies, sorted; empty where the step asks nothing of copies. Not one per owner
-    /// and gainer: of those a ring may have more than an entry can hold.
+    /// One item per receiving node, sorted; empty if the step checks no copies. An item per pair of owner
+    /// and receiver could exceed the size limit of a log entry.
     #[serde(alias = "pairs", deserialize_with = "crate::evidence::copies")]
     pub copies: Vec<CopyEvidence>,
 }
 
-/// One node's durable word.
+/// One node's durable acknowledgement of an epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEvidence {
-    /// Who.
+    /// The node.
     pub node: NodeId,
-    /// In which life.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// In which session.
+    /// The session that the acknowledgement belongs to.
     pub session: SessionId,
-    /// Adopted and drained.
+    /// The epoch that the node has adopted, with no earlier request still in flight.
     pub acked_epoch: Epoch,
-    /// Gainer of a cache ring whose warm-up asks for it: hits of 1,000 lookups.
+    /// An incoming cache replica's hits per 1,000 lookups, if the warm-up depends on the hit ratio.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hit_permille: Option<u16>,
 }
 
-/// What both ends reported of all that one member copies.
+/// A summary of what one receiving node and its source owners reported about the slots that it copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyEvidence {
-    /// Who copies.
+    /// The receiving node.
     pub gainer: NodeId,
-    /// How many ranges.
+    /// The number of slots that it copies.
     pub ranges: u32,
-    /// Root over what their owners reported of them; absent where only the gainer speaks.
+    /// The hash over the owners' reports; `None` in steps where only the receiver reports.
     pub source_root: Option<Root>,
-    /// Root over what the gainer reported of them.
+    /// The hash over the receiver's reports.
     pub gainer_root: Root,
 }
 
-/// One slot whose read set holds verified complete copies.
+/// Proof that one slot's read set holds complete, verified replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotEvidence {
-    /// Which.
+    /// The slot.
     pub slot: Slot,
-    /// The members, with life and adopted epoch, sorted by node. The owner is among them; each
-    /// other's digest equalled the owner's at a cut taken since it adopted the end of the
-    /// transition.
+    /// The slot's replicas, including the owner, sorted by node. Each one's digest matched the owner's at
+    /// a cut taken after it adopted the end of the transition.
     pub members: Vec<NodeEvidence>,
 }
 
-/// Copies of one node from one session.
+/// Retained replicas that one node keeps from one session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopySet {
-    /// Who keeps them.
+    /// The node that holds the replicas.
     pub node: NodeId,
-    /// In which life.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// The session whose end made them retained.
+    /// The session at whose end the replicas were retained.
     pub session: SessionId,
-    /// Sorted, each once.
+    /// The slots, sorted and unique.
     pub slots: Vec<Slot>,
 }

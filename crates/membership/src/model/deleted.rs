@@ -12,7 +12,7 @@ const MAX_DELETED: usize = 1_024;
 /// The last generation of recently deleted rings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedRings {
-    /// Oldest first.
+    /// Each deleted ring's name and last generation, oldest first.
     recent: VecDeque<(RingName, Generation)>,
     /// The highest generation among the records that were dropped.
     evicted: Generation,
@@ -55,7 +55,7 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// A ring in a generation that its name has never had.
+    /// Creates a ring in a generation that no earlier ring of this name has used.
     pub(crate) fn new_ring(&self, name: &RingName, config: RingConfig) -> RingState {
         let deleted_generation = self.deleted.get(name).unwrap_or(self.deleted.evicted);
         let generation = deleted_generation.next().max(self.generation_floor);

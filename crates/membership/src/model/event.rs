@@ -1,4 +1,4 @@
-//! What followed from a command. Past tense; each carries all that `evolve` needs.
+//! The events that `decide` derives from a command. Each carries everything that `evolve` needs.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ use crate::{
 /// A fact about the whole control plane or one ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The cluster has its name.
+    /// The cluster ID was set.
     Initialised {
-        /// Which.
+        /// The cluster's ID.
         cluster_id: ClusterId,
     },
-    /// Ring time went on.
+    /// Ring time advanced.
     Ticked {
-        /// By how much.
+        /// The added time, in ms.
         elapsed_ms: u64,
     },
     /// The feature level rose.
@@ -32,23 +32,23 @@ pub enum Event {
         /// The new level.
         level: FeatureLevel,
     },
-    /// A ring exists.
+    /// A ring was created.
     RingCreated {
         /// Its settings.
         config: RingConfig,
     },
-    /// A directory has its incarnation.
+    /// A data directory was registered and given an incarnation.
     Registered {
-        /// Who.
+        /// The node.
         node: NodeId,
-        /// What is known of it.
+        /// The node's registration.
         registered: Registered,
     },
-    /// A node listens elsewhere.
+    /// A node's advertised address changed.
     EndpointChanged {
-        /// Who.
+        /// The node.
         node: NodeId,
-        /// Where.
+        /// The new address.
         endpoint: Endpoint,
     },
     /// A node's service address changed.
@@ -58,169 +58,169 @@ pub enum Event {
         /// The new address, if any.
         service: Option<Endpoint>,
     },
-    /// The founders own the circle.
+    /// The ring was bootstrapped.
     Founded {
-        /// The members.
+        /// The initial members.
         members: Vec<Member>,
-        /// A list for every slot.
+        /// A replica set for every slot.
         target: Vec<SlotChange>,
         /// Jump rings: the members in bucket order.
         buckets: Vec<NodeId>,
-        /// The collected joins that this carries out.
+        /// The queued joins that the bootstrap completes.
         changes: Vec<ChangeId>,
     },
-    /// An operator's request waits.
+    /// An operator's change was queued.
     ChangeAccepted {
-        /// Its number.
+        /// The change's ID.
         id: ChangeId,
-        /// What was asked.
+        /// The requested change.
         change: Change,
-        /// Part of a row: not before that one is done.
+        /// The previous step of a gradual change, which must finish first.
         after: Option<ChangeId>,
     },
-    /// It no longer passed preflight when folded.
+    /// A queued change was rejected, because it can no longer run.
     ChangeRefused {
-        /// Which.
+        /// The rejected change.
         id: ChangeId,
-        /// Why.
+        /// The reason for the rejection.
         rejection: Rejection,
     },
-    /// It came about without a transition of its own.
+    /// A change was completed without a transition of its own.
     ChangeDone {
-        /// Which.
+        /// The completed change.
         id: ChangeId,
     },
-    /// It was withdrawn from the queue.
+    /// A change was aborted without undoing a transition.
     ChangeWithdrawn {
-        /// Which.
+        /// The aborted change.
         id: ChangeId,
     },
-    /// Ranges are to move.
+    /// A transition started.
     TransitionStarted {
-        /// Its number.
+        /// The transition's ID.
         id: TransitionId,
-        /// What it carries out.
+        /// The changes that the transition carries out.
         changes: Vec<ChangeId>,
-        /// New members, joining.
+        /// The new members, in state `joining`.
         joiners: Vec<Member>,
-        /// Members that drain from now on.
+        /// The members that start draining.
         leavers: Vec<NodeId>,
-        /// Weights that hold from its end on.
+        /// The weights that take effect when the transition ends.
         weights: BTreeMap<NodeId, Weight>,
-        /// What else holds from its end on.
+        /// The other settings that take effect when the transition ends.
         afterwards: Afterwards,
-        /// rf, w and r as published, where they differ between the old lists and the new ones.
+        /// The published replication settings of the old and new replica sets, if they differ.
         requorum: Option<Requorum>,
-        /// New lists of the changed slots.
+        /// The new replica sets of the changed slots.
         target: Vec<SlotChange>,
     },
-    /// The transition is one step further.
+    /// The transition advanced by one step.
     StepEntered {
-        /// Which step.
+        /// The new step.
         step: Step,
     },
-    /// The transition goes back from the switch; see [`Step::FlippingBack`].
+    /// An abort after the switch started a rollback; see [`Step::FlippingBack`].
     FlipBackBegun {
-        /// The change that is withdrawn at its end; the others wait again then.
+        /// The change that is aborted when the rollback ends. The other changes are then requeued.
         change: ChangeId,
     },
     /// The operator ended the soak.
     SettleAsked,
-    /// The transition ended well; its new lists are the lists.
+    /// The transition completed, so its new replica sets replace the old ones.
     Settled,
-    /// The table already equals the strategy's.
+    /// A chain ended, because the table already equals the one that the layout prescribes.
     ChainEnded,
     /// The transition was undone.
     TransitionAborted {
-        /// The change that was withdrawn, if one was; the others wait again.
+        /// The aborted change, if any. The other changes are requeued.
         change: Option<ChangeId>,
     },
-    /// An owner is to seal ranges.
+    /// A planned handover started, so the owner must seal its slots.
     WaveBegun {
-        /// The wave.
+        /// The new batch.
         wave: Wave,
     },
-    /// Members are to refuse the reign of an owner that is silent.
+    /// A failover started, so the replicas must seal the owner's term.
     FailoverBegun {
-        /// The wave.
+        /// The new batch.
         wave: Wave,
     },
-    /// The successor owns them.
+    /// A batch completed, and the successor now owns its slots.
     WaveCommitted {
-        /// Which batch.
+        /// The completed batch.
         wave: WaveId,
-        /// The lists, successor first.
+        /// The reordered replica sets, successor first.
         lists: Vec<(Slot, List)>,
     },
     /// The failure-detection times changed.
     LivenessSet(Liveness),
-    /// The seal is lifted.
+    /// A batch was aborted, which lifts its seals.
     WaveAborted {
-        /// Which.
+        /// The aborted batch.
         wave: WaveId,
     },
-    /// The grace of retained copies is over.
+    /// An operator ended the grace period of retained replicas.
     RetainedDiscarded {
-        /// Whose; none: all.
+        /// The node that holds the replicas; `None` means every node.
         node: Option<NodeId>,
     },
-    /// Copies may be deleted.
+    /// A deletion permit was granted.
     Permitted {
-        /// Which.
+        /// The retained replicas that may be deleted.
         copies: CopySet,
     },
-    /// Whom this change takes for dead serves nothing any more.
+    /// The safety window of a member that was declared dead has expired.
     WindowRanOut {
-        /// The change.
+        /// The change that declared the member dead.
         change: ChangeId,
     },
-    /// Ranges begin anew: whoever is listed and acked nothing since opens an empty copy.
+    /// Slots were recreated empty. Each new replica opens an empty copy when it first adopts this epoch.
     BegunEmpty {
-        /// Which, with their new lists.
+        /// The slots and their new replica sets.
         lists: Vec<SlotChange>,
     },
-    /// Copies are deleted.
+    /// A node deleted retained replicas.
     Released {
-        /// Which.
+        /// The deleted replicas.
         copies: CopySet,
     },
-    /// Clients try a member last, or no longer last.
+    /// A member was marked down or up.
     AvailabilityChanged {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// From now on.
+        /// The new availability.
         availability: Availability,
     },
-    /// Movement stands still, or goes on.
+    /// Movement was paused or resumed.
     PauseSet {
-        /// Why it stands still.
+        /// The reason for the pause; `None` if the ring was resumed.
         reason: Option<String>,
     },
-    /// Nothing is deleted, or things are again.
+    /// The deletion hold was set or released.
     HoldSet {
-        /// Why nothing is.
+        /// The reason for the hold; `None` if it was released.
         reason: Option<String>,
     },
-    /// A member is being looked after, or no longer.
+    /// A member's maintenance started or ended.
     MaintenanceSet {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// Ring time of its end.
+        /// The ring time at which the maintenance expires; `None` if it ended now.
         until_ms: Option<u64>,
     },
-    /// Dead members are removed by themselves, or not.
+    /// Automatic removal of dead members was configured.
     AutoRemoveSet {
-        /// After how long.
+        /// The delay in ms; `None` disables automatic removal.
         after_ms: Option<u64>,
     },
-    /// Members are to serve nobody until the ring is converted, or is not to be.
+    /// A conversion started. Members stop serving until it completes or is canceled.
     ConversionBegun {
-        /// To what.
+        /// The new hash function and slot count.
         to: Coordinates,
     },
-    /// Keys have their new places.
+    /// The conversion took effect.
     Converted,
-    /// It was given up.
+    /// The conversion was canceled.
     ConversionAborted,
     /// Nodes start to stage their data under another hash.
     RepartitionBegun(Repartition),
@@ -230,31 +230,31 @@ pub enum Event {
     Unsealed,
     /// A rollback began that withdraws no change.
     RollbackBegun,
-    /// A plan is kept.
+    /// A plan was stored.
     PlanStored {
-        /// Its number.
+        /// The plan's ID.
         id: PlanId,
-        /// The plan, not yet stamped.
+        /// The plan, without its creation time.
         plan: Plan,
     },
-    /// A plan became changes, which run.
+    /// A plan was committed, and its changes are running.
     PlanCommitted {
-        /// Which.
+        /// The committed plan.
         id: PlanId,
-        /// What it became, in its order.
+        /// The IDs of its changes, in the plan's order.
         changes: Vec<ChangeId>,
     },
-    /// A plan is no longer kept.
+    /// A stored plan was deleted.
     PlanDropped {
-        /// Which.
+        /// The deleted plan.
         id: PlanId,
     },
-    /// A member has given everything away.
+    /// A member left the ring.
     MemberRemoved {
-        /// Who.
+        /// The former member.
         node: NodeId,
     },
-    /// A server ID is used up.
+    /// A server ID was retired and must not be used again.
     ServerRetired {
         /// The server.
         id: u64,
@@ -315,7 +315,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// Whether a client or a data node could notice, so that a new epoch is due.
+    /// Whether clients or nodes can observe this event, so that it needs a new epoch.
     #[must_use]
     pub fn publishes(&self, member: impl Fn(&NodeId) -> bool) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! A ring's members, found by id and by handle.
+//! A ring's members, indexed by node ID and by handle.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -8,8 +8,8 @@ use std::{
 use annulus_ring::{Handle, Member, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Members by id; reads as the map that it is. Lists name members by handle, and a ring has up to 10,000 of
-/// them and 2^18 lists: to look through all for each held up the leader for seconds.
+/// A map of members by node ID, with a second index by handle. Replica sets refer to members by handle,
+/// and a linear search would stall the leader for seconds at 10,000 members and 2^18 slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     by_id: BTreeMap<NodeId, Member>,
@@ -23,24 +23,24 @@ impl Members {
         self.by_id.get(self.ids.get(&handle)?)
     }
 
-    /// Puts a member in the place of any other of its id. O(log members).
+    /// Inserts a member, replacing any with the same node ID. O(log members).
     pub fn insert(&mut self, member: Member) {
         self.remove(&member.node_id);
         self.ids.insert(member.handle, member.node_id.clone());
         self.by_id.insert(member.node_id.clone(), member);
     }
 
-    /// O(log members).
+    /// Removes and returns a member. O(log members).
     pub fn remove(&mut self, node: &NodeId) -> Option<Member> {
         let member = self.by_id.remove(node)?;
-        // Another one has it since, where handles were given again too soon.
+        // The handle may already have been reused by another member.
         if self.ids.get(&member.handle) == Some(node) {
             self.ids.remove(&member.handle);
         }
         Some(member)
     }
 
-    /// A member to be changed; it keeps its id and its handle.
+    /// Mutable access to a member. The caller must not change its node ID or handle.
     pub(crate) fn get_mut(&mut self, node: &NodeId) -> Option<&mut Member> {
         self.by_id.get_mut(node)
     }

@@ -1,20 +1,20 @@
-//! What became of a command.
+//! The results of applying a command.
 
 use annulus_ring::{Epoch, Incarnation, RingName};
 use serde::{Deserialize, Serialize};
 
 use crate::{ChangeId, PlanId, Rejection, WaveId};
 
-/// The answer to one entry; the same on every server, and again for the same request id.
+/// The result of one log entry. It is the same on every server, and for every retry of a request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Done.
+    /// The command took effect.
     Applied(Applied),
-    /// Refused; nothing was touched.
+    /// The command was rejected and changed nothing.
     Rejected(Rejection),
 }
 
-/// What a caller learns of an applied command.
+/// The details that the caller receives for an applied command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The ring's epoch after the entry.
@@ -22,28 +22,28 @@ pub struct Applied {
     /// The change that was accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub change: Option<ChangeId>,
-    /// The wave that was begun.
+    /// The planned handover batch that was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wave: Option<WaveId>,
     /// The plan that was stored or committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<PlanId>,
-    /// All changes that a committed plan became, in its order; `change` is the first.
+    /// The changes that a committed plan created, in its order; `change` is the first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<ChangeId>,
-    /// The life that was registered.
+    /// The incarnation that a registration was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<Incarnation>,
-    /// For the operator: shortfalls, "queued behind change 7".
+    /// Notes for the operator, such as warnings or "queued behind transition 7".
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// One entry applied: the answer, and the ring of which a new epoch must be encoded.
+/// The result of applying one entry: its outcome, and the ring that needs a new snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect {
-    /// The answer.
+    /// The response for the caller.
     pub outcome: Outcome,
-    /// A ring whose epoch rose; at most one, and by one unless it was recovered.
+    /// The ring whose epoch rose, if any. The epoch rises by one, except in a recovery.
     pub published: Option<RingName>,
 }

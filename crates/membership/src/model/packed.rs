@@ -1,13 +1,14 @@
-//! Lists of ranges as entries carry them.
+//! The compact encoding of replica sets in log entries.
 //!
-//! Entries are JSON, and founding a ring names every range in one of them: written out, 2^18 lists of
-//! seven take 15 to 17 MB, and the log takes 8. Here they are the base64 of one row after the other:
+//! Entries are JSON, and a bootstrap lists every slot in one entry. As plain JSON, 2^18 sets of seven
+//! replicas take 15 to 17 MB, but an entry may have only 8 MiB. So they are stored as base64 of these
+//! rows:
 //!
 //! ```text
-//!   slot: 4 bytes | how many handles: 1 byte | handles: 2 bytes each        little-endian
+//!   slot: 4 bytes | handle count: 1 byte | handles: 2 bytes each        little-endian
 //! ```
 //!
-//! Entries of before have them written out, and are read for ever.
+//! Older entries hold plain JSON arrays, which must always remain readable.
 
 use std::fmt;
 
@@ -95,7 +96,7 @@ mod tests {
 
     #[test]
     fn lists_come_back_as_they_were_and_never_in_part() {
-        // Also what `decide` will refuse: out of order, empty, of more than seven.
+        // Includes sets that `decide` rejects: unsorted, empty, or with more than seven replicas.
         let lists = [
             list(3, &[1, 65_535, 0]),
             list(0, &[]),
@@ -125,7 +126,7 @@ mod tests {
         let slots = 0..1_u32 << SLOT_BITS.end();
         let lists = slots.map(|slot| list(slot, &[60_000; 7])).collect();
         let bytes = serde_json::to_vec(&Carries(lists)).unwrap().len();
-        // 8 MiB, less what 10,000 founders take.
+        // The entry limit of 8 MiB, minus the space for 10,000 initial members.
         assert!(bytes < 7 << 20, "{bytes}");
     }
 }

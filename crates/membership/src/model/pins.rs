@@ -1,4 +1,4 @@
-//! Pins: who must be in which range's list, and who must own it, whatever balance says.
+//! Pins, which keep a node in a slot's replica set, or make it the owner, regardless of balance.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +10,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rejection, Spans};
 
-/// What a pin asks.
+/// The role that a pin requires of its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PinKind {
-    /// The range's list names the node; who is first is not said.
+    /// The node must be a replica of the slot, but need not own it.
     Member,
-    /// The node owns the range, from the first evening after it holds it.
+    /// The node must own the slot. Primary rebalancing makes it the owner once it has a replica.
     Owner,
 }
 
-/// An operator's pins, by slot and node. As many pins as rf make a list that nobody else is in.
+/// A ring's pins, by slot and node. A slot with rf pins has a fully fixed replica set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Pins(BTreeMap<Slot, BTreeMap<NodeId, PinKind>>);
 
-/// Zone and weight by node, as `fold` expects them.
+/// Each member's zone and weight, as in `Expected::members`.
 type Holders = BTreeMap<NodeId, (Zone, Weight)>;
 
 impl Pins {
-    /// Whether there are none.
+    /// Whether there are no pins.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many (slot, node) pairs.
+    /// The number of pinned (slot, node) pairs.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.values().map(BTreeMap::len).sum()
@@ -55,7 +55,7 @@ impl Pins {
         Spans::of(slots.map(|(slot, _)| *slot))
     }
 
-    /// Slots by node and kind, for people.
+    /// The pinned slots grouped by node and kind, for display.
     #[must_use]
     pub fn by_node(&self) -> BTreeMap<(&NodeId, PinKind), Spans> {
         let mut slots: BTreeMap<(&NodeId, PinKind), Vec<Slot>> = BTreeMap::new();
@@ -68,7 +68,7 @@ impl Pins {
             .collect()
     }
 
-    /// Whom an operator made owner of a slot.
+    /// The node that is pinned as the slot's owner, if any.
     #[must_use]
     pub fn owner(&self, slot: Slot) -> Option<&NodeId> {
         let mut row = self.0.get(&slot)?.iter();
@@ -76,7 +76,7 @@ impl Pins {
             .map(|(node, _)| node)
     }
 
-    /// Pins slots to a node; a pin that is there gets the new kind. Whether anything changed.
+    /// Pins slots to a node, replacing the kind of existing pins. Returns whether anything changed.
     pub fn add(&mut self, node: &NodeId, slots: &Spans, kind: PinKind) -> bool {
         let mut changed = false;
         for slot in slots.slots() {
@@ -86,7 +86,7 @@ impl Pins {
         changed
     }
 
-    /// Lifts a node's pins in `slots`, or all of them. Whether there was one.
+    /// Removes a node's pins in `slots`, or all of its pins. Returns whether any was removed.
     pub fn remove(&mut self, node: &NodeId, slots: Option<&Spans>) -> bool {
         let all = self.of(node);
         let mut changed = false;
@@ -108,7 +108,7 @@ impl Pins {
         }
     }
 
-    /// As the assigner takes them. A node without a handle has no pin there.
+    /// Converts the pins to placement rules, skipping nodes that have no handle.
     #[must_use]
     pub fn rules(&self, handle: impl Fn(&NodeId) -> Option<Handle>) -> Rules {
         let mut rules = Rules::default();
@@ -125,11 +125,11 @@ impl Pins {
         rules
     }
 
-    /// Whether lists over these members can honour every pin. O(pins x rf + members).
+    /// Checks that replica sets over these members can satisfy every pin. O(pins x rf + members).
     ///
     /// # Errors
-    /// [`Rejection::Pinned`] names a node with pins that will hold nothing,
-    /// [`Rejection::NoRoomForPin`] a slot whose pins do not go together.
+    /// [`Rejection::Pinned`] if a pinned node will hold no slots, and [`Rejection::NoRoomForPin`] if a
+    /// slot's pins conflict.
     pub(crate) fn check(&self, bits: u8, rf: u8, members: &Holders) -> Result<(), Rejection> {
         if self.is_empty() {
             return Ok(());
@@ -141,7 +141,7 @@ impl Pins {
                 slots: self.of(node),
             });
         }
-        // Handles of this question alone: who joins has none yet.
+        // Use temporary handles, because joining nodes have none yet.
         let handles: BTreeMap<&NodeId, Handle> = members.keys().zip((0..).map(Handle)).collect();
         let candidates: Vec<Candidate> = members
             .iter()

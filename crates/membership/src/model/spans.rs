@@ -5,11 +5,11 @@ use std::fmt;
 use annulus_ring::Slot;
 use serde::{Deserialize, Serialize};
 
-/// Most stretches of one set.
+/// The most intervals in one slot set.
 pub const MAX_SPANS: usize = 1_024;
 
-/// Slots as stretches from a first to a last, both in it. A well-formed set is sorted, and no
-/// stretch touches the next; [`Spans::check`] says whether this one is.
+/// A set of slots, stored as inclusive intervals. In a well-formed set they are sorted and neither
+/// overlap nor touch; [`Spans::check`] verifies this.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Spans(pub Vec<(Slot, Slot)>);
@@ -31,13 +31,13 @@ impl Spans {
         Self(spans)
     }
 
-    /// Whether no slot is in it.
+    /// Whether the set has no slots.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it is well formed, not empty, and of a table of `slots` slots.
+    /// Whether the set is well formed, not empty, and within a table of `slots` slots.
     #[must_use]
     pub fn check(&self, slots: usize) -> bool {
         let rises = |pair: &[(Slot, Slot)]| pair[0].1.0 < pair[1].0.0.saturating_sub(1);
@@ -55,14 +55,14 @@ impl Spans {
             .flat_map(|(first, last)| (first.0..=last.0).map(Slot))
     }
 
-    /// Whether a slot is in it.
+    /// Whether the set contains `slot`.
     #[must_use]
     pub fn contains(&self, slot: Slot) -> bool {
         let after = self.0.partition_point(|(first, _)| *first <= slot);
         after.checked_sub(1).is_some_and(|at| slot <= self.0[at].1)
     }
 
-    /// All of it, however long, to be given back as it is.
+    /// Formats the whole set in the syntax that commands accept. Unlike `Display`, it never truncates.
     #[must_use]
     pub fn quote(&self) -> String {
         let span = |(first, last): &(Slot, Slot)| match first == last {
@@ -72,7 +72,7 @@ impl Spans {
         self.0.iter().map(span).collect::<Vec<_>>().join(",")
     }
 
-    /// How many slots.
+    /// The number of slots in the set.
     #[must_use]
     pub fn count(&self) -> usize {
         self.0
@@ -84,7 +84,7 @@ impl Spans {
 
 impl fmt::Display for Spans {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A sentence has room for a few.
+        // Keep messages short by showing only the first few intervals.
         const SHOWN: usize = 8;
         for (at, (first, last)) in self.0.iter().take(SHOWN).enumerate() {
             let comma = if at == 0 { "" } else { "," };

@@ -1,7 +1,7 @@
 //! The replicated state: plain data, equal on every server at the same log index.
 //!
-//! Fields are public to read; only `evolve` changes them. Ordered containers only, so that the
-//! serde form is byte-identical too (REPLICAS-EQUAL).
+//! Fields are public for reading, but only `evolve` changes them. All containers are ordered, so the
+//! serialized form is byte-identical across servers too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,20 +21,21 @@ use crate::{
 /// Everything the control plane has decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// Drawn by `Init`.
+    /// The cluster's ID, set by `Init`.
     pub cluster_id: Option<ClusterId>,
-    /// Largest `wall_ms` of any entry; for people.
+    /// The largest `wall_ms` of any entry, for display.
     pub wall_ms: u64,
-    /// Ring time: raised by ticks only; soak, grace and request ids are counted in it.
+    /// Ring time, which only ticks advance. Soak, grace and the expiry of request IDs use it.
     pub ring_time_ms: u64,
-    /// By name.
+    /// The rings, by name.
     pub rings: BTreeMap<RingName, RingState>,
-    /// Answers to request ids, kept for retries.
+    /// The outcomes of recent requests, kept to answer retries.
     pub answers: Answers,
     /// Selects the rules and the allowed commands.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     pub feature_level: FeatureLevel,
-    /// The lowest generation of a new or recovered ring. Only a restore raises it, so it names the history.
+    /// The lowest generation of a new or recovered ring. Only a restore raises it, so it also identifies
+    /// the restored history.
     #[serde(default, skip_serializing_if = "Generation::is_zero")]
     pub generation_floor: Generation,
     /// Server IDs that must not be used again.
@@ -51,14 +52,15 @@ pub struct State {
     pub revocations: Revocations,
 }
 
-/// Answers by request id, oldest first out: see [`crate::MAX_ANSWERS`].
+/// A cache of outcomes by request ID that evicts the oldest first; see [`crate::MAX_ANSWERS`].
 ///
-/// Written as `[[ring time, id, outcome], ..]`, oldest first: they are most of what a small cluster keeps.
+/// It is serialized compactly as `[[ring time, id, outcome], ..]`, oldest first, because it is most of a
+/// small cluster's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answers {
-    /// By id.
+    /// The outcomes, by request ID.
     pub by_id: BTreeMap<RequestId, Outcome>,
-    /// In the order given, with the ring time of the answer.
+    /// The request IDs, oldest first, each with the ring time at which it was applied.
     pub order: VecDeque<(u64, RequestId)>,
 }
 
@@ -84,79 +86,79 @@ impl<'de> Deserialize<'de> for Answers {
     }
 }
 
-/// One ring.
+/// The replicated state of one ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingState {
-    /// Settings.
+    /// The ring's settings.
     pub config: RingConfig,
     /// Rises when the ring is recovered, or its name is used again.
     pub generation: Generation,
-    /// Of the newest snapshot.
+    /// The epoch of the newest snapshot.
     pub epoch: Epoch,
-    /// Checksum of the newest snapshot, noted back after it was encoded.
+    /// The checksum of the newest snapshot, recorded after the snapshot is encoded.
     pub checksum: Checksum,
-    /// Checksum of the one before.
+    /// The checksum of the previous snapshot.
     pub previous_checksum: Checksum,
     /// Wall clock of the entry that made the newest epoch.
     pub published_at_ms: u64,
-    /// Last epoch in which lists, members, weights, zones or replication changed.
+    /// The last epoch that changed replica sets, members, weights, zones or replication.
     pub layout_epoch: Epoch,
-    /// Whether an epoch ever had an owner.
+    /// Whether the ring has been bootstrapped.
     pub founded: bool,
-    /// Who said Hello, ever, by id.
+    /// Every node that has registered and has not been forgotten.
     pub roster: BTreeMap<NodeId, RosterEntry>,
     /// Members by id.
     pub members: Members,
-    /// O of every slot.
+    /// Each slot's replica set. During a transition, these are the old sets.
     pub slots: SlotTable,
-    /// Per slot: the epoch that began the owner's reign; 0 before founding.
+    /// Each slot's ownership term: the epoch in which its owner took over, or 0 before the bootstrap.
     pub reigns: Vec<Epoch>,
-    /// Per slot: the last epoch that changed its lists, sets, groups or order.
+    /// For each slot, the last epoch that changed its replicas, quorums or owner, or began its failover.
     pub last_changes: Vec<Epoch>,
-    /// Changes by id: all that run or wait, and the last ended ones.
+    /// All queued and running changes, and the most recently ended ones.
     pub changes: BTreeMap<ChangeId, ChangeRecord>,
-    /// Number of the next change.
+    /// The ID that the next change will get.
     pub next_change: ChangeId,
-    /// What is moving.
+    /// The running transition.
     pub transition: Option<TransitionState>,
-    /// Number of the last transition (and session).
+    /// The ID of the last transition or repartition, which is also its session ID.
     pub last_transition: TransitionId,
     /// The running handover and failover batches.
     #[serde(rename = "wave")]
     pub waves: Waves,
-    /// Number of the last wave begun.
+    /// The ID of the last batch that was started.
     pub last_wave: WaveId,
-    /// Copies that losers keep.
+    /// The retained replicas that nodes keep after moves and cutovers.
     pub retained: Vec<RetainedCopies>,
-    /// All movement stands still.
+    /// Set while an operator has paused movement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<Brake>,
-    /// Members that are down for so long are removed by themselves, in ms of the leader's clock.
+    /// How long a member may be down before it is removed automatically, in ms of the leader's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_remove_ms: Option<u64>,
-    /// Nothing is deleted.
+    /// Set while deletion is on hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Brake>,
-    /// Who must be in which list.
+    /// The slots that operators have pinned to nodes.
     #[serde(default, skip_serializing_if = "Pins::is_empty")]
     pub pins: Pins,
-    /// Members that are being looked after; ended by ticks.
+    /// The members in maintenance. Ticks remove the entries that have expired.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub maintenance: BTreeMap<NodeId, Maintenance>,
-    /// Kept plans by number: at most [`crate::plan::MAX_PLANS`] and [`crate::plan::MAX_PLAN_BYTES`].
+    /// The stored plans, limited by [`crate::plan::MAX_PLANS`] and [`crate::plan::MAX_PLAN_BYTES`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub plans: BTreeMap<PlanId, Plan>,
-    /// Number of the last plan stored.
+    /// The ID of the last stored plan.
     #[serde(default, skip_serializing_if = "PlanId::is_none")]
     pub last_plan: PlanId,
-    /// Ranges that lost every member and began anew, with the epoch in which they did, for who has not
-    /// acked that yet: at most one each. A conversion, which everybody acks, forgets them.
+    /// The epoch in which each slot was last recreated empty, for nodes that have not adopted it yet. A
+    /// conversion clears the map, because every member acknowledges a conversion.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub begun_empty: BTreeMap<Slot, Epoch>,
-    /// What is being made of the circle.
+    /// The running conversion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conversion: Option<Conversion>,
-    /// The epoch of the last conversion: slots that somebody named under an older one are others.
+    /// The epoch of the last conversion. Slot numbers computed under an older epoch are invalid.
     #[serde(default, skip_serializing_if = "Epoch::is_zero")]
     pub converted: Epoch,
     /// Jump rings: the members in bucket order.
@@ -188,64 +190,65 @@ pub struct RingState {
     pub moves_single_replicas: bool,
 }
 
-/// An operator's word that a member will be stopped for a while.
+/// A period in which an operator expects a member to be stopped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Maintenance {
-    /// Ring time of its end.
+    /// The ring time at which the maintenance expires.
     pub until_ms: u64,
-    /// Wall clock of the entry; for people.
+    /// When the maintenance began, as Unix time in ms, for display.
     pub since_ms: u64,
 }
 
-/// An operator's word that something stands still.
+/// An operator's pause or deletion hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Brake {
-    /// Why; at most [`crate::MAX_REASON`] bytes.
+    /// The operator's reason; at most [`crate::MAX_REASON`] bytes.
     pub reason: String,
-    /// Wall clock of the entry; for people.
+    /// When it was set, as Unix time in ms, for display.
     pub since_ms: u64,
 }
 
-/// What is known of an id, until it is forgotten.
+/// The registration history of one node ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RosterEntry {
-    /// Highest incarnation ever given to the id.
+    /// The highest incarnation ever given to this node ID.
     pub incarnation: Incarnation,
-    /// The last births, newest last, at most [`crate::MAX_BIRTHS`].
+    /// The node's latest data directories, newest last; at most [`crate::MAX_BIRTHS`].
     pub births: Vec<KnownBirth>,
-    /// The living registration; none after the incarnation was removed or aborted.
+    /// The current registration; `None` after the node was removed or its join was aborted.
     pub registered: Option<Registered>,
 }
 
 /// A directory that was registered once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownBirth {
-    /// Drawn with the directory.
+    /// The data-directory ID.
     pub birth: Birth,
-    /// The life it began.
+    /// The incarnation that the directory was given.
     pub incarnation: Incarnation,
-    /// Its join was aborted: its data was never anybody's, and the agent may start anew.
+    /// Whether its join was aborted. No slot then depends on its data, so the agent may discard it and
+    /// register again.
     pub aborted: bool,
 }
 
 /// A registered directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
-    /// Drawn with the directory.
+    /// The data-directory ID.
     pub birth: Birth,
-    /// Its life.
+    /// The incarnation that the directory was given.
     pub incarnation: Incarnation,
-    /// Where it listens.
+    /// The node's advertised address.
     pub endpoint: Endpoint,
     /// Its zone.
     pub zone: Zone,
     /// Its weight.
     pub weight: Weight,
-    /// Zones that it stood in before operators moved it, the last [`crate::MAX_FORMER`]: its agent
-    /// may be configured with one of them still, and is not refused for that.
+    /// The node's last [`crate::MAX_FORMER`] previous zones. Its agent may still be configured with one
+    /// of them, and is not refused for that.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_zones: Vec<Zone>,
-    /// The same of its weights.
+    /// The node's previous weights, which are kept for the same reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_weights: Vec<Weight>,
     /// Where applications reach its service.
@@ -271,17 +274,17 @@ impl Registered {
 /// An accepted change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeRecord {
-    /// What was asked.
+    /// The requested change.
     pub change: Change,
-    /// How far it is.
+    /// The change's progress.
     pub phase: ChangePhase,
-    /// Part of a row: not before that one is done.
+    /// The previous step of a gradual change, which must finish first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<ChangeId>,
-    /// The last transition that it was part of; none while it waits for its first.
+    /// The last transition that included this change; `None` until one starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transition: Option<TransitionId>,
-    /// It takes a member for dead whose safety window has run out since.
+    /// Whether the safety window of the member that this change declares dead has expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ran_out: bool,
     /// The inverse change, set if this one took effect in a link of a chain.
@@ -296,30 +299,30 @@ impl ChangeRecord {
         self.undo.is_some() && !self.phase.ended()
     }
 
-    /// Whom it takes for dead while it waits or runs, and what is said of it.
+    /// The member that this change declares dead and the confirmed risks, unless the change has ended.
     #[must_use]
     pub fn burial(&self) -> Option<(&NodeId, &Burial)> {
         self.change.buries().filter(|_| !self.phase.ended())
     }
 }
 
-/// How far a change is.
+/// The progress of a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangePhase {
-    /// Waits to be folded into a transition.
+    /// The change waits for a transition.
     Queued,
-    /// Part of the running transition or chain.
+    /// The change is part of the running transition or chain.
     Running(TransitionId),
-    /// Carried out.
+    /// The change has completed.
     Done,
-    /// Withdrawn.
+    /// An operator aborted the change.
     Aborted,
-    /// No longer passed preflight when it was folded.
+    /// The change was accepted, but was rejected later because it could no longer run.
     Refused(Rejection),
 }
 
 impl ChangePhase {
-    /// Nothing more happens to the change.
+    /// Whether this phase is final.
     #[must_use]
     pub fn ended(&self) -> bool {
         match self {
@@ -332,11 +335,11 @@ impl ChangePhase {
 /// The running transition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransitionState {
-    /// Its number; the session's too.
+    /// The transition's ID, which is also its session ID.
     pub id: TransitionId,
     /// The changes it carries out.
     pub changes: Vec<ChangeId>,
-    /// How far it is.
+    /// The current step.
     pub step: Step,
     /// The epoch that entered the step.
     pub step_epoch: Epoch,
@@ -344,22 +347,22 @@ pub struct TransitionState {
     pub step_since_ms: u64,
     /// Whether an operator ended the soak.
     pub settle_now: bool,
-    /// Flipping back: the change that is withdrawn with it.
+    /// During a rollback, the change that is being aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<ChangeId>,
-    /// N of the changed slots, by slot.
+    /// The new replica sets of the changed slots.
     pub target: BTreeMap<Slot, List>,
-    /// Handles of the members that gain, and of those that leave.
+    /// The members that join in this transition.
     pub joining: BTreeSet<NodeId>,
-    /// Members that drain.
+    /// The members that leave in this transition.
     pub draining: BTreeSet<NodeId>,
-    /// Weights that hold from its end on.
+    /// The weights that take effect when the transition ends.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub weights: BTreeMap<NodeId, Weight>,
-    /// What else holds from its end on.
+    /// The other settings that take effect when the transition ends.
     #[serde(default, skip_serializing_if = "Afterwards::is_nothing")]
     pub afterwards: Afterwards,
-    /// As published, for the old lists and for the new ones, where they differ.
+    /// The published replication settings of the old and new replica sets, if they differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requorum: Option<Requorum>,
 }
@@ -367,23 +370,23 @@ pub struct TransitionState {
 /// rf, w and r before a transition and after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requorum {
-    /// Of O.
+    /// The settings of the old replica sets.
     pub from: Replication,
-    /// Of N.
+    /// The settings of the new replica sets.
     pub to: Replication,
 }
 
-/// What a transition's changes set besides lists and weights: it holds from the end on, and an
-/// abort leaves it as it was.
+/// The settings, other than replica sets and weights, that take effect when a transition ends. An abort
+/// discards them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Afterwards {
-    /// Zones of members that stay, by id.
+    /// The new zones of members that stay.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub zones: BTreeMap<NodeId, Zone>,
-    /// As configured, where it changes.
+    /// The configured replication settings, if they change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<Replication>,
-    /// All pins, where they change.
+    /// The complete new set of pins, if any pin changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pins: Option<Pins>,
     /// The strategy, if it changes.
@@ -410,59 +413,60 @@ impl Afterwards {
 }
 
 impl TransitionState {
-    /// The session of its copies.
+    /// The session ID on this transition's requests between nodes.
     #[must_use]
     pub fn session(&self) -> SessionId {
         self.id.into()
     }
 
-    /// Whether a list of the target names this member. O(changed slots x rf).
+    /// Whether any new replica set contains this member. O(changed slots x rf).
     #[must_use]
     pub fn lists(&self, member: Handle) -> bool {
         self.target.values().any(|list| list.contains(&member))
     }
 }
 
-/// A running hand-over wave.
+/// A running handover or failover batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wave {
-    /// Its number.
+    /// The batch's ID.
     pub id: WaveId,
-    /// Who seals.
+    /// The current owner of the slots.
     pub owner: NodeId,
-    /// Who takes over.
+    /// The next owner of the slots.
     pub successor: NodeId,
-    /// Sorted, at most [`crate::MAX_WAVE`], or [`crate::MAX_FAILOVER`] of a failover.
+    /// The slots, sorted; at most [`crate::MAX_WAVE`], or [`crate::MAX_FAILOVER`] in a failover.
     pub slots: Vec<Slot>,
-    /// The owner is silent: the epoch from which members refuse its reign.
+    /// For a failover, the epoch from which replicas seal the owner's term; `None` for a planned
+    /// handover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intent: Option<Epoch>,
 }
 
-/// Copies that one loser keeps from one session.
+/// The retained replicas that one node keeps from one session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetainedCopies {
-    /// Who.
+    /// The node that holds the replicas.
     pub node: NodeId,
-    /// In which life.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// The session whose end made them.
+    /// The session at whose end the replicas were retained.
     pub session: SessionId,
-    /// Ring time of that end.
+    /// The ring time at which the session ended.
     pub since_ms: u64,
-    /// The epoch of that end: proofs for a permit are younger.
+    /// The epoch that ended the session. Evidence for a deletion permit must not be older.
     pub since_epoch: Epoch,
-    /// An operator gave them up before their grace was over.
+    /// Whether an operator ended the grace period early.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discarded: bool,
-    /// Still kept, without leave to delete.
+    /// The slots that have no deletion permit yet.
     pub kept: BTreeSet<Slot>,
-    /// May be deleted; not yet reported deleted.
+    /// The slots that have a deletion permit but are not yet reported as deleted.
     pub permitted: BTreeSet<Slot>,
 }
 
 impl RetainedCopies {
-    /// Ring time until they may be deleted, in ms; `grace_ms` is the ring's.
+    /// The ring time left in the grace period, in ms. `grace_ms` is the ring's setting.
     #[must_use]
     pub fn grace_left_ms(&self, grace_ms: u64, now_ms: u64) -> u64 {
         if self.discarded {
@@ -473,7 +477,7 @@ impl RetainedCopies {
 }
 
 impl RingState {
-    /// Old list, new list and step of a slot.
+    /// A slot's old replica set, new replica set and transition step.
     #[must_use]
     pub fn sets(&self, slot: Slot) -> RangeSets<'_> {
         let old = self.slots.list(slot);
@@ -490,7 +494,7 @@ impl RingState {
         }
     }
 
-    /// rf, w and r of the old lists and of the new ones.
+    /// The replication settings of the old and the new replica sets.
     #[must_use]
     pub fn quorums(&self) -> Quorums {
         let running = self.transition.as_ref();
@@ -503,7 +507,7 @@ impl RingState {
         }
     }
 
-    /// What a member is to retain, or may delete, by the session that took it. O(retained slots).
+    /// A member's retained slots by session, with or without a deletion permit. O(retained slots).
     #[must_use]
     pub fn retained_by(&self, node: &NodeId) -> Retained {
         let life = self.members.get(node).map(|member| member.incarnation);
@@ -521,7 +525,7 @@ impl RingState {
         self.members.by_handle(handle)
     }
 
-    /// Members that may hold ranges now, for the assigner and for shortfalls.
+    /// The members that are not draining, as input for placement and its checks.
     #[must_use]
     pub fn candidates(&self) -> Vec<Candidate> {
         self.members
@@ -531,13 +535,13 @@ impl RingState {
             .collect()
     }
 
-    /// What is said of members that are dead, by changes that wait or run.
+    /// The members that queued or running changes declare dead, with the confirmed risks.
     pub fn burials(&self) -> impl Iterator<Item = (&NodeId, &Burial)> {
         self.changes.values().filter_map(ChangeRecord::burial)
     }
 
-    /// Whether a member that is taken for dead serves nothing any more: somebody said that its process
-    /// is stopped, or its safety window ran out.
+    /// Whether a member that was declared dead has certainly stopped serving: an operator confirmed that
+    /// its process is stopped, or its safety window expired.
     #[must_use]
     pub fn silenced(&self, node: &NodeId) -> bool {
         self.changes.values().any(|record| {
@@ -546,7 +550,7 @@ impl RingState {
         })
     }
 
-    /// Whether an accepted change takes this member for dead.
+    /// Whether a queued or running change declares this member dead.
     #[must_use]
     pub fn buried(&self, node: &NodeId) -> bool {
         self.burials().any(|(dead, _)| dead == node)
@@ -559,14 +563,14 @@ impl RingState {
             .any(|record| !record.phase.ended() && record.change.joiner() == Some(node))
     }
 
-    /// The pins that hold now, as the assigner takes them.
+    /// The current pins, as placement rules.
     #[must_use]
     pub fn rules(&self) -> Rules {
         let handle = |node: &NodeId| self.members.get(node).map(|member| member.handle);
         self.pins.rules(handle)
     }
 
-    /// The living registration of an id.
+    /// The node's current registration.
     #[must_use]
     pub fn registered(&self, node: &NodeId) -> Option<&Registered> {
         self.roster.get(node)?.registered.as_ref()

@@ -24,7 +24,7 @@ impl Waves {
         self.0.values().filter(|wave| wave.intent.is_none())
     }
 
-    /// How many slots planned batches may have sealed.
+    /// The number of slots that planned batches may have sealed.
     #[must_use]
     pub fn sealed_slots(&self) -> usize {
         self.planned().map(|wave| wave.slots.len()).sum()

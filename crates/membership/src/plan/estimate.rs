@@ -1,5 +1,5 @@
-//! What a range weighs: estimated, since nodes report what they hold all together. A range counts
-//! as its holder's bytes divided by its ranges; of a holder that said nothing, as the mean of all.
+//! Estimates slot sizes, since nodes report only their totals. A slot counts as its node's bytes divided
+//! by that node's slots, or as the ring's mean if the node has not reported.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,24 @@ use annulus_ring::{Handle, Incarnation, NodeId};
 use super::Base;
 use crate::{Held, NodeReport, Reports};
 
-/// What plans need of nodes' reports, by node: small enough to be taken along.
+/// The parts of the nodes' reports that plans need, small enough to copy cheaply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts(BTreeMap<NodeId, Fact>);
 
-/// What one node said.
+/// One node's reported size, free space and copy limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fact {
     incarnation: Incarnation,
     pub linked: bool,
     pub held: Option<Held>,
-    /// 0: unknown.
+    /// Free disk space in bytes; 0 if unknown.
     pub free_bytes: u64,
-    /// 0: no limit.
+    /// The node's copy rate limit; 0 if unlimited.
     pub copy_bytes_per_second: u64,
 }
 
 impl Facts {
-    /// As nodes report now.
+    /// Extracts the facts from the current reports.
     #[must_use]
     pub fn of(reports: &Reports) -> Self {
         let fact = |report: &NodeReport| Fact {
@@ -41,14 +41,14 @@ impl Facts {
         Self(facts.collect())
     }
 
-    /// What a node said in that very life.
+    /// The facts that this incarnation of the node reported.
     pub(super) fn get(&self, node: &NodeId, incarnation: Incarnation) -> Option<&Fact> {
         let fact = self.0.get(node)?;
         (fact.incarnation == incarnation).then_some(fact)
     }
 }
 
-/// Bytes and keys of ranges, by holder.
+/// The reported size and slot count of each node, and of all nodes together.
 #[derive(Debug, Default)]
 pub(super) struct Estimate {
     by_node: BTreeMap<NodeId, (Held, u32)>,
@@ -56,7 +56,7 @@ pub(super) struct Estimate {
 }
 
 impl Estimate {
-    /// From what members report and the ranges that they hold.
+    /// Builds the estimate from the members' reports and each member's slot count.
     pub fn new(base: &Base<'_>, ranges: &BTreeMap<Handle, u32>, facts: Option<&Facts>) -> Self {
         let mut estimate = Self::default();
         for member in base.members.values() {
@@ -74,12 +74,12 @@ impl Estimate {
         estimate
     }
 
-    /// What a node says it holds; none where it says nothing.
+    /// The size that a node reported; `None` if it has not reported one.
     pub fn held(&self, node: &NodeId) -> Option<Held> {
         self.by_node.get(node).map(|(held, _)| *held)
     }
 
-    /// So many ranges as `node` holds them; none while nobody says anything.
+    /// The estimated size of `count` slots on `node`; `None` if no node has reported a size.
     pub fn ranges(&self, node: &NodeId, count: u32) -> Option<Held> {
         let (held, of) = match self.by_node.get(node) {
             Some((held, of)) => (*held, u64::from(*of)),
@@ -92,13 +92,13 @@ impl Estimate {
     }
 }
 
-/// `count` of `of` equal parts of `whole`; `of` is not 0.
+/// Computes `whole * count / of` without overflow.
 fn part(whole: u64, count: u32, of: u64) -> u64 {
     let part = u128::from(whole) * u128::from(count) / u128::from(of.max(1));
     u64::try_from(part).unwrap_or(u64::MAX)
 }
 
-/// Both together.
+/// The saturating sum of two sizes.
 pub(super) fn plus(one: Held, other: Held) -> Held {
     Held {
         bytes: one.bytes.saturating_add(other.bytes),
@@ -106,7 +106,7 @@ pub(super) fn plus(one: Held, other: Held) -> Held {
     }
 }
 
-/// The first without the second.
+/// The saturating difference of two sizes.
 pub(super) fn minus(one: Held, other: Held) -> Held {
     Held {
         bytes: one.bytes.saturating_sub(other.bytes),
@@ -114,7 +114,7 @@ pub(super) fn minus(one: Held, other: Held) -> Held {
     }
 }
 
-/// All together; none if one is unknown.
+/// The sum of all sizes; `None` if any is unknown.
 pub(super) fn sum(parts: impl Iterator<Item = Option<Held>>) -> Option<Held> {
     parts
         .into_iter()

@@ -1,4 +1,4 @@
-//! The lists before a plan and after it.
+//! The replica sets before and after a plan.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use annulus_ring::{Handle, List, Member, NodeId, Slot, SlotChange, SlotTable, Sn
 
 use crate::{Plan, RingState};
 
-/// The layout that a plan was made on: the ring itself, or a kept snapshot of its layout epoch
-/// when the ring has moved on.
+/// The layout that a plan was made on: the current ring, or a stored snapshot of the plan's layout epoch
+/// if the ring has changed since.
 #[derive(Clone, Debug)]
 pub struct Base<'a> {
     pub(super) slots: &'a SlotTable,
@@ -16,7 +16,7 @@ pub struct Base<'a> {
 }
 
 impl<'a> Base<'a> {
-    /// As the ring is now.
+    /// The ring's current layout.
     #[must_use]
     pub fn of(ring: &'a RingState) -> Self {
         Self::new(
@@ -26,7 +26,7 @@ impl<'a> Base<'a> {
         )
     }
 
-    /// As the ring was.
+    /// The layout of an earlier snapshot.
     #[must_use]
     pub fn of_snapshot(snapshot: &'a Snapshot) -> Self {
         let layout = &snapshot.layout;
@@ -37,13 +37,13 @@ impl<'a> Base<'a> {
         )
     }
 
-    /// A slot's list.
+    /// A slot's replica set.
     #[must_use]
     pub fn list(&self, slot: Slot) -> &[Handle] {
         self.slots.list(slot)
     }
 
-    /// Who has a number.
+    /// The node that has this handle.
     #[must_use]
     pub fn node(&self, handle: Handle) -> Option<&NodeId> {
         self.members.get(&handle).map(|member| &member.node_id)
@@ -58,7 +58,7 @@ impl<'a> Base<'a> {
     }
 }
 
-/// Every slot with its list before and after. O(slots).
+/// Every slot with its replica set before and after. O(slots).
 pub(super) fn each<'a>(
     base: &'a Base<'_>,
     target: &'a [SlotChange],
@@ -71,7 +71,7 @@ pub(super) fn each<'a>(
     })
 }
 
-/// The table after a plan, as wide as the replicas that its ranges are to have.
+/// The slot table after a plan, sized for the plan's replication factor.
 pub(super) fn after(base: &Base<'_>, plan: &Plan) -> SlotTable {
     let longest = plan.target.iter().map(|change| change.to.len()).max();
     let longest = u8::try_from(longest.unwrap_or(0)).unwrap_or(annulus_ring::slots::MAX_RF);
@@ -82,7 +82,7 @@ pub(super) fn after(base: &Base<'_>, plan: &Plan) -> SlotTable {
     table
 }
 
-/// `one` without what is in `other`, in order.
+/// The handles of `one` that are not in `other`, in order.
 pub(super) fn without(one: &[Handle], other: &[Handle]) -> List {
     one.iter()
         .copied()

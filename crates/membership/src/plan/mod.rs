@@ -1,14 +1,13 @@
-//! Plans: what a set of changes would make of a ring, computed, shown and kept before anything is
-//! committed.
+//! Plans: stored previews of a set of changes, which an operator can review before committing them.
 //!
 //! ```text
-//!   changes --plan_command (the leader)--> StorePlan { target } --decide checks--> Plan, kept
-//!   Plan + Base + Facts --outlook()---> who copies what from whom, load, disk, time, ways back
-//!   CommitPlan --decide--> one entry: all of its changes, and a transition to its very target
+//!   changes --plan_command (the leader)--> StorePlan { target } --decide checks--> stored Plan
+//!   Plan + Base + Facts --outlook()---> copies, load, disk use, duration, cost of undoing
+//!   CommitPlan --decide--> one entry: all of its changes, and a transition to exactly its target
 //! ```
 //!
-//! A plan holds for one layout. Whatever changes that (another change, a hand-over) makes it a
-//! document of the past: it can still be shown and compared, and no longer be committed.
+//! A plan is valid for one layout epoch. After any other change or handover, it can still be shown and
+//! compared, but no longer committed.
 
 mod estimate;
 mod lists;
@@ -37,15 +36,15 @@ use crate::{
     fold::{self, Fold},
 };
 
-/// Most changes of one plan.
+/// The most changes in one plan.
 pub const MAX_PLAN_CHANGES: usize = 100;
-/// Plans that one ring keeps; the oldest go first.
+/// The most plans that a ring stores. The oldest are evicted first.
 pub const MAX_PLANS: usize = 32;
-/// Memory of one ring's kept plans, in bytes as [`Plan::bytes`] counts them; the oldest go first,
-/// the newest stays. One plan alone is bounded by the log entry that stores it.
+/// The memory limit for a ring's plans, as [`Plan::bytes`] counts it. The oldest are evicted first, and
+/// the newest always stays. The size limit of a log entry bounds a single plan.
 pub const MAX_PLAN_BYTES: usize = 16 << 20;
 
-/// Number of a plan within its ring, from 1; never given twice.
+/// A plan's ID, counted from 1 within its ring and never reused.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -53,7 +52,7 @@ pub const MAX_PLAN_BYTES: usize = 16 << 20;
 pub struct PlanId(pub u64);
 
 impl PlanId {
-    /// No plan was ever stored.
+    /// Whether this is the zero ID, which means that no plan was ever stored.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0 == 0
@@ -66,38 +65,38 @@ impl fmt::Display for PlanId {
     }
 }
 
-/// A kept plan.
+/// A stored plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// What is to be changed, in the order asked; 1 to [`MAX_PLAN_CHANGES`].
+    /// The planned changes in the requested order; 1 to [`MAX_PLAN_CHANGES`].
     pub changes: Vec<Change>,
-    /// The only layout that it may be committed on.
+    /// The only layout epoch at which the plan may be committed.
     pub base_layout_epoch: Epoch,
-    /// Version of the assigner that computed the target; for people.
+    /// The version of the placement algorithm that computed the target, for display.
     pub assigner_version: u32,
-    /// Changed slots and their new lists, sorted.
+    /// The changed slots and their new replica sets, sorted.
     pub target: Vec<SlotChange>,
-    /// Who may hold ranges afterwards, sorted by node, as known when it was made.
+    /// The nodes that may hold slots afterward, as known when the plan was made, sorted by node.
     pub holders: Vec<Holder>,
-    /// Wall clock of the entry that stored it; for people.
+    /// When the plan was stored, as Unix time in ms, for display.
     pub created_at_ms: u64,
-    /// The changes that it became; empty while it is only a plan.
+    /// The changes that committing the plan created; empty until then.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub committed: Vec<ChangeId>,
 }
 
-/// A node that may hold ranges when a plan is carried out.
+/// A node that may hold slots once a plan is carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// Who.
+    /// The node's ID.
     pub node: NodeId,
-    /// In which life.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// Its number; a newcomer's is the one that it will get.
+    /// The node's handle. For a joining node, this is the handle that it will get.
     pub handle: Handle,
     /// Its zone.
     pub zone: Zone,
-    /// Its share.
+    /// Its weight.
     pub weight: Weight,
 }
 
@@ -124,7 +123,7 @@ impl Plan {
             })
     }
 
-    /// About how much memory it takes.
+    /// The plan's approximate size in memory, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         const HOLDER: usize = size_of::<Holder>() + 64;
@@ -133,7 +132,7 @@ impl Plan {
             + self.changes.len() * size_of::<Change>()
     }
 
-    /// How many replicas a range is to have afterwards; `before`: how many now.
+    /// The replication factor after the plan, given the one `before`.
     #[must_use]
     pub fn rf(&self, before: u8) -> u8 {
         let replication = self.changes.iter().rev().find_map(|change| match change {
@@ -143,7 +142,7 @@ impl Plan {
         replication.unwrap_or(before)
     }
 
-    /// Those that may hold ranges, for the assigner and for shortfalls.
+    /// The nodes that may hold slots, as input for placement and its checks.
     #[must_use]
     pub fn candidates(&self) -> Vec<Candidate> {
         let candidate = |holder: &Holder| Candidate {
@@ -155,10 +154,10 @@ impl Plan {
     }
 }
 
-/// The command that stores a plan for `changes`: what the leader computes.
+/// Computes the target for `changes`, and returns the command that stores the plan.
 ///
 /// # Errors
-/// What `decide` would say; the first change that cannot be, by its own rejection.
+/// The rejection that `decide` would return, such as that of the first invalid change.
 pub fn plan_command(
     name: &RingName,
     ring: &RingState,
@@ -174,8 +173,8 @@ pub fn plan_command(
     })
 }
 
-/// Whether a plan can be made now: of a founded ring whose layout no accepted change is about to
-/// change.
+/// Checks that a plan can be made now: the ring is bootstrapped, and no pending change will alter its
+/// layout.
 pub(crate) fn plannable(
     name: &RingName,
     ring: &RingState,
@@ -196,7 +195,7 @@ pub(crate) fn plannable(
     nothing_pending(ring)
 }
 
-/// No change waits or runs.
+/// Checks that no change is queued or running.
 pub(crate) fn nothing_pending(ring: &RingState) -> Result<(), Rejection> {
     let pending: Vec<ChangeId> = ring
         .changes
@@ -216,7 +215,7 @@ pub(crate) fn nothing_pending(ring: &RingState) -> Result<(), Rejection> {
     }
 }
 
-/// The fold of all these changes and nothing else, under the numbers that they would get.
+/// Combines exactly these changes, under the IDs that they would get.
 ///
 /// # Errors
 /// The first change's own rejection, or [`Rejection::PlanSplits`] if one would have to wait for
@@ -230,7 +229,8 @@ pub(crate) fn whole(ring: &RingState, changes: &[Change]) -> Result<Fold, Reject
     let late = ids
         .zip(changes)
         .find(|(id, change)| {
-            // What is given up wholly begins anew first.
+            // Given-up slots must be recreated before a transition starts, so such a removal cannot be
+            // planned.
             let begins = change
                 .buries()
                 .is_some_and(|(_, said)| !said.empty.is_empty());
@@ -248,7 +248,7 @@ pub(crate) fn whole(ring: &RingState, changes: &[Change]) -> Result<Fold, Reject
     }
 }
 
-/// Who may hold ranges after `fold`, sorted by node.
+/// The nodes that may hold slots after `fold`, sorted by node.
 pub(crate) fn holders(ring: &RingState, fold: &Fold) -> Vec<Holder> {
     let known = |handle: Handle| -> Option<&Member> {
         let joiner = fold.joiners.iter().find(|joiner| joiner.handle == handle);

@@ -9,11 +9,11 @@ use crate::{Reports, RingState, due::current};
 pub struct NodeCost {
     /// The member.
     pub node: NodeId,
-    /// What its live replicas hold.
+    /// The bytes that its live replicas hold.
     pub held: Option<u64>,
-    /// What it receives.
+    /// The bytes that it receives.
     pub incoming: Option<u64>,
-    /// Free on its disk.
+    /// The free bytes on its disk.
     pub free: Option<u64>,
     /// How long receiving takes, in ms, if the node limits its copy rate.
     pub duration_ms: Option<u64>,
@@ -49,7 +49,7 @@ pub fn costs(ring: &RingState, reports: &Reports) -> Vec<NodeCost> {
     shares.into_iter().map(cost).collect()
 }
 
-/// The connected members whose agents declared support, sorted.
+/// The connected members whose agents support repartitioning, sorted.
 #[must_use]
 pub fn capable(ring: &RingState, reports: &Reports) -> Vec<NodeId> {
     let declared = |node: &&NodeId| {

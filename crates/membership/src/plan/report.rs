@@ -1,5 +1,5 @@
-//! What a plan would do, in figures. Counts of ranges are exact; bytes, keys and times are
-//! estimates (see `estimate.rs`), and absent where nodes said nothing.
+//! The predicted effects of a plan. Slot counts are exact. Bytes, keys and times are estimates (see
+//! `estimate.rs`), and are absent if nodes have not reported their sizes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,81 +13,81 @@ use super::{
 };
 use crate::{Held, MAX_WAVE, RingState};
 
-/// What a plan would do.
+/// The predicted effects of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outlook {
-    /// Ranges whose list changes.
+    /// The number of slots whose replica set changes.
     pub changed_ranges: u32,
-    /// Copies to be made, one per gainer and range.
+    /// The number of copies to make, one per incoming replica and slot.
     pub copies: u32,
-    /// All copies together; an estimate.
+    /// The estimated total size of those copies.
     pub copied: Option<Held>,
-    /// Who copies how much from whom, sorted by source and gainer.
+    /// The copies between each pair of nodes, sorted by source and receiver.
     pub pairs: Vec<PairOutlook>,
-    /// Everybody who holds ranges before or after, sorted.
+    /// Every node that holds slots before or after the plan, sorted.
     pub nodes: Vec<NodeOutlook>,
     /// Their zones, sorted.
     pub zones: Vec<ZoneOutlook>,
-    /// Length and spread of lists.
+    /// The size and zone spread of replica sets, before and after.
     pub spread: SpreadOutlook,
     /// Changes of owner.
     pub hand_overs: HandOvers,
-    /// How long copying takes at least, in ms: the slowest gainer at its limit. None where one of
-    /// them has no limit, or its bytes are unknown.
+    /// The minimum time for copying, in ms: that of the slowest receiver at its rate limit. `None` if any
+    /// receiver has no limit or an unknown size.
     pub copy_ms: Option<u64>,
-    /// What the way back costs, step by step.
+    /// The cost of undoing the plan at each step.
     pub undo: Vec<Undo>,
-    /// Members of whose data nothing is known, sorted.
+    /// The members that have not reported their data size, sorted.
     pub unknown: Vec<NodeId>,
     /// Sentences for the operator.
     pub warnings: Vec<String>,
 }
 
-/// What one node copies from another: a range's source is its owner.
+/// The slots that one node copies from their owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PairOutlook {
     /// The owner.
     pub source: NodeId,
-    /// Who gets copies.
+    /// The receiving node.
     pub gainer: NodeId,
-    /// How many ranges.
+    /// The number of slots.
     pub ranges: u32,
-    /// What they weigh; an estimate.
+    /// The estimated size of those slots.
     pub estimate: Option<Held>,
-    /// The two are in different zones.
+    /// Whether the two nodes are in different zones.
     pub crosses_zones: bool,
 }
 
 /// One node before and after.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeOutlook {
-    /// Who.
+    /// The node's ID.
     pub node: NodeId,
-    /// Its zone, afterwards where that changes.
+    /// Its zone after the plan.
     pub zone: Zone,
-    /// Its share; none before it is a member.
+    /// Its current weight; `None` if it is not yet a member.
     pub weight_before: Option<u32>,
-    /// Its share; none when it leaves.
+    /// Its weight after the plan; `None` if it leaves.
     pub weight_after: Option<u32>,
     /// Its load now.
     pub before: Load,
     /// Its load at the end.
     pub after: Load,
-    /// Ranges it copies.
+    /// The number of slots that it receives.
     pub gained: u32,
-    /// What these weigh; an estimate.
+    /// The estimated size of the slots that it receives.
     pub gained_estimate: Option<Held>,
-    /// Ranges it gives up; it keeps their copies for the grace.
+    /// The number of slots that it gives up. It retains their data for the grace period.
     pub lost: u32,
-    /// Copies of earlier transitions that it still keeps.
+    /// The number of replicas that it still retains from earlier transitions.
     pub retained: u32,
-    /// Most bytes on its disk meanwhile: what it holds, what it keeps and what it gains.
+    /// Its peak disk usage in bytes: live, retained and incoming replicas together.
     pub peak_bytes: Option<u64>,
-    /// Free bytes on its disk now; none: unknown.
+    /// The free bytes on its disk now; `None` if unknown.
     pub free_bytes: Option<u64>,
-    /// How much of what it gains its disk has no room for.
+    /// The incoming bytes that do not fit on its disk.
     pub lacking_bytes: u64,
-    /// Its limit on copying, in bytes a second; 0: none.
+    /// Its copy rate limit, in bytes per second; 0 if unlimited.
     pub copy_bytes_per_second: u64,
     /// How long it copies at that limit, in ms.
     pub copy_ms: Option<u64>,
@@ -96,62 +96,63 @@ pub struct NodeOutlook {
 /// A node's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Ranges that list it.
+    /// The number of slots that it has a replica of.
     pub ranges: u32,
-    /// Ranges that it owns. Evening waves bring these in line with weights afterwards.
+    /// The number of slots that it owns, before primary rebalancing matches ownership to weights.
     pub owned: u32,
     /// Its part of all replicas, in millionths.
     pub share_ppm: u32,
-    /// What it holds.
+    /// The size of its replicas, if known.
     pub held: Option<Held>,
 }
 
 /// One zone before and after.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneOutlook {
-    /// Which.
+    /// The zone's name.
     pub zone: Zone,
-    /// Nodes with weight before.
+    /// The number of nodes with a nonzero weight before the plan.
     pub nodes_before: u32,
-    /// Nodes with weight after.
+    /// The number of nodes with a nonzero weight after the plan.
     pub nodes_after: u32,
     /// Sum of weights before.
     pub weight_before: u64,
     /// Sum of weights after.
     pub weight_after: u64,
-    /// Replicas before.
+    /// The number of replicas in the zone before the plan.
     pub ranges_before: u32,
-    /// Replicas after.
+    /// The number of replicas in the zone after the plan.
     pub ranges_after: u32,
     /// Copies that come from another zone.
     pub copies_in: u32,
 }
 
-/// Lists that are not what rf and zones ask, before and after.
+/// The slots that fall short of rf or of the possible zone spread, before and after a plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpreadOutlook {
-    /// Ranges with fewer than rf replicas.
+    /// The number of slots with fewer than rf replicas before the plan.
     pub short_before: u32,
-    /// The same after.
+    /// The number of slots with fewer than rf replicas after the plan.
     pub short_after: u32,
-    /// Ranges in fewer zones than possible.
+    /// The number of slots that span fewer zones than possible before the plan.
     pub unspread_before: u32,
-    /// The same after.
+    /// The number of slots that span fewer zones than possible after the plan.
     pub unspread_after: u32,
 }
 
 /// Changes of owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HandOvers {
-    /// Ranges whose owner leaves their list: handed over before anything is copied.
+    /// The number of slots whose owner leaves the replica set. They are handed over before copying
+    /// starts.
     pub leaving: u32,
-    /// In so many waves, one after the other.
+    /// The number of batches that those handovers need.
     pub leaving_waves: u32,
-    /// Ranges handed over afterwards to even the owners out.
+    /// The number of slots that primary rebalancing hands over afterward.
     pub evening: u32,
 }
 
-/// Counts per handle.
+/// The number of replicas and owned slots per member.
 #[derive(Debug, Default)]
 struct Tally {
     ranges: BTreeMap<Handle, u32>,
@@ -183,15 +184,15 @@ impl Tally {
     }
 }
 
-/// What moves.
+/// Counts of the replicas and owners that a plan moves.
 #[derive(Debug, Default)]
 struct Moves {
     changed: u32,
-    /// Ranges by (source, gainer).
+    /// The number of copied slots, by (source, receiver).
     pairs: BTreeMap<(Handle, Handle), u32>,
     gained: BTreeMap<Handle, u32>,
     lost: BTreeMap<Handle, u32>,
-    /// Ranges by (owner that leaves, successor).
+    /// The number of slots handed over, by (outgoing owner, successor).
     leaving: BTreeMap<(Handle, Handle), usize>,
 }
 
@@ -218,7 +219,7 @@ impl Moves {
     }
 }
 
-/// One who holds ranges before or after.
+/// A node that holds slots before or after the plan.
 struct Party<'a> {
     node: &'a NodeId,
     incarnation: Incarnation,
@@ -255,9 +256,9 @@ fn parties<'a>(base: &Base<'a>, plan: &'a Plan) -> BTreeMap<Handle, Party<'a>> {
     parties
 }
 
-/// What `plan` would do to the layout it was made on. `ring` tells what is kept and how it stands
-/// now, `facts` what nodes hold (none: this server does not lead). `limit`: bytes a second that a
-/// node copies at most; none: as each node reports it. O(slots x rf) and the evening of owners.
+/// Predicts the effects of `plan` on the layout that it was made on. `ring` supplies the retained
+/// replicas and current settings, and `facts` the nodes' sizes (`None` on a follower). `limit` overrides
+/// each node's copy rate, in bytes per second. O(slots x rf) plus the cost of primary rebalancing.
 #[must_use]
 pub fn outlook(
     base: &Base<'_>,
@@ -362,7 +363,7 @@ fn node(
     let (gained, lost) = (count(&moves.gained), count(&moves.lost));
     let mine = pairs.iter().filter(|pair| pair.gainer == *party.node);
     let gained_estimate = sum(mine.map(|pair| pair.estimate));
-    // Who holds no range holds nothing.
+    // A node without slots holds no data, even if it has not reported a size.
     let holds = count(&before.ranges);
     let held = if holds == 0 {
         Some(Held::default())
@@ -391,7 +392,7 @@ fn node(
         0 => Some(Held::default()),
         some => estimate.ranges(party.node, some),
     };
-    // A loser's copies stay on its disk for the grace, so nothing is taken off.
+    // Outgoing replicas stay on disk for the grace period, so they do not lower the peak.
     let peak = sum([held, kept, gained_estimate].into_iter());
     let free_bytes = fact.map(|fact| fact.free_bytes).filter(|free| *free > 0);
     let lacking_bytes = match (gained_estimate, free_bytes) {

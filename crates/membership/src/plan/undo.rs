@@ -1,4 +1,4 @@
-//! What the way back costs at each step of a plan's transition.
+//! The cost of undoing a plan at each step of its transition.
 
 use annulus_ring::Step;
 
@@ -8,18 +8,19 @@ use crate::Held;
 /// How a transition is undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WayBack {
-    /// Nothing was begun: the plan is dropped.
+    /// Nothing has started, so the plan is simply dropped.
     Drop,
-    /// One entry; the lists are what they were.
+    /// One log entry aborts the transition, and the replica sets stay unchanged.
     Abort,
-    /// Reads go back to the old lists; the abort follows when every gainer has heard it.
+    /// Reads roll back to the old replica sets. The abort completes once every incoming replica
+    /// acknowledges that.
     FlipBack,
-    /// A new change, which copies again what former members do not keep any more.
+    /// A new change must copy back whatever the former replicas no longer retain.
     NewChange,
 }
 
 impl WayBack {
-    /// The word used everywhere.
+    /// The name that status output and the API use.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -31,18 +32,18 @@ impl WayBack {
     }
 }
 
-/// The way back from one step.
+/// How to undo a plan from one step, and what that costs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Undo {
-    /// From which step; none: before the first and after the last.
+    /// The step; `None` before the transition starts and after it ends.
     pub step: Option<Step>,
-    /// How.
+    /// The method of undoing.
     pub way: WayBack,
-    /// Copies to be made for it.
+    /// The number of copies that undoing needs.
     pub copies: u32,
-    /// Bytes and keys thrown away, at most: copies made in vain.
+    /// An upper bound on the copied data that is discarded.
     pub wasted: Option<Held>,
-    /// What it costs, in words.
+    /// A description of the cost, for operators.
     pub words: String,
 }
 

@@ -5,7 +5,7 @@ use annulus_ring::NodeId;
 use super::{Base, Facts, Outlook, Plan};
 use crate::{RingState, chain, due, strategy};
 
-/// Sentences, each with what would help where something would.
+/// The plan's warnings, one sentence each, with a remedy if there is one.
 pub(super) fn warnings(
     outlook: &Outlook,
     base: &Base<'_>,
@@ -159,7 +159,7 @@ fn parties(outlook: &Outlook, plan: &Plan, facts: Option<&Facts>, warnings: &mut
     }
 }
 
-/// Some names, and how many more.
+/// Joins the first few node names, followed by a count of the rest.
 fn names(nodes: &[&NodeId]) -> String {
     const SHOWN: usize = 5;
     let mut text: Vec<String> = nodes.iter().take(SHOWN).map(ToString::to_string).collect();

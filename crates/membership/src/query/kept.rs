@@ -1,5 +1,5 @@
-//! Why a retained copy is still there: what its delete permit waits for, told range by range and
-//! counted. The counterpart of `due`'s permits, in words.
+//! Explains why retained replicas have not been deleted. It mirrors the conditions under which the leader
+//! proposes deletion permits, and counts the slots that wait for each.
 
 use std::collections::BTreeMap;
 
@@ -11,79 +11,79 @@ use crate::{
     due::{current, differs},
 };
 
-/// Copies of one node from one session, and what they wait for.
+/// One node's retained replicas from one session, and what delays their deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// Who keeps them.
+    /// The node that holds the replicas.
     pub node: NodeId,
-    /// The session whose end made them.
+    /// The session at whose end the replicas were retained.
     pub session: SessionId,
-    /// The epoch of that end.
+    /// The epoch that ended the session.
     pub since_epoch: Epoch,
-    /// How long ago it is, in ms of ring time.
+    /// The time since the session ended, in ms of ring time.
     pub age_ms: u64,
-    /// What is left of the grace, in ms of ring time.
+    /// The time left in the grace period, in ms of ring time.
     pub grace_left_ms: u64,
-    /// How many have no leave to be deleted.
+    /// The number of replicas without a deletion permit.
     pub kept: u32,
-    /// How many have it and are not yet reported deleted.
+    /// The number of replicas that have a permit but are not yet reported as deleted.
     pub permitted: u32,
-    /// What they wait for, and how many of them each. One copy may wait for several things.
+    /// Each cause of delay, with the number of replicas affected. A replica may have several causes.
     pub waits: Vec<(Lack, u32)>,
 }
 
-/// One thing that a copy waits for.
+/// One reason why a retained replica has not been deleted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lack {
-    /// Its node has leave and did not say yet that it is gone.
+    /// The node has a permit but has not yet reported the deletion.
     Deleting,
-    /// The grace.
+    /// The grace period has not ended.
     Grace {
         /// Ring time left, in ms.
         left_ms: u64,
     },
-    /// The operator's hold.
+    /// Deletion is on hold.
     Held {
-        /// Why.
+        /// The operator's reason for the hold.
         reason: String,
     },
-    /// The operator's pause.
+    /// The ring is paused.
     Paused {
-        /// Why.
+        /// The operator's reason for the pause.
         reason: String,
     },
-    /// A transition: no permit is given meanwhile.
+    /// A transition is running, and no permits are granted meanwhile.
     Transition {
-        /// Which.
+        /// The running transition.
         transition: TransitionId,
     },
-    /// A member of the range is not linked to the leader, in its life.
+    /// The current incarnation of one of the slot's replicas is not connected to the leader.
     NotLinked {
-        /// Who.
+        /// The disconnected replica.
         node: NodeId,
     },
-    /// A member has not adopted the end of the transition.
+    /// One of the slot's replicas has not adopted the end of the transition.
     NotAdopted {
-        /// Who.
+        /// The lagging replica.
         node: NodeId,
-        /// The epoch it acts by.
+        /// The epoch that it has adopted.
         found: Epoch,
-        /// The epoch of that end.
+        /// The epoch that ended the transition.
         wanted: Epoch,
     },
-    /// A member's copy was not yet compared with the owner's, or differed.
+    /// One of the slot's replicas has not yet matched the owner's digest.
     NotVerified {
-        /// Who.
+        /// The unverified replica.
         node: NodeId,
     },
-    /// The range has fewer members, or is in fewer zones, than it should.
+    /// The slot has too few replicas, or they span too few zones.
     TooFew,
-    /// Nothing: its permit is due.
+    /// All conditions are met, and the permit is about to be proposed.
     Due,
 }
 
 impl Lack {
-    /// Stable, for scripts.
+    /// The variant's stable name, for scripts.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -100,7 +100,7 @@ impl Lack {
         }
     }
 
-    /// A sentence, with the command that would help where one would.
+    /// A sentence for operators, with a command to run if one would help.
     #[must_use]
     pub fn words(&self) -> String {
         match self {
@@ -142,8 +142,8 @@ impl Lack {
     }
 }
 
-/// What retained copies wait for, those of one node or one range only where that is given. Sorted
-/// by node and session. O(copies x rf).
+/// Lists what delays the deletion of retained replicas, optionally for one node or slot, sorted by node
+/// and session. O(retained replicas x rf).
 #[must_use]
 pub fn why_kept(
     state: &State,
@@ -205,7 +205,7 @@ pub fn why_kept(
     all
 }
 
-/// What the first slot that has not been verified since the last cutover waits for. It delays every
+/// What delays the first slot that has not been verified since the last cutover. That slot blocks every
 /// deletion.
 fn cutover_lacks(ring: &RingState, room: &Room, reports: &Reports) -> Vec<Lack> {
     let Some(since) = ring.unproven_since() else {
@@ -269,7 +269,7 @@ fn lacks(
                 wanted: since,
             });
         } else if grace_left_ms == 0 && differs(ring, reports, slot, &node, since) {
-            // Nobody is asked to compare before the grace is over.
+            // The leader requests digest comparisons only after the grace period.
             lacks.push(Lack::NotVerified { node });
         }
     }

@@ -1,23 +1,23 @@
-//! What people ask about one change: what it moves, and what it waits for.
+//! Status queries about one change: what it moves, and what it waits for.
 
 use annulus_ring::{Handle, List, Slot, SlotTable};
 
 use crate::{ChangeId, ChangePhase, Reports, RingState, State, fold, waiting_for};
 
-/// Ranges of one node that a target touches.
+/// How many slots a target changes for one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// Copied to it.
+    /// The slots that are copied to the node.
     pub gained: u32,
-    /// Given up by it.
+    /// The slots that the node gives up.
     pub lost: u32,
-    /// Owned by it, and by another afterwards.
+    /// The slots whose ownership passes from the node to another.
     pub handed_over: u32,
-    /// Owned by another, and by it afterwards.
+    /// The slots whose ownership passes to the node.
     pub taken_over: u32,
 }
 
-/// Counts them. O(changed slots x rf).
+/// Counts the slots that `target` changes for one member. O(changed slots x rf).
 pub fn moved<'a>(
     slots: &SlotTable,
     target: impl Iterator<Item = (Slot, &'a List)>,
@@ -37,8 +37,8 @@ pub fn moved<'a>(
     moved
 }
 
-/// What a change waits for: one sentence each, with the command that would help where one would.
-/// Empty when it has ended, is unknown, or goes on by itself.
+/// What a change waits for, one sentence each, with a command to run if one would help. Empty if the
+/// change has ended, is unknown, or is not blocked.
 #[must_use]
 pub fn change_waits(
     state: &State,

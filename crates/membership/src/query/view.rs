@@ -1,4 +1,4 @@
-//! State to snapshot, and to the facts that operators ask for.
+//! Derives snapshots and operator status from the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,13 +53,13 @@ impl State {
     }
 }
 
-/// Candidates that may hold ranges.
+/// The number of candidates with a nonzero weight.
 pub(crate) fn weighty(candidates: &[Candidate]) -> usize {
     let weighty = candidates.iter().filter(|one| one.weight.get() > 0);
     weighty.count()
 }
 
-/// What is asked of lists over so many nodes: no more of them than there are.
+/// The configured replication settings, with the quorums capped if there are fewer than w nodes.
 pub(crate) fn with_nodes(configured: Replication, nodes: usize) -> Replication {
     match u8::try_from(nodes) {
         Ok(few) if few > 0 && few < configured.w => Replication {
@@ -72,9 +72,9 @@ pub(crate) fn with_nodes(configured: Replication, nodes: usize) -> Replication {
 }
 
 impl RingState {
-    /// rf, w and r as published for the lists that hold until a transition's end. A ring founded
-    /// with fewer nodes than w needs (`--accept`) works with as many as it has, visibly, until it
-    /// has grown.
+    /// The published replication settings of the current replica sets, which hold until a running
+    /// transition ends. A ring that was bootstrapped with fewer than w nodes publishes lower quorums
+    /// until it has grown.
     #[must_use]
     pub fn replication(&self) -> Replication {
         let running = self.transition.as_ref();
@@ -84,9 +84,9 @@ impl RingState {
         with_nodes(self.config.replication, self.holders())
     }
 
-    /// Members with weight that the lists before a running transition are made of: who joins by it
-    /// does not count yet, who leaves by it does until its end. Else quorums would change under way
-    /// where a node comes into weight as another leaves.
+    /// Counts the members with a nonzero weight, up to w, as they were before the running transition:
+    /// joining members do not count yet, and leaving ones still do. Otherwise the quorums could change
+    /// mid-transition when one node gains weight as another leaves.
     fn holders(&self) -> usize {
         let running = self.transition.as_ref();
         let counts = |member: &&Member| {
@@ -95,16 +95,17 @@ impl RingState {
             let leaves = running.is_some_and(|one| one.draining.contains(id));
             member.weight.get() > 0 && !joins && (member.state != MemberState::Draining || leaves)
         };
-        // Only a count below w matters, and the leader asks once per batch.
+        // Stop early: only a count below w matters, and the leader calls this once per batch.
         let w = usize::from(self.config.replication.w);
         self.members.values().filter(counts).take(w).count()
     }
 
-    /// How far the lists are from what the members allow.
+    /// How many slots have too few replicas, or span fewer zones than the members allow.
     #[must_use]
     pub fn shortfall(&self) -> Shortfall {
         let mut candidates = self.candidates();
-        // A member that drains still counts where it is listed, and asks for nothing.
+        // With weight 0, a draining member counts in its current replica sets but is not expected in
+        // others.
         let draining = self
             .members
             .values()
@@ -117,7 +118,8 @@ impl RingState {
         place::shortfall(&self.slots, &candidates)
     }
 
-    /// Per member: in how many lists it is, and how many it leads, at this moment's read sets.
+    /// For each member, how many slots it has a replica of and how many it owns, by the current read
+    /// sets.
     #[must_use]
     pub fn shares(&self) -> BTreeMap<NodeId, (u32, u32)> {
         let mut by_handle: BTreeMap<_, (u32, u32)> = BTreeMap::new();
@@ -167,7 +169,7 @@ impl RingState {
         })
     }
 
-    /// Sentences on balance and spread that an operator should see.
+    /// Warnings for operators about balance, zone spread and replication, one sentence each.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         if !self.founded {

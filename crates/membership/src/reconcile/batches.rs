@@ -6,9 +6,9 @@ use annulus_ring::{Handle, NodeId, Slot};
 
 use crate::{RingState, Wave, WaveId, due::WAVE_PAUSE_MS};
 
-/// The failover budget doubles at most this often.
+/// The failover timeout doubles at most this many times.
 const MAX_DOUBLINGS: u32 = 10;
-/// It returns to its default once the owner has had no batch for this long, in ms.
+/// The failover timeout returns to its default once the owner has had no batch for this long, in ms.
 const BUDGET_RESET_MS: u64 = 10_000;
 
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,8 @@ pub(crate) struct Batches {
     timed_out: BTreeMap<NodeId, (u32, u64)>,
 }
 
-/// Owner and successor, and in a failover every replica, since each must fence the owner.
+/// The members that take part in a batch: the owner and successor, and in a failover every replica, since
+/// each must fence the owner.
 pub(crate) fn parties(ring: &RingState, wave: &Wave) -> BTreeSet<Handle> {
     let pair = [&wave.owner, &wave.successor].into_iter();
     let mut parties: BTreeSet<Handle> = pair
@@ -99,7 +100,7 @@ impl Batches {
         *self.ready_ms.entry(wave).or_insert(now_ms)
     }
 
-    /// Pauses the pair of a batch that failed.
+    /// Delays the next batch between the owner and successor of a batch that failed.
     pub(crate) fn defer(&mut self, wave: &Wave, now_ms: u64) {
         let successors = self.deferred.entry(wave.owner.clone()).or_default();
         successors.insert(wave.successor.clone(), now_ms + WAVE_PAUSE_MS);

@@ -1,7 +1,7 @@
-//! What each member is to do with which ranges, worked out for all members at once.
+//! A cache of each member's pending per-slot work, computed for all members at once.
 //!
-//! The leader has a link to every member, and each looks what it should tell its node whenever anything was said
-//! by anybody. By itself it would go through all ranges that move, and all copies that are kept, each time.
+//! Every control stream rebuilds its directive whenever any node reports. Without this cache, each
+//! rebuild would scan all moving slots and all retained replicas.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use annulus_ring::{Epoch, Handle, NodeId, SessionId, Slot, Step};
 
 use crate::{RingState, State, due::grace_over};
 
-/// By member; as of one look at the state. O(ranges that move x rf + copies kept).
+/// The pending work by member, as of the last refresh. Building it is O(moving slots x rf + retained
+/// replicas).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chores {
     made_of: (Epoch, Vec<Standing>),
@@ -18,11 +19,11 @@ pub(crate) struct Chores {
     permits: BTreeMap<NodeId, Vec<(SessionId, Vec<Slot>)>>,
 }
 
-/// How many of one member's retained copies are to be proven dispensable, and how many may go: without a new
-/// epoch never again what they were together.
+/// For one group of retained replicas: how many await verification, and how many have a deletion permit.
+/// The pair never repeats within an epoch, so it serves as a cache key.
 type Standing = (usize, usize);
 
-/// Slots by the handle of a member: there are few handles, and many slots to be put in.
+/// Slots by member. A vector indexed by handle is fast here, because handles are few and insertions many.
 #[derive(Clone, Debug, Default)]
 struct ByMember(Vec<Vec<Slot>>);
 
@@ -41,7 +42,7 @@ impl ByMember {
 }
 
 impl Chores {
-    /// Brings them up to the state, if it has changed.
+    /// Rebuilds the cache if the state has changed.
     pub(crate) fn see(&mut self, state: &State, ring: &RingState) {
         let standing = ring.retained.iter().map(|copies| {
             let due = grace_over(state, ring, copies).then_some(copies.kept.len());
@@ -72,7 +73,7 @@ impl Chores {
         chores
     }
 
-    /// Ranges with a retained copy somewhere whose grace is over: their members are to be compared.
+    /// Schedules digest comparisons for the slots that have a retained replica past its grace period.
     fn compare(&mut self, state: &State, ring: &RingState) {
         if ring.config.is_cache() {
             return;
@@ -94,8 +95,8 @@ impl Chores {
         }
     }
 
-    /// At the joint step gainers merge up to J; and members that stay in lists of other quorums prove that they
-    /// hold as much.
+    /// Schedules the work of the joint step: incoming replicas catch up to the owner's position, and if
+    /// the quorums change, replicas that stay prove that they hold as much.
     fn join(&mut self, ring: &RingState) {
         let Some(transition) = ring
             .transition
@@ -119,22 +120,22 @@ impl Chores {
         }
     }
 
-    /// The epoch that they follow from.
+    /// The epoch for which the cache was built.
     pub(crate) fn epoch(&self) -> Epoch {
         self.made_of.0
     }
 
-    /// Ranges that it gains, at the joint step: to be merged up to J.
+    /// The slots in which this incoming replica must catch up to the owner during the joint step.
     pub(crate) fn joint(&self, member: Handle) -> &[Slot] {
         self.joint.of(member)
     }
 
-    /// Live copies that it is to compare with their owner's, sorted.
+    /// The slots whose live replicas the member must compare with their owners', sorted.
     pub(crate) fn verify(&self, member: Handle) -> &[Slot] {
         self.verify.of(member)
     }
 
-    /// Copies that it may delete.
+    /// The retained replicas that the node may delete, by session.
     pub(crate) fn permits(&self, node: &NodeId) -> &[(SessionId, Vec<Slot>)] {
         self.permits.get(node).map_or(&[], Vec::as_slice)
     }

@@ -1,17 +1,17 @@
-//! What to answer to an agent's Hello.
+//! Decides the response to an agent's handshake.
 
 use annulus_ring::{Incarnation, NodeId, Weight, Zone};
 
 use crate::{Birth, Registered, Registration, Rejection, RingCommand, RingState};
 
-/// An agent's Hello, decoded.
+/// The decoded first message of an agent's handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Who and what it says of itself.
+    /// The node's ID, data-directory ID and configuration.
     pub registration: Registration,
-    /// The life it has on disk; 0 = none yet.
+    /// The incarnation that the node has stored; 0 if it has none yet.
     pub incarnation: Incarnation,
-    /// Its directory holds no record.
+    /// Whether the node's directory holds no records.
     pub empty: bool,
 }
 
@@ -23,24 +23,25 @@ impl Hello {
     }
 }
 
-/// The answer.
+/// The leader's decision on a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Greeting {
-    /// It may speak; `discard`: its data belongs to nobody, so it sets it aside and draws a new
-    /// birth.
+    /// Accept the control stream.
     Welcome {
-        /// Its life.
+        /// The node's incarnation.
         incarnation: Incarnation,
-        /// See above.
+        /// Whether the node must set aside its data, which no slot depends on, and create a new
+        /// data-directory ID.
         discard: bool,
     },
-    /// Propose this first, then greet again.
+    /// Propose this command, then evaluate the handshake again.
     Propose(RingCommand),
-    /// Not before somebody acts.
+    /// Refuse the agent. Retrying will not help until an operator intervenes.
     Refuse(Rejection),
 }
 
-/// Judges a Hello by the roster. The roster of a ring in recovery is outdated and must not be used.
+/// Checks a handshake against the roster. Do not call it for a ring in recovery, whose roster is
+/// outdated.
 #[must_use]
 pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     let said = &hello.registration;
@@ -59,8 +60,8 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
                 found,
             })
         };
-        // An agent is configured with what it registered with until somebody edits its file: where
-        // an operator moved the member since, either is right.
+        // An agent keeps its configured zone and weight until its file is edited, so accept both the old
+        // and the new values after an operator has changed them.
         let (zones, weights) = known_facts(ring, living, node);
         if !zones.contains(&&said.zone) {
             return differs("zone", living.zone.to_string(), said.zone.to_string());
@@ -76,7 +77,7 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
                 found: hello.incarnation,
             });
         }
-        // The same birth, but what it held is gone: it must not be taken for still holding it.
+        // The directory ID matches but the data is gone, so the node must not count as a replica.
         let holds = ring.founded && ring.members.contains_key(node);
         if hello.empty && holds && has_data(ring, node) && hello.incarnation == never_told {
             return Greeting::Refuse(Rejection::EmptiedDirectory {
@@ -133,8 +134,8 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
     Greeting::Propose(RingCommand::Register(said.clone()))
 }
 
-/// Zones and weights under which a member may greet: the present ones, those it had before, and
-/// those that the running transition gives it.
+/// The zones and weights that a member's handshake may report: the current ones, previous ones, and those
+/// that the running transition sets.
 fn known_facts<'a>(
     ring: &'a RingState,
     living: &'a Registered,

@@ -11,13 +11,13 @@ use crate::{Liveness, reports::DOWN_MS};
 
 /// Time between probes of a healthy node, in ms.
 const HEALTHY_MS: u64 = 2_000;
-/// Time between rounds for any other node, in ms.
+/// Time between rounds of probes for a new or failing node, in ms.
 const RETRY_MS: u64 = 1_000;
-/// Witnesses in each of those rounds.
+/// The number of witnesses in each round for a new or failing node.
 const RETRY_WITNESSES: usize = 3;
 /// After a confirmed failure, every witness is asked within this many rounds.
 const SWEEP_ROUNDS: usize = 6;
-/// Most probes queued for one witness.
+/// The most probes queued for one witness.
 const MAX_QUEUED: usize = 16;
 
 /// A node and its advertised address.
@@ -198,7 +198,7 @@ impl Probes {
         let mut due = Vec::new();
         for (node, target) in &mut self.targets {
             if !is_live(node) {
-                // Missed heartbeats decide about a node that is gone.
+                // Ignore probe failures of a node that has stopped; missed heartbeats will mark it down.
                 target.outage.take_if(|outage| !outage.down);
             } else if now_ms >= target.due_ms {
                 let round = target.round(node, &self.witnesses, self.liveness.down_ms);

@@ -9,18 +9,18 @@ use crate::{Reports, RingState, TransitionState};
 /// What the leader does about a problem, besides showing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// Nothing.
+    /// The leader takes no action.
     Warning,
     /// Transitions that move slots to or from the node wait before the switch.
     Blocked,
-    /// It counts as missed heartbeats, and transitions that give the node slots wait.
+    /// The problem counts as missed heartbeats, and transitions that give the node slots wait.
     Down,
 }
 
 /// A problem of a node's store or of the service behind it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Its effect.
+    /// How the leader reacts to the problem.
     pub severity: Severity,
     /// The cause, for operators.
     pub message: String,

@@ -1,7 +1,7 @@
-//! What the leader has heard from data nodes: soft state, never a log entry.
+//! The nodes' reports to the leader. They are soft state and never enter the log.
 //!
-//! A node makes everything durable before it says it, and opens every link with a whole
-//! report, so a new leader needs nothing of the old one's memory.
+//! A node persists every fact before it reports it, and opens every control stream with a full report. A
+//! new leader therefore needs nothing from its predecessor's memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,31 +23,33 @@ use crate::{
     repartition::Progress, restart,
 };
 
-/// One ring's nodes as the leader hears them. Bounded by the roster and by slots x rf.
+/// The leader's soft state about one ring's nodes. Its size is bounded by the roster and by slots x rf.
 #[derive(Clone, Debug, Default)]
 pub struct Reports {
     nodes: BTreeMap<NodeId, NodeReport>,
     pub(crate) batches: Batches,
-    /// The ring's times, as of the last look.
+    /// The ring's failure-detection times, as of the last refresh.
     liveness: Liveness,
-    /// No list lacks a member that could have it, and owners are as even as lists allow: in this layout, with
-    /// these members down or in maintenance.
+    /// The layout epoch and the unavailable members at which replica sets were last found complete and
+    /// owners balanced.
     tidy_at: Option<(Epoch, Vec<Aside>)>,
     last_permit_ms: u64,
-    /// When this leader first looked: everybody has a full window from then.
+    /// When this leader first examined the ring. Every member gets a full timeout from then.
     office_since_ms: Option<u64>,
     pub(crate) stops: super::stops::Stops,
     /// A cutover's epoch, and the first slot that has not been verified since.
     pub(crate) proven_until: (Epoch, u32),
-    /// The ring's last conversion: what a node says of slots under an older epoch is of others.
+    /// The epoch of the last conversion. Reports from an older epoch use obsolete slot numbers.
     converted: Epoch,
-    /// Members that were silent for too long, or were lately.
+    /// The members that are down or were down recently.
     watched: BTreeMap<NodeId, Watched>,
-    /// When this leader first saw that a change takes a member for dead: no renewal of it counts since.
+    /// When this leader first saw each change that declares a member dead. The safety window counts from
+    /// then.
     buried_since: BTreeMap<ChangeId, u64>,
-    /// When a member was last seen in maintenance with nothing to hand over: its silence counts from then.
+    /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
+    /// from then.
     excused: BTreeMap<NodeId, u64>,
-    /// What every member had adopted when it was last looked.
+    /// The lowest epoch that any member had adopted at the last refresh.
     everyone_adopted: Epoch,
     chores: Chores,
     probes: Probes,
@@ -61,51 +63,51 @@ pub struct Reports {
     pub(crate) preferred_owners: crate::strategy::PreferredOwners,
 }
 
-/// What one linked node has said on its present link.
+/// Everything that one node has reported on its latest control stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
-    /// In which life.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
-    /// Its directory was empty when it said Hello.
+    /// Whether its directory was empty at the handshake.
     pub empty: bool,
-    /// The link is open.
+    /// Whether the control stream is open.
     pub linked: bool,
-    /// Leader's monotonic clock, in ms, when it was last heard.
+    /// The time of its last message, in ms of the leader's monotonic clock.
     pub heard_ms: u64,
-    /// Adopted and drained.
+    /// The epoch that it has adopted, with no earlier request still in flight.
     pub adopted: Epoch,
-    /// What it had adopted when its link opened: all that was said on it is as young.
+    /// The epoch that it had adopted at the handshake. No report on this stream is older.
     pub greeted_at: Epoch,
-    /// Standing of copies, by (session, slot); session 0: live copies.
+    /// The progress of its replicas, by (session, slot). Session 0 holds the live replicas.
     pub slots: BTreeMap<(SessionId, Slot), SlotStanding>,
-    /// Digests that a source made for others, by session, then (slot, gainer).
+    /// The digests that it computed as an owner, by session and then by (slot, receiving node).
     pub source_digests: BTreeMap<SessionId, BTreeMap<(Slot, NodeId), Digest>>,
-    /// The batches it sealed as owner, with F per slot.
+    /// The batches that it sealed as the owner, with each slot's final position.
     pub sealed: BTreeMap<WaveId, Vec<Position>>,
-    /// The batches whose F it holds as successor.
+    /// The batches in which it is the successor and holds the owner's final positions.
     pub confirmed: BTreeMap<WaveId, Vec<Position>>,
-    /// The failovers whose owner it durably refuses in all ranges that list it.
+    /// The failovers for which it has durably sealed the owner's term in all of its slots.
     pub fenced: BTreeSet<WaveId>,
-    /// The failovers for which it stored, as successor, the tails of these nodes.
+    /// The failovers in which it is the successor, with the nodes whose tails it has stored.
     pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
-    /// Copies it keeps; none before its first report.
+    /// Its retained replicas, by session; `None` before its first report.
     pub retained: Option<BTreeMap<SessionId, Vec<Slot>>>,
     /// Payload bytes copied in the running session.
     pub copied_bytes: u64,
     /// Free bytes on its disk.
     pub free_bytes: u64,
-    /// What its live copies hold; none while it does not know.
+    /// The total size of its live replicas; `None` while unknown.
     pub held: Option<Held>,
-    /// How fast it copies ranges that it gains, in bytes a second; 0: as fast as it goes.
+    /// Its limit for copying incoming slots, in bytes per second; 0 means unlimited.
     pub copy_bytes_per_second: u64,
-    /// Ranges that list it and of which it holds no copy.
+    /// The number of slots that are assigned to it but for which it has no data.
     pub unheld: u32,
-    /// Ranges that list it, that another owns, and of which it lacks the base of the present reign
-    /// or something below what it holds.
+    /// The number of slots in which it lags the owner: it lacks records from before the current term, or
+    /// has a gap.
     pub behind: u32,
-    /// Owners that it cannot reach itself and asks through other members, and what went wrong.
+    /// The owners that it can reach only through other members, each with the error.
     pub unreached: Vec<(NodeId, String)>,
-    /// As gainer of a cache ring: the session, and its hits of 1,000 lookups.
+    /// As an incoming cache replica, the session and its hits per 1,000 lookups.
     pub hits: Option<(SessionId, u16)>,
     /// Its store can change the hash.
     pub can_repartition: bool,
@@ -115,15 +117,15 @@ pub struct NodeReport {
     pub untrusted_since_ms: Option<u64>,
     /// Peers whose last call failed, and since when they have been failing while connected.
     pub failing: BTreeMap<NodeId, u64>,
-    /// Those of `failing` that have been failing for the down time.
+    /// The peers in `failing` whose calls have failed for at least the down time.
     pub cut_off: BTreeSet<NodeId>,
     /// When its oldest unfinished disk write began, if it reports a stall.
     pub stalled_since_ms: Option<u64>,
-    /// Its part in the running repartition.
+    /// Its progress in the running repartition.
     pub repartition: Option<Progress>,
 }
 
-/// What live copies hold, all together.
+/// The total size of a set of replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// Bytes of keys and values; tombstones count with their keys.
@@ -132,44 +134,44 @@ pub struct Held {
     pub keys: u64,
 }
 
-/// One copy's standing.
+/// The reported progress of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotStanding {
-    /// Try at the range within the session.
+    /// The number of the current copy attempt within the session.
     pub attempt: u32,
-    /// Staging is durably open.
+    /// Whether the staging replica is durably open.
     pub staged: bool,
-    /// Cut of the complete copy.
+    /// The cut of the completed copy.
     pub copied: Option<Position>,
-    /// Held without holes up to here.
+    /// The position up to which the replica has every write.
     pub watermark: Option<Position>,
-    /// Digest at a cut, and whose it equalled or differed from.
+    /// The replica's latest digest.
     pub digest: Option<Digest>,
-    /// As owner: last position when the joint epoch was drained.
+    /// The owner's last position when it acknowledged the joint step. The protocol calls it J.
     pub joint: Option<Position>,
-    /// As gainer: new writes keep it from being compared, and it lacked so many records.
+    /// How many records an incoming replica lacks, if new writes keep it from being verified.
     pub lag: Option<u64>,
 }
 
 /// A digest at a cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest {
-    /// Where.
+    /// The position at which the digest was taken.
     pub cut: Position,
-    /// SHA-256 based; see the agent's contract.
+    /// The SHA-256-based digest of the slot's records, as the agent's store interface defines it.
     pub digest: [u8; 32],
-    /// How many records.
+    /// The number of records that the digest covers.
     pub records: u64,
     /// The epoch the node had adopted when this was reported.
     pub adopted: Epoch,
 }
 
-/// One report, decoded.
+/// One decoded report message from a node.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Adopted and drained.
+    /// See [`NodeReport::adopted`].
     pub adopted: Epoch,
-    /// Changed standings.
+    /// The replicas whose progress has changed.
     pub slots: Vec<SlotReport>,
     /// See [`NodeReport::sealed`].
     pub sealed: BTreeMap<WaveId, Vec<Position>>,
@@ -179,7 +181,7 @@ pub struct Report {
     pub fenced: BTreeSet<WaveId>,
     /// See [`NodeReport::succeeded`].
     pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
-    /// See [`NodeReport::retained`]; the whole list each time.
+    /// See [`NodeReport::retained`]. Every report carries the complete list.
     pub retained: Vec<(SessionId, Vec<Slot>)>,
     /// See [`NodeReport::copied_bytes`].
     pub copied_bytes: u64,
@@ -209,39 +211,39 @@ pub struct Report {
     pub repartition: Option<Progress>,
 }
 
-/// One slot of a report: each field given replaces what was known.
+/// An update for one replica. Each field that is set updates the leader's [`SlotStanding`].
 #[derive(Clone, Debug, Default)]
 pub struct SlotReport {
-    /// Which.
+    /// The slot.
     pub slot: Slot,
-    /// Session, 0 for a live copy.
+    /// The session; 0 for a live replica.
     pub session: SessionId,
-    /// Which try.
+    /// See [`SlotStanding::attempt`].
     pub attempt: u32,
-    /// Staging is open.
+    /// See [`SlotStanding::staged`].
     pub staged: bool,
-    /// Cut of the complete copy.
+    /// See [`SlotStanding::copied`].
     pub copied: Option<Position>,
-    /// Held without holes up to here.
+    /// See [`SlotStanding::watermark`].
     pub watermark: Option<Position>,
-    /// Digest (cut, digest, records); with `for_gainer` it is the source's.
+    /// The cut, digest and record count. If `for_gainer` is set, this is the owner's digest.
     pub digest: Option<(Position, [u8; 32], u64)>,
-    /// The digest was made as source, for this node.
+    /// The receiving node for which the owner computed the digest.
     pub for_gainer: Option<NodeId>,
-    /// J of this owner.
+    /// See [`SlotStanding::joint`].
     pub joint: Option<Position>,
-    /// See [`SlotStanding::lag`]; none ends it.
+    /// See [`SlotStanding::lag`]. `None` clears the lag.
     pub lag: Option<u64>,
 }
 
 impl NodeReport {
-    /// Whether its replica of `slot` may fence, or take over. Released agents only count the slots
-    /// that they lack.
+    /// Whether the node's replica of `slot` may fence an owner or take over. Older agents report only how
+    /// many slots they lack, so none of their slots is trusted while any is missing.
     pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
         self.unheld as usize <= self.untrusted.len() && !self.untrusted.contains(&slot)
     }
 
-    /// Those of which it said something. O(sessions x log slots).
+    /// The sessions for which the node has reported slots. O(sessions x log slots).
     fn sessions(&self) -> impl Iterator<Item = SessionId> {
         let from = |at| self.slots.range((at, Unbounded)).next();
         let first = from(Unbounded).map(|((session, _), _)| *session);
@@ -251,7 +253,7 @@ impl NodeReport {
         })
     }
 
-    /// What it made as the source of `slot` for `gainer`.
+    /// The digest of `slot` that this node computed as the owner for the receiving node `gainer`.
     #[must_use]
     pub fn source_digest(
         &self,
@@ -263,7 +265,7 @@ impl NodeReport {
         all.get(&(slot, gainer.clone()))
     }
 
-    /// All that it said of slots.
+    /// Drops everything that the node reported about individual slots.
     fn forget_slots(&mut self) {
         *self = Self {
             incarnation: self.incarnation,
@@ -283,7 +285,7 @@ impl NodeReport {
 }
 
 impl Reports {
-    /// A link opened: whatever the node said on an older link is forgotten.
+    /// Records a new control stream, and drops what the node reported on earlier ones.
     pub fn hello(
         &mut self,
         node: NodeId,
@@ -304,35 +306,34 @@ impl Reports {
         self.nodes.insert(node, report);
     }
 
-    /// The node's link closed; what it said stays true, as it was durable.
+    /// Records that a control stream closed. The node's reports stay valid, because they were durable.
     pub fn unlink(&mut self, node: &NodeId) {
         if let Some(report) = self.nodes.get_mut(node) {
             report.linked = false;
         }
     }
 
-    /// The node was heard.
+    /// Records a heartbeat from the node.
     pub fn heard(&mut self, node: &NodeId, now_ms: u64) {
         if let Some(report) = self.nodes.get_mut(node) {
             report.heard_ms = now_ms;
         }
     }
 
-    /// Takes in a report. Late and repeated ones are harmless: an adopted epoch never falls, an
-    /// older attempt never replaces a newer one, and what was kept under an older epoch is not what
-    /// is kept.
+    /// Merges a report. Late and repeated reports are harmless: the adopted epoch never falls, an older
+    /// copy attempt never replaces a newer one, and an outdated list of retained replicas is ignored.
     pub fn take(&mut self, node: &NodeId, report: Report, now_ms: u64) {
         let Some(known) = self.nodes.get_mut(node) else {
             return;
         };
         known.heard_ms = now_ms;
         if report.adopted < self.converted {
-            // It opens a new link once it has adopted the conversion, and says everything again.
+            // The node reconnects and sends a full report once it has adopted the conversion.
             return;
         }
         let is_late = report.adopted < known.adopted;
         known.adopted = known.adopted.max(report.adopted);
-        // A digest is as young as the report it came with, however late that arrives.
+        // Date each digest by the epoch of its own report, however late that arrives.
         let adopted = report.adopted;
         for slot in report.slots {
             let digest = slot.digest.map(|(cut, digest, records)| Digest {
@@ -375,8 +376,8 @@ impl Reports {
         known.confirmed.extend(report.confirmed);
         known.fenced.extend(report.fenced);
         known.succeeded.extend(report.succeeded);
-        // A late one does not know of copies that became retained since: they would be taken for
-        // deleted.
+        // A late report omits replicas that were retained after it was sent, which would look like
+        // deletions.
         if !is_late {
             known.retained = Some(report.retained.into_iter().collect());
         }
@@ -405,8 +406,8 @@ impl Reports {
         known.repartition = report.repartition;
     }
 
-    /// Looks at the state: what has ended is forgotten, and what each node should do now is found.
-    /// [`next`](crate::next) does so itself.
+    /// Refreshes the soft state from the replicated state: drops data about finished work, updates
+    /// liveness, and recomputes each node's pending work. [`next`](crate::next) calls this itself.
     pub fn see(&mut self, state: &State, ring: &RingState, now_ms: u64) {
         self.liveness = ring.config.liveness;
         self.probes.liveness = self.liveness;
@@ -421,7 +422,7 @@ impl Reports {
         self.stops.see(ring, now_ms);
         if ring.converted != self.converted {
             self.converted = ring.converted;
-            // A link that was opened since may be there before this look, and speaks of the new slots.
+            // Keep reports from streams opened after the conversion, since they use the new slot numbers.
             let reports = self.nodes.values_mut();
             let older = reports.filter(|report| report.greeted_at < ring.converted);
             older.for_each(NodeReport::forget_slots);
@@ -450,7 +451,7 @@ impl Reports {
                 )
             })
             .collect();
-        // Whoever was stopped before it had handed over is missed: its ranges take no writes.
+        // A member that stops before handing over is not excused, because its slots take no writes.
         let maintained = ring.maintenance.keys();
         for node in maintained.filter(|node| restart::may_stop(ring, node)) {
             self.excused.insert(node.clone(), now_ms);
@@ -514,13 +515,14 @@ impl Reports {
         self.everyone_adopted
     }
 
-    /// How long this leader has seen that a change takes a member for dead.
+    /// How long ago this leader first saw that `change` declares a member dead, in ms.
     pub(crate) fn buried_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
         let since = self.buried_since.get(&change).copied().unwrap_or(now_ms);
         now_ms.saturating_sub(since)
     }
 
-    /// Whether nothing changed since there was nothing to be tidied.
+    /// Whether the ring was found complete and balanced, and its layout and availability are unchanged
+    /// since.
     #[must_use]
     pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
@@ -542,8 +544,8 @@ impl Reports {
     /// Drops what belongs to sessions that have ended, so that memory stays bounded.
     pub fn forget_sessions(&mut self, keep: impl Fn(SessionId) -> bool) {
         for report in self.nodes.values_mut() {
-            // This runs at every look, and sessions end rarely: to walk through all copies each time
-            // would cost a leader of large rings more than the look itself.
+            // This runs on every refresh, but sessions end rarely. Check first, because scanning every
+            // replica would dominate the refresh on a large ring.
             if !report.sessions().all(&keep) {
                 report.slots.retain(|(session, _), _| keep(*session));
             }
@@ -551,19 +553,20 @@ impl Reports {
         }
     }
 
-    /// What one node said.
+    /// The latest reports of one node.
     #[must_use]
     pub fn node(&self, node: &NodeId) -> Option<&NodeReport> {
         self.nodes.get(node)
     }
 
-    /// All nodes heard, by id.
+    /// Every node that has connected to this leader, in node ID order.
     pub fn nodes(&self) -> impl Iterator<Item = (&NodeId, &NodeReport)> {
         self.nodes.iter()
     }
 }
 
-/// A member that owns nothing for now: down, or in maintenance, where it may be given ranges all the same.
+/// A member that is down or in maintenance, and so should own no slots. Its availability tells the two
+/// apart.
 type Aside = (NodeId, Availability);
 
 fn set_aside(ring: &RingState) -> Vec<Aside> {

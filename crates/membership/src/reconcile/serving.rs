@@ -33,7 +33,7 @@ pub struct Outage {
     pub cause: OutageCause,
     /// The owner.
     pub node: NodeId,
-    /// In order.
+    /// The affected slots, in order.
     pub slots: Vec<Slot>,
     /// A failover or rollback is under way or will start.
     pub recoverable: bool,
@@ -48,7 +48,7 @@ pub(crate) struct Replica<'a> {
 }
 
 impl Replica<'_> {
-    /// It can store writes.
+    /// Whether the member can store writes.
     fn works(&self) -> bool {
         self.liveness != Word::Down && !self.stalled
     }
@@ -59,7 +59,7 @@ impl Replica<'_> {
         (self.report).is_some_and(|report| report.unheld > 0 && report.untrusted.contains(&slot))
     }
 
-    /// It is connected, and its replica of `slot` has every write that it acknowledged.
+    /// Whether the member is connected, and its replica of `slot` has every write that it acknowledged.
     pub(crate) fn can_fence(&self, slot: Slot) -> bool {
         let running =
             self.member.availability == Availability::Up || self.liveness == Word::Recovering;
@@ -75,7 +75,7 @@ pub(crate) struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// O(members).
+    /// Assesses every member from its report. O(members).
     pub(crate) fn of(ring: &'a RingState, reports: &'a Reports, now_ms: u64) -> Self {
         let replica = |member: &'a Member| Replica {
             member,
@@ -96,7 +96,7 @@ impl<'a> Fleet<'a> {
         self.replicas.get(&handle)
     }
 
-    /// No member has a fault, so no slot needs to be examined.
+    /// Whether no member has a fault, so that no slot needs to be examined.
     pub(crate) fn is_healthy(&self) -> bool {
         let sound = |report: &NodeReport| report.untrusted.is_empty() && report.cut_off.is_empty();
         (self.replicas.values()).all(|one| one.works() && one.report.is_none_or(sound))

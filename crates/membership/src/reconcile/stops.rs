@@ -7,7 +7,7 @@ use crate::RingState;
 /// The pause after the first attempt that failed, and the longest one, in ms.
 const RETRY_MS: (u64, u64) = (10_000, 600_000);
 
-/// This leader's view of the stops of one transition or repartition.
+/// The leader's timer and retry backoff for the write stops of one transition or repartition.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stops {
     of: TransitionId,
@@ -31,7 +31,7 @@ impl Stops {
             return;
         }
         if self.running.is_some() && ring.paused.is_none() {
-            // After a stop that succeeded, no further attempt asks for the pause.
+            // Back off after every stop. If it succeeded, there is no next attempt to delay.
             self.pause_ms = (self.pause_ms * 2).clamp(RETRY_MS.0, RETRY_MS.1);
             self.retry_at_ms = now_ms + self.pause_ms;
         }

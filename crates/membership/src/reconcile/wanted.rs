@@ -1,4 +1,4 @@
-//! What the leader wants of each data node.
+//! Builds each agent's directive.
 
 use annulus_ring::{Epoch, NodeId, Position, SessionId, Slot};
 
@@ -7,25 +7,25 @@ use crate::{
     due::{current, failover},
 };
 
-/// The whole wanted set for one node; what follows from the snapshot itself is not repeated.
+/// The leader's complete instructions to one node, except those that follow from the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Directive {
-    /// Every member has adopted at least this epoch; as of the leader's last look.
+    /// An epoch that every member had adopted at the leader's last refresh.
     pub everyone_adopted: Epoch,
     /// All running batches that this node takes part in, oldest first.
     pub waves: Vec<WaveOrder>,
     /// A batch up to this ID that `waves` omits is over, or does not involve this node. 0 at a
     /// feature level without concurrent batches.
     pub last_wave: WaveId,
-    /// Waves up to this one are over.
+    /// All batches up to this ID have ended.
     pub waves_over: WaveId,
-    /// As gainer: merge up to J.
+    /// The position that this incoming replica must reach in each slot during the joint step.
     pub joint: Vec<(Slot, Position)>,
-    /// Compare these live copies with their owner's.
+    /// The slots whose live replicas the node must compare with their owners'.
     pub verify: Vec<Slot>,
-    /// Copies that may be deleted.
+    /// The retained replicas that the node may delete, by session.
     pub permits: Vec<(SessionId, Vec<Slot>)>,
-    /// Copy nothing for now; writes and repairs go on.
+    /// Whether copying is paused. Writes and repairs continue.
     pub paused: bool,
     /// The age at which an owner may collect a tombstone, in ms; `None` if it must collect none.
     pub tombstone_grace_ms: Option<u64>,
@@ -36,15 +36,15 @@ pub struct Directive {
 pub struct WaveOrder {
     /// The batch.
     pub wave: Wave,
-    /// For the successor of a handover: F of each slot, once the owner has sealed.
+    /// For the successor of a handover: each slot's final position, once the owner has sealed.
     pub sealed: Vec<Position>,
     /// For the successor of a failover, once enough replicas have fenced the owner: the other nodes
     /// whose tails it must store. Empty if the successor alone is enough.
     pub tails: Option<Vec<NodeId>>,
 }
 
-/// What `node` should do, besides what its view tells it. O(its own ranges + log members) while nobody is
-/// silent; whoever asks first in an epoch pays for all.
+/// What `node` must do besides following its view. O(its own slots + log members) while all members are
+/// responsive, but the first call in an epoch rebuilds the cache for all members.
 #[must_use]
 pub fn directive(
     state: &State,
@@ -58,7 +58,7 @@ pub fn directive(
     reports.batches.index(ring);
     let (reports, chores) = (&*reports, reports.chores());
     let own = ring.members.get(node).map(|member| member.handle);
-    // A cache's wave asks nothing of nodes: no seal, no F.
+    // A cache ring's handovers need no seal, so nodes get no orders for them.
     let sealing = own.filter(|_| !ring.config.is_cache());
     let ids = sealing.map_or(&[][..], |own| reports.batches.of(own));
     let waves = ids.iter().map(|id| {
@@ -104,7 +104,7 @@ pub fn directive(
     }
 }
 
-/// J of these ranges, as far as their owners said it in the present reign.
+/// The position that each slot's owner reported for the joint step, if it is from the current term.
 fn joint(ring: &RingState, reports: &Reports, gained: &[Slot]) -> Vec<(Slot, Position)> {
     let Some(transition) = &ring.transition else {
         return Vec::new();

@@ -39,7 +39,7 @@ pub struct Assessment {
     pub source: Option<NodeId>,
     /// The servers' state. Its epoch is 0 if they never knew the ring.
     pub servers: Mark,
-    /// The state to adopt.
+    /// The generation and epoch of the state to adopt.
     pub newest: Mark,
     /// Members of that state that have reported.
     pub reported: Vec<NodeId>,
@@ -150,7 +150,7 @@ fn rebuild(
     Ok(ring)
 }
 
-/// Returns the members that reported from their own directory and from this ring's history.
+/// Returns the members that reported with their registered directory and a view from this ring's history.
 fn take_reports(ring: &mut RingState, nodes: &[NodeState]) -> BTreeSet<NodeId> {
     let mut reported = BTreeSet::new();
     for NodeState { hello, mark, .. } in nodes {

@@ -41,7 +41,7 @@ struct Manifest {
     roster: Roster,
     changes: BTreeMap<ChangeId, ChangeRecord>,
     next_change: ChangeId,
-    /// Without its target, which the snapshot has.
+    /// The running transition without its target, which the snapshot has.
     transition: Option<TransitionState>,
     last_transition: TransitionId,
     retained: Vec<Retained>,

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Birth, Hello, KnownBirth, Registered, RingState, RosterEntry};
 
-/// Removed nodes in a manifest. Any others are still refused, as directories with unknown data.
+/// The most removed nodes that a manifest lists. Others are still refused, as directories with unknown
+/// data.
 const MAX_ENDED: usize = 256;
 
 /// The roster's share of a manifest.

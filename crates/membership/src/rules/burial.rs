@@ -1,4 +1,4 @@
-//! Members that are taken for dead: what may be said of them, and what is lost with them.
+//! Rules for forced removals: when a member may be declared dead, and which data that puts at risk.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::{
     Burial, Change, Rejection, RingState, Spans, decide::checked_reason, expected::Expected, fold,
 };
 
-/// The node is a member that does not leave, and what is said of it is true.
+/// Checks that the node is a member that is not already leaving, and that its forced removal is valid.
 pub(crate) fn lies(
     ring: &RingState,
     expected: &Expected,
@@ -21,8 +21,8 @@ pub(crate) fn lies(
     }
 }
 
-/// A member that a change takes out which waits or runs, and that nobody takes for dead yet: it may
-/// die before it is gone.
+/// The member, if a pending change removes it and it has not been declared dead. Such a member can still
+/// die before it has left.
 pub(crate) fn leaver<'a>(
     ring: &'a RingState,
     expected: &Expected,
@@ -33,8 +33,8 @@ pub(crate) fn leaver<'a>(
     member.filter(|_| drained(ring, node).is_none())
 }
 
-/// A member that has given everything away and stays for its retained copies alone. All that a drain
-/// owes was done at the end of its transition: it serves nothing, and nothing waits for it.
+/// The member, if its drain has finished and it stays only to delete its retained replicas. It serves no
+/// slots, and no transition waits for it.
 pub(crate) fn drained<'a>(ring: &'a RingState, node: &NodeId) -> Option<&'a Member> {
     let running = ring.transition.as_ref();
     let leaves = running.is_some_and(|transition| transition.draining.contains(node));
@@ -42,7 +42,7 @@ pub(crate) fn drained<'a>(ring: &'a RingState, node: &NodeId) -> Option<&'a Memb
     (member.state == MemberState::Draining && !leaves).then_some(member)
 }
 
-/// The member is committed as down. Of one in maintenance nobody can know.
+/// Checks that the member is marked down. Missed heartbeats during maintenance do not count.
 pub(crate) fn is_down(ring: &RingState, member: &Member) -> Result<(), Rejection> {
     let node = member.node_id.clone();
     if member.availability == Availability::Down {
@@ -54,8 +54,7 @@ pub(crate) fn is_down(ring: &RingState, member: &Member) -> Result<(), Rejection
     }
 }
 
-/// The member is committed as down, and what is said of it is true: the ranges in doubt are among
-/// those that the operator quotes.
+/// Checks that the member is marked down, and that the operator has confirmed every risk of removing it.
 pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Result<(), Rejection> {
     let node = &member.node_id;
     is_down(ring, member)?;
@@ -63,7 +62,7 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
         checked_reason(word)?;
     }
     if ring.config.is_cache() {
-        // What is gone is a miss.
+        // A lost cache entry only causes a miss.
         return Ok(());
     }
     let doubt = Doubt::about(ring, member);
@@ -79,7 +78,7 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
     }
     let ranges = doubt.too_few.len();
     let too_few = Spans::of(doubt.too_few);
-    // Fewer than were quoted are well: others came back since, or lists changed.
+    // The operator may have confirmed more slots than are at risk now: replicas can return or move.
     if !too_few.slots().all(|slot| burial.gives_up(slot)) {
         return Err(Rejection::MayLose {
             node: node.clone(),
@@ -87,11 +86,11 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
             slots: too_few,
         });
     }
-    // Without a word, what is missing is waited for: its safety window runs out.
+    // Without confirmation that the process is stopped, the removal can wait out a safety window.
     let waits = burial.stopped.is_some() || ring.config.safety_window_ms.is_some();
     let mut unfenced = unfenced(ring, member);
     unfenced.extend(unsealed(ring, &too_few));
-    // Nobody at all is left to refuse there.
+    // These slots have no live replica that could fence the member.
     unfenced.extend(nobody.slots());
     if !waits && !unfenced.is_empty() {
         return Err(Rejection::NotStopped {
@@ -102,8 +101,8 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
     Ok(())
 }
 
-/// Nothing is quoted as lost wholly of which somebody is up. Asked once, when the change is accepted:
-/// later some may have come back, or begun anew.
+/// Checks that the operator gives up only slots without a live replica. This runs only when the change is
+/// accepted, because replicas may return or slots may be recreated later.
 pub(crate) fn quotes_no_survivor(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     let Some((node, burial)) = change.buries().filter(|_| !ring.config.is_cache()) else {
         return Ok(());
@@ -113,7 +112,7 @@ pub(crate) fn quotes_no_survivor(ring: &RingState, change: &Change) -> Result<()
     let nobody = doubt.unwrap_or_default().nobody;
     let quoted = burial.empty.slots();
     let mut alive = quoted.filter(|slot| nobody.binary_search(slot).is_err());
-    // All of what was quoted may be more slots than there are.
+    // Stop at the first mismatch, because the given intervals may be far larger than the ring.
     let Some(first) = alive.next() else {
         return Ok(());
     };
@@ -124,8 +123,8 @@ pub(crate) fn quotes_no_survivor(ring: &RingState, change: &Change) -> Result<()
     })
 }
 
-/// Ranges of which nobody is up and that an operator gave up wholly. Until they have begun anew no
-/// transition can end that touches them. In order; O(slots x rf) where anything was quoted.
+/// The slots without a live replica whose data an operator gave up, in order. No transition that moves
+/// them can end until they are recreated. O(slots x rf) if any slots were given up.
 pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
     let quoted: Vec<&Spans> = ring
         .burials()
@@ -143,8 +142,8 @@ pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
     ring.slots.slots().filter(is_given_up).collect()
 }
 
-/// Those of them that may begin anew: each of their members is taken for dead, and surely serves
-/// nothing any more.
+/// The given-up slots that may be recreated empty: all their replicas were declared dead and have
+/// certainly stopped serving.
 pub(crate) fn extinct(ring: &RingState) -> Vec<Slot> {
     let mut slots = given_up(ring);
     slots.retain(|slot| {
@@ -154,8 +153,8 @@ pub(crate) fn extinct(ring: &RingState) -> Vec<Slot> {
     slots
 }
 
-/// Who may hold a range that begins anew: members with weight that are up, and stay. Joiners are none:
-/// their transition ends before.
+/// The members that may hold a recreated slot: those that are active, up and have a nonzero weight.
+/// Joining nodes do not count, because slots are recreated only between transitions.
 pub(crate) fn living(ring: &RingState) -> Vec<Candidate> {
     let stays = |member: &&Member| {
         member.state == MemberState::Active
@@ -174,8 +173,8 @@ fn up(ring: &RingState) -> BTreeSet<Handle> {
         .collect()
 }
 
-/// Ranges of a dead member of which too few others are left to refuse reads of before in its place:
-/// n - r + 1 must (story F7). O(slots x rf).
+/// The slots in which too few replicas remain to fence a dead member's reads. Of n replicas, n - r + 1
+/// must remain, so that every read quorum includes one. O(slots x rf).
 fn unfenced(ring: &RingState, dead: &Member) -> Vec<Slot> {
     let gone: BTreeSet<Handle> = ring
         .burials()
@@ -192,8 +191,8 @@ fn unfenced(ring: &RingState, dead: &Member) -> Vec<Slot> {
     ring.slots.slots().filter(short).collect()
 }
 
-/// Ranges in doubt whose owner is down and of which nobody else could take the place: too few are up
-/// to refuse the owner's writes, with those that surely acknowledge nothing. O(slots x rf).
+/// The at-risk slots whose owner is down and cannot be fenced: the live replicas and the certainly
+/// stopped ones together are too few to block its write quorum. O(slots x rf).
 fn unsealed(ring: &RingState, doubted: &Spans) -> Vec<Slot> {
     let up = |handle: &Handle| {
         let member = ring.by_handle(*handle);
@@ -209,7 +208,7 @@ fn unsealed(ring: &RingState, doubted: &Spans) -> Vec<Slot> {
     doubted.slots().filter(open).collect()
 }
 
-/// How many of a list are taken for dead and surely serve nothing any more.
+/// Counts the replicas in `list` that were declared dead and have certainly stopped serving.
 pub(crate) fn silent(ring: &RingState, list: &[Handle]) -> usize {
     let silenced = |handle: &&Handle| {
         let member = ring.by_handle(**handle);
@@ -218,18 +217,18 @@ pub(crate) fn silent(ring: &RingState, list: &[Handle]) -> usize {
     list.iter().filter(silenced).count()
 }
 
-/// Ranges of a dead member whose acknowledged writes nobody can vouch for: with fewer than n - w + 1
-/// other members up, a write may have been acknowledged by those alone that are gone.
+/// The slots of a dead member that may have lost acknowledged writes. With fewer than n - w + 1 of n
+/// replicas up, a write may exist only on replicas that are down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Doubt {
-    /// Some other member is up, but too few.
+    /// The slots that have live replicas, but too few.
     pub too_few: Vec<Slot>,
-    /// No other member is up.
+    /// The slots that have no live replica.
     pub nobody: Vec<Slot>,
 }
 
 impl Doubt {
-    /// What is in doubt once `dead` is gone. O(slots x rf).
+    /// Finds the slots that removing `dead` puts at risk. O(slots x rf).
     #[must_use]
     pub fn about(ring: &RingState, dead: &Member) -> Self {
         let (up, w) = (up(ring), ring.replication().w);
@@ -258,10 +257,10 @@ impl Doubt {
     }
 }
 
-/// n - w + 1 of a list: nobody can gather w acknowledgements without one of so many, and every
-/// acknowledged write is at one of them. The list is O until step 8 and N from there: a set of
-/// which every acknowledgement needs w (story F5). `w` is that of [`RingState::replication`], which walks through
-/// all members: once for all ranges that are asked about.
+/// The fencing quorum of a slot with n replicas: n - w + 1. Any set of that size overlaps every write
+/// quorum, so it holds every acknowledged write and can block new ones. It counts the old replica set
+/// until a transition ends, because every write needs w of that set. The caller passes `w` from
+/// [`RingState::replication`], which scans the members and should be called once for all slots.
 pub(crate) fn quorum(ring: &RingState, w: u8, slot: Slot) -> usize {
     if ring.config.is_cache() {
         return 1;

@@ -1,16 +1,16 @@
-//! Cache rings: the same steps with other evidence.
+//! Rules for cache rings, whose transitions have the same steps but need less evidence.
 //!
 //! | step | a durable ring waits for | a cache ring waits for |
 //! |---|---|---|
-//! | 1 prepared | owners that leave to hand over; staging | staging |
-//! | 3 copying | every copy | the end of the warm-up: every copy, enough hits, or its time |
+//! | 1 prepared | outgoing owners to hand over; staging | staging |
+//! | 3 copying | every copy | the end of the warm-up: every copy, enough hits, or the time limit |
 //! | 4 catching up | equal digests | nothing |
-//! | 6 joint | J merged | the acks alone: invalidations reach O and N by then |
-//! | 7 switched | the old owner where it stays | the first of N, whoever it is: a new reign, no seal |
+//! | 6 joint | incoming replicas to catch up | only the acks, after which invalidations reach both replica sets |
+//! | 7 switched | the acks; the owner stays | the acks; the new set's first node starts a term without a seal |
 //! | deleting | a permit on evidence | a permit after grace, without evidence |
 //!
-//! Who must ack an epoch is the same: a client that still obeys the old lists and one that obeys
-//! the new ones must not both miss an invalidation.
+//! Both kinds of ring need the same epoch acknowledgements, so that invalidations reach the replicas of
+//! clients on the old sets and of clients on the new ones.
 
 use annulus_ring::{NodeId, RingKind, Step};
 use serde::{Deserialize, Serialize};
@@ -21,35 +21,35 @@ use crate::{
     rejection::Rejection,
 };
 
-/// How long gainers of a cache ring are filled before they are switched on.
+/// How long a cache ring's incoming replicas are filled before the switch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WarmUp {
-    /// Not at all: gainers begin cold, and the store behind the cache feels their misses.
+    /// No warm-up: incoming replicas start cold, and their misses reach the backing store.
     #[default]
     None,
-    /// Entries are copied for so long at most, in ms of ring time.
+    /// Copy entries until all are copied or a time limit expires.
     Time {
-        /// At most.
+        /// The time limit, in ms of ring time.
         time_ms: u64,
     },
-    /// Until each gainer reports this share of hits, or for so long at most.
+    /// Copy entries until every incoming replica reaches a hit ratio, or a time limit expires.
     HitRatio {
-        /// Hits of 1,000 lookups, 1 to 1,000.
+        /// The required hits per 1,000 lookups, from 1 to 1,000.
         hit_ratio_permille: u16,
-        /// At most, in ms of ring time.
+        /// The time limit, in ms of ring time.
         limit_ms: u64,
     },
 }
 
 impl WarmUp {
-    /// For `skip_serializing_if`.
+    /// Whether there is no warm-up.
     #[must_use]
     pub fn is_none(&self) -> bool {
         *self == Self::None
     }
 
-    /// Longest time, in ms of ring time.
+    /// The time limit, in ms of ring time.
     #[must_use]
     pub fn limit_ms(self) -> u64 {
         match self {
@@ -59,7 +59,7 @@ impl WarmUp {
         }
     }
 
-    /// The share of hits that ends it early, where one does.
+    /// The hits per 1,000 lookups that end the warm-up early, if configured.
     #[must_use]
     pub fn hit_ratio_permille(self) -> Option<u16> {
         match self {
@@ -82,7 +82,7 @@ impl RingConfig {
     }
 }
 
-/// That the settings for caches make sense, and are those of a cache.
+/// Checks that cache settings are valid, and are set only on a cache ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     if !config.is_cache() {
         let setting = match (config.warm_up.is_none(), config.serve_when_isolated) {
@@ -100,7 +100,7 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     }
 }
 
-/// Ring time until copies are no longer waited for.
+/// The ring time left in the warm-up, in ms.
 pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, now_ms: u64) -> u64 {
     if !ring.config.is_cache() || transition.step != Step::Copying {
         return 0;
@@ -108,8 +108,8 @@ pub(crate) fn warm_up_left_ms(ring: &RingState, transition: &TransitionState, no
     (transition.step_since_ms + ring.config.warm_up.limit_ms()).saturating_sub(now_ms)
 }
 
-/// Whom the present step waits for, by the ring's kind. `hits` tells a
-/// gainer's hits of 1,000 lookups, where it reported them.
+/// What the current step waits for, on either kind of ring. `hits` returns an incoming replica's reported
+/// hits per 1,000 lookups.
 pub(crate) fn barrier(
     state: &State,
     ring: &RingState,
@@ -139,7 +139,7 @@ pub(crate) fn barrier(
     let asks_copies = match transition.step {
         Step::Prepared => true,
         Step::Copying => !warm(),
-        // A cache has neither versions to compare nor positions to merge up to.
+        // A cache has no versions to compare and no positions to catch up to.
         Step::CatchingUp | Step::Joint => false,
         Step::Writing | Step::Verified | Step::Switched | Step::FlippingBack => true,
     };

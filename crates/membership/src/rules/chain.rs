@@ -216,7 +216,7 @@ impl RingState {
         }
     }
 
-    /// Notes that the table changed without regard to the strategy.
+    /// Schedules a realignment, because the table was changed without following the layout.
     pub(crate) fn realign_later(&mut self) {
         if !self.config.strategy.is_slots() {
             self.chain.get_or_insert_default();

@@ -1,16 +1,15 @@
-//! Another hash, or twice as many slots: the one change that moves no range and touches all.
+//! Conversions, which change the hash function or double the slots without moving replicas.
 //!
 //! ```text
-//!   Convert ----> an epoch under which members serve nobody -----> FinishConversion: another epoch,
-//!                       |   everyone acks it, drained              every range in a new reign
-//!                       '--> 5 s later, without all acks: AbortConversion, as if nothing had been
+//!   Convert ----> an epoch in which all members stop serving ----> FinishConversion: another epoch,
+//!                       |   every member acks it                   every slot in a new term
+//!                       '--> 5 s later, without all acks: AbortConversion, and nothing changes
 //! ```
 //!
-//! Under the old coordinates a request names one range of a key, under the new ones another. So no
-//! two nodes may ever serve under different ones: everybody stops, then everybody goes on. Where
-//! slots are split, each child keeps the list and the records of its parent; where a cache
-//! ring's hash changes, every node begins cold. A durable ring stops in the same way for the cutover
-//! of a [`crate::repartition`].
+//! A key has different slots before and after a conversion, so two nodes must never serve under different
+//! settings. All members therefore stop before any of them continues. When slots are split, each half
+//! keeps its parent's replica set and records. When a cache ring's hash changes, every node starts cold.
+//! A durable ring stops in the same way for the cutover of a [`crate::repartition`].
 
 use annulus_ring::{Availability, Epoch, HashName, Slot};
 use serde::{Deserialize, Serialize};
@@ -21,31 +20,31 @@ use crate::{
     pins::Pins,
 };
 
-/// How long members may serve nobody before the leader gives a conversion up, in ms.
+/// How long members may stay stopped before the leader cancels a conversion, in ms.
 pub const CONVERSION_BUDGET_MS: u64 = 5_000;
 
-/// How a key finds its slot.
+/// The settings that map a key to its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coordinates {
-    /// Hash of keys; its seed stays.
+    /// The hash function for keys.
     pub hash: HashName,
-    /// k: 2^k slots.
+    /// The ring has 2^`slot_bits` slots.
     pub slot_bits: u8,
 }
 
-/// A conversion that runs: members serve nobody.
+/// A running conversion, during which members serve no requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conversion {
-    /// What it leads to.
+    /// The settings after the conversion.
     pub to: Coordinates,
     /// The epoch that began it.
     pub begun: Epoch,
-    /// Wall clock of the entry; for people.
+    /// When the conversion began, as Unix time in ms, for display.
     pub since_ms: u64,
 }
 
 impl RingState {
-    /// How keys find their slots now.
+    /// The current settings that map keys to slots.
     #[must_use]
     pub fn coordinates(&self) -> Coordinates {
         Coordinates {
@@ -54,7 +53,7 @@ impl RingState {
         }
     }
 
-    /// The running conversion takes effect, under the epoch that is set already.
+    /// Applies the running conversion. `self.epoch` is already the new epoch.
     pub(crate) fn convert(&mut self, now_ms: u64) {
         let Some(Conversion { to, begun, .. }) = self.conversion.take() else {
             return;
@@ -65,16 +64,16 @@ impl RingState {
         if let Some(repartition) = self.repartition.take() {
             self.cut_over(&repartition, begun, now_ms);
         } else if to.hash != self.config.hash {
-            // Their entries are of keys that are looked for elsewhere now; nobody keeps them.
+            // The retained cache entries are in the wrong slots under the new hash, so drop them.
             self.retained.clear();
         }
         self.config.hash = to.hash;
-        // Whatever was acknowledged is behind everybody; positions of a range that was split have
-        // holes, so each child begins a reign.
+        // Every member has finished its earlier writes. Splitting a slot leaves gaps in its sequence
+        // numbers, so every slot starts a new ownership term.
         let slots = self.slots.slot_count();
         self.reigns = vec![self.epoch; slots];
         self.last_changes = vec![self.epoch; slots];
-        // They name slots that are no more, and every member has acked those epochs.
+        // These refer to the old slot numbers, and every member has acknowledged their epochs.
         self.plans.clear();
         self.begun_empty.clear();
         self.layout_epoch = self.epoch;
@@ -102,7 +101,7 @@ pub(crate) fn children(slot: Slot) -> [Slot; 2] {
     [Slot(2 * slot.0), Slot(2 * slot.0 + 1)]
 }
 
-/// The end of a conversion, or its abort, where one of them is due.
+/// The command that finishes the conversion once all members have stopped, or cancels it on timeout.
 pub(crate) fn due(
     ring: &RingState,
     conversion: &Conversion,
@@ -118,8 +117,8 @@ pub(crate) fn due(
     over.then_some(RingCommand::AbortConversion { begun })
 }
 
-/// Who serves nobody by now, and who is still to say so. In a repartition, a node must also have
-/// flushed its streams.
+/// The evidence from members that have stopped serving, and the gaps for the others. In a repartition, a
+/// node must also have flushed its streams.
 pub(crate) fn gather(
     ring: &RingState,
     conversion: &Conversion,
@@ -167,7 +166,7 @@ pub(crate) fn absent(ring: &RingState) -> Option<&annulus_ring::NodeId> {
 }
 
 impl Pins {
-    /// The same pins of a circle whose slots were split.
+    /// Moves each pin to both halves of its slot after a doubling.
     fn split(self) -> Self {
         let mut pins = Self::default();
         for (slot, node, kind) in self.iter() {

@@ -1,7 +1,7 @@
-//! Evidence: whom a step waits for, and the roots over what both ends of copies reported.
+//! The evidence that a transition step needs: which nodes must report, and the hashes over their reports.
 //!
-//! `due` (on the leader) builds evidence from reports; `decide` (on every server) re-checks that
-//! it is complete, current and equal on both sides. A deposed leader can skip nothing.
+//! The leader builds evidence from reports. `decide` checks on every server that it is complete and
+//! current, and that owners and receivers agree, so a deposed leader cannot skip a check.
 
 use std::collections::BTreeMap;
 
@@ -11,39 +11,40 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{CopyEvidence, RingState, Root, TransitionState};
 
-/// Whom the end of a step waits for.
+/// The acknowledgements and proofs that a step needs before it can end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Barrier {
-    /// Nodes that must have adopted, and drained up to, this epoch.
+    /// The epoch that each node must have adopted, with no earlier request still in flight.
     pub nodes: BTreeMap<NodeId, Epoch>,
-    /// Whose copies must prove something.
+    /// The slots that need a proof, by receiving node.
     pub copies: BTreeMap<NodeId, Sources>,
-    /// What.
+    /// The kind of proof that those slots need.
     pub proof: Proof,
 }
 
-/// The ranges that one member copies, by the owner it has them from; each sorted by slot.
+/// The slots that one member copies, sorted and grouped by the owner that supplies them.
 pub type Sources = BTreeMap<NodeId, Vec<Slot>>;
 
-/// What the roots over copies are made of.
+/// What a step requires of each copied slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Proof {
-    /// Nothing is asked of copies.
+    /// The step needs no proof about copies.
     #[default]
     Nothing,
-    /// Gainer: staging is durably open.
+    /// The incoming replica has durably opened its staging replica.
     Staged,
-    /// Gainer: the copy is complete, at this cut.
+    /// The incoming replica has completed the copy, at a reported cut.
     Copied,
-    /// Both: digest at the same cut.
+    /// The owner and the incoming replica have equal digests at the same cut.
     Digests,
-    /// Both: J of the present reign, merged; of members that stay, where they must prove it
-    /// ([`annulus_ring::RangeSets::stayers_must_prove`]), by a digest at J or later.
+    /// The incoming replica holds everything up to J, the owner's last position when it acknowledged the
+    /// joint step in the current term. If [`annulus_ring::RangeSets::stayers_must_prove`] holds, replicas
+    /// that stay must also match the owner's digest at J or later.
     Joint,
 }
 
 impl Proof {
-    /// Whether the source speaks too.
+    /// Whether the proof needs a report from the owner as well as from the receiver.
     #[must_use]
     pub fn both_sides(self) -> bool {
         match self {
@@ -53,8 +54,7 @@ impl Proof {
     }
 }
 
-/// Whom the present step waits for before the next one (or the end) is entered.
-/// O(ranges that move x rf).
+/// What the current step waits for before the transition advances or ends. O(moving slots x rf).
 #[must_use]
 pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
     let mut owners = BTreeMap::new();
@@ -70,15 +70,15 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         let Some(owner) = sets.old.first().copied() else {
             continue;
         };
-        // A failover voids what both sides said before it (story F3): their word must be of the
-        // reign that runs, also where the same node owns again.
+        // A change of owner invalidates earlier reports from both sides. They must come from the current
+        // ownership term, even if the same node owns the slot again.
         let of_reign = since.max(ring.reigns[slot.index()]);
         let must_say = |nodes: &mut BTreeMap<Handle, Epoch>, node| {
             let epoch = nodes.entry(node).or_insert(of_reign);
             *epoch = of_reign.max(*epoch);
         };
         if transition.requorum.is_some() {
-            // Nobody may gain the range: what changes is how its owner acknowledges.
+            // The slot may have no incoming replica, but its owner must still adopt the new quorum.
             must_say(&mut owners, owner);
         }
         if joint && sets.stayers_must_prove(quorums) {
@@ -138,8 +138,8 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
                 proof: Proof::Joint,
             }
         }
-        // Their own small soak: until all have it, one of them may answer a read of before.
-        // With other quorums any member of N may have answered by them.
+        // An incoming replica may serve reads until it acknowledges the rollback. If the quorums changed,
+        // any member of the new replica set may still be using them.
         Step::FlippingBack => {
             if transition.requorum.is_some() {
                 gainers.extend(holders);
@@ -150,7 +150,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
             }
         }
         Step::Switched => {
-            // The end would leave slots with a dead node alone, while a rollback still saves them.
+            // Wait for a dead sole replica too: ending would lose slots that a rollback can still save.
             let rolls_back = ring.seals_at_switch() && !ring.is_past_rollback();
             let needed = rolls_back.then(|| named(holders.clone()));
             holders.extend(losers);
@@ -164,10 +164,10 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
     }
 }
 
-/// A barrier for reads without members that are dead, by the operator's word. In each range of such
-/// a member that moves, n - r + 1 members of the lists that were read refuse reads of before by being
-/// in the barrier themselves (story F7); or it surely serves nothing: the operator says that its
-/// process is stopped, or its safety window ran out. Whoever lacks all that stays in.
+/// Removes from `nodes` the members that were declared dead and can no longer serve outdated reads. That
+/// holds if the member is confirmed stopped or its safety window expired. It also holds if, in each of
+/// its moving slots, n - r + 1 replicas of the former read set remain in the barrier and so reject such
+/// reads.
 fn without_the_dead(
     ring: &RingState,
     transition: &TransitionState,
@@ -203,10 +203,11 @@ fn without_the_dead(
     nodes
 }
 
-/// Builds the root over one member's copies: SHA-256 over domain and one root per source, in order of node
-/// id. Each of those is SHA-256 over domain, one SHA-256 per range in order of slot, and their count.
+/// Builds the hash over one member's copies. It is SHA-256 over a domain prefix and one hash per source
+/// owner, in node ID order. Each of those covers a prefix, one hash per slot in slot order, and the
+/// count.
 ///
-/// More levels are not needed: a mismatch is traced through the reports themselves.
+/// A deeper tree is unnecessary, because a mismatch is traced through the reports themselves.
 #[derive(Debug)]
 pub struct RootBuilder {
     sources: Sha256,
@@ -229,7 +230,7 @@ impl Default for RootBuilder {
 }
 
 impl RootBuilder {
-    /// Adds what was reported of one slot: a cut or J, and a digest where the step has one.
+    /// Adds one slot's reported position, and its digest if the step has one.
     pub fn add(&mut self, slot: Slot, position: Option<Position>, digest: Option<&[u8; 32]>) {
         let position = position.unwrap_or_default();
         let mut leaf = Sha256::new_with_prefix(b"annulus evidence leaf v1");
@@ -241,7 +242,7 @@ impl RootBuilder {
         self.count += 1;
     }
 
-    /// Ends the ranges of one source.
+    /// Closes the group of slots that were added for one source owner.
     pub fn end_source(&mut self, source: &NodeId) {
         let mut ranges = std::mem::replace(&mut self.ranges, ranges());
         ranges.update(self.count.to_be_bytes());
@@ -250,20 +251,20 @@ impl RootBuilder {
     }
 
     fn add_source(&mut self, source: &NodeId, root: Root) {
-        // No id has a zero byte.
+        // The zero byte is a safe separator, because node IDs never contain one.
         self.sources.update(source.as_str());
         self.sources.update([0]);
         self.sources.update(root.0);
     }
 
-    /// The root.
+    /// Returns the hash over everything that was added.
     #[must_use]
     pub fn finish(self) -> Root {
         Root(self.sources.finalize().into())
     }
 }
 
-/// The root of a proof that says nothing but which slots: what `decide` can compute itself.
+/// The hash for a proof that names only slots, which `decide` can therefore compute itself.
 #[must_use]
 pub fn slots_root(sources: &Sources) -> Root {
     let mut root = RootBuilder::default();
@@ -274,15 +275,15 @@ pub fn slots_root(sources: &Sources) -> Root {
     root.finish()
 }
 
-/// How many ranges a member copies.
+/// The number of slots that a member copies.
 #[must_use]
 pub fn ranges_of(sources: &Sources) -> u32 {
     let ranges = sources.values().map(Vec::len).sum::<usize>();
     u32::try_from(ranges).unwrap_or(u32::MAX)
 }
 
-/// Reads evidence of copies. Older entries have one for each source of a gainer's ranges; together they make
-/// the very roots that are asked for now.
+/// Deserializes copy evidence. Older log entries have one item per pair of owner and receiver, and
+/// merging those yields exactly the per-receiver hashes of the current format.
 pub(crate) fn copies<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CopyEvidence>, D::Error> {
     #[derive(Deserialize)]
     struct Said {
@@ -339,7 +340,7 @@ mod tests {
         NodeId::new(node).unwrap()
     }
 
-    /// Copies of slots 1 to 3, as an entry of before has them: by owner and gainer.
+    /// Older entries list the copies of slots 1 to 3 per pair of owner and receiver.
     #[test]
     fn older_entries_say_the_same_of_copies() {
         let of_a = "71924aaaa8faeb626269536ab10ce07c71bf91b93db9f522805cd7f1948958be";

@@ -6,14 +6,14 @@ use annulus_ring::{NodeId, Replication, Strategy, Weight, Zone};
 
 use crate::Pins;
 
-/// A ring as it will be after some changes: what preflight looks at.
+/// The projected membership and settings after some changes. Preflight checks run against it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expected {
-    /// Members that may hold ranges, by id.
+    /// The zone and weight of each member that may hold slots.
     pub members: BTreeMap<NodeId, (Zone, Weight)>,
-    /// As configured.
+    /// The configured replication settings.
     pub replication: Replication,
-    /// Who must be in which list.
+    /// The slots that are pinned to nodes.
     pub pins: Pins,
     /// How slots are assigned.
     pub strategy: Strategy,
@@ -22,29 +22,29 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// Members of a zone, by id.
+    /// The members of a zone, in node ID order.
     pub(crate) fn standing_in<'a>(&'a self, zone: &'a Zone) -> impl Iterator<Item = &'a NodeId> {
         let inside = self.members.iter().filter(move |(_, one)| one.0 == *zone);
         inside.map(|(node, _)| node)
     }
 
-    /// Zones in which somebody has weight.
+    /// The zones that have a member with a nonzero weight.
     pub(crate) fn zones(&self) -> BTreeSet<&Zone> {
         let weighty = self.members.values().filter(|one| one.1.get() > 0);
         weighty.map(|one| &one.0).collect()
     }
 
-    /// Members with weight.
+    /// The number of members with a nonzero weight.
     pub(crate) fn weighty(&self) -> usize {
         self.members.values().filter(|one| one.1.get() > 0).count()
     }
 
-    /// Over how many zones the best list of `rf` replicas spreads.
+    /// The most zones that a set of `rf` replicas can span.
     pub(crate) fn spread(&self, rf: u8) -> usize {
         usize::from(rf).min(self.zones().len())
     }
 
-    /// Whether a copy of every range has to be at `node`.
+    /// Whether `node` would have to hold a replica of every slot.
     pub(crate) fn carries_all(&self, node: &NodeId, rf: u8) -> bool {
         let Some((zone, weight)) = self.members.get(node) else {
             return false;

@@ -1,5 +1,6 @@
-//! Folding: which of the waiting changes pass preflight together, and what they make of the
-//! members. Asked by the proposer, who computes a target for it, and by `decide`, who checks.
+//! Combines queued changes into one transition: which of them pass preflight together, and the resulting
+//! members. The proposer computes a target from the result, and `decide` derives it again to check that
+//! target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,28 +17,29 @@ use crate::{
     preflight as rules, strategy, view,
 };
 
-/// The waiting changes, sorted into those that go on and those that no longer can.
+/// The combined effect of the queued changes that can run together, and the changes that can no longer
+/// run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fold {
-    /// Pass preflight, in order of acceptance.
+    /// The changes that pass preflight, in order of acceptance.
     pub accepted: Vec<ChangeId>,
-    /// Do not, with the reason.
+    /// The changes that fail preflight, each with its reason.
     pub refused: Vec<(ChangeId, Rejection)>,
-    /// Members to be, sorted by node id, with the handles they will keep.
+    /// The joining members with their final handles, sorted by node ID.
     pub joiners: Vec<Member>,
-    /// Members that drain, sorted.
+    /// The leaving members, sorted.
     pub leavers: Vec<NodeId>,
-    /// Who leaves, and who takes its very ranges.
+    /// Each replaced member, and the node that takes over exactly its slots.
     pub replacements: Vec<(NodeId, NodeId)>,
     /// New weights of members that stay, by id.
     pub weights: BTreeMap<NodeId, Weight>,
-    /// What else is set by them.
+    /// The other settings that the changes make.
     pub afterwards: Afterwards,
-    /// Who may hold ranges afterwards.
+    /// The members that may hold slots afterward.
     pub candidates: Vec<Candidate>,
 }
 
-/// Folds all waiting changes.
+/// Combines all queued changes.
 #[must_use]
 pub fn fold(ring: &RingState) -> Fold {
     let (mut queued, mut broken) = (Vec::new(), Vec::new());
@@ -45,14 +47,14 @@ pub fn fold(ring: &RingState) -> Fold {
         if record.phase != ChangePhase::Queued {
             continue;
         }
-        // The next of a row waits for the one before, and falls with it.
+        // A step of a gradual change waits for the previous step, and fails if that one failed.
         match record.after.and_then(|before| ring.changes.get(&before)) {
             Some(before) if !before.phase.ended() => {}
             Some(before) if before.phase != ChangePhase::Done => {
                 let change = record.after.unwrap_or(*id);
                 broken.push((*id, Rejection::RowBroken { change }));
             }
-            // Done, or so long ago that it is forgotten.
+            // There is no previous step, or it is done, or it ended so long ago that its record is gone.
             Some(_) | None => queued.push((*id, &record.change)),
         }
     }
@@ -62,7 +64,7 @@ pub fn fold(ring: &RingState) -> Fold {
     fold
 }
 
-/// Folds only these of the waiting changes.
+/// Combines only the given changes.
 #[must_use]
 pub(crate) fn fold_only(ring: &RingState, some: &[ChangeId]) -> Fold {
     let changes = some
@@ -71,7 +73,7 @@ pub(crate) fn fold_only(ring: &RingState, some: &[ChangeId]) -> Fold {
     fold_of(ring, changes.map(|(id, record)| (id, &record.change)))
 }
 
-/// Folds these changes, as if they waited in this order and nothing else did.
+/// Combines these changes as if they were the whole queue, in this order.
 pub(crate) fn fold_of<'a>(
     ring: &RingState,
     changes: impl Iterator<Item = (ChangeId, &'a Change)>,
@@ -79,14 +81,14 @@ pub(crate) fn fold_of<'a>(
     let changes: Vec<(ChangeId, &Change)> = changes.collect();
     let mut fold = Fold::default();
     let mut expected = current(ring);
-    // Their ranges are rebuilt first: whoever else would leave with the last copy waits for that.
+    // Dead members' slots are rebuilt first. A node that holds a slot's last live replica leaves later.
     let buried: BTreeSet<&NodeId> = changes
         .iter()
         .filter_map(|(_, change)| Some(change.buries()?.0))
         .collect();
     let mut joining = BTreeSet::new();
     let mut leaving = BTreeSet::new();
-    // Those that leave, and those of weight 0: they give up every range.
+    // The nodes that give up all their slots, by leaving or by getting weight 0.
     let mut vacating = BTreeSet::new();
     let mut is_closed = false;
     for (id, change) in changes.iter().copied() {
@@ -94,18 +96,19 @@ pub(crate) fn fold_of<'a>(
         if is_closed || (alone && !(fold.accepted.is_empty() && buried.is_empty())) {
             continue;
         }
-        // A node cannot come and go in one transition, nor come with two weights: what is asked of
-        // it after its join waits for the next one.
+        // A node cannot join and also leave or change in one transition, so later changes to a joining
+        // node wait for the next one.
         let vacated = vacated(&expected, change);
         let mut concerned = change.node().into_iter().chain(&vacated);
         if concerned.any(|node| joining.contains(node)) {
             continue;
         }
-        // Some member of each list must stay, to take the range over and to be copied from.
+        // One replica of each slot must stay, to take over ownership and serve the copy.
         let dead = buried.iter().copied().filter(|_| change.buries().is_none());
         let all = vacating.iter().chain(&vacated).chain(dead);
         if !vacated.is_empty() && emptied(ring, all).is_some() {
-            // What it waited for may have been withdrawn: then nobody ever comes.
+            // The change that this one waits for may have been aborted. Reject it then, or it would wait
+            // forever.
             let rf = expected.replication.rf;
             let widens = changes.iter().any(|(_, other)| match other {
                 Change::Replication { to, .. } => to.rf > rf,
@@ -183,10 +186,11 @@ pub(crate) fn fold_of<'a>(
 }
 
 impl Fold {
-    /// The lists that carry the accepted changes out. O(slots x rf) besides the assigner's work.
+    /// Computes the replica sets that carry out the accepted changes. O(slots x rf) plus the cost of
+    /// placement.
     ///
     /// # Errors
-    /// The assigner's; preflight leaves no reason for one.
+    /// Placement errors, which preflight should have ruled out.
     pub fn target(&self, ring: &RingState) -> Result<Vec<SlotChange>, Rejection> {
         if self.is_prescribed(ring) {
             return self.prescribed_target(ring);
@@ -195,7 +199,8 @@ impl Fold {
         let assign = |base: &SlotTable| place::assign_with(base, &self.candidates, &rules);
         let mut table = assign(&self.base(ring))?.table;
         if !self.lead_by_holders(ring, &rules, &mut table) {
-            // Other changes moved everybody else away: not a replacement any more.
+            // Other changes left a replacement's slot with no current replica, so treat it as a join and
+            // a drain.
             table = assign(&ring.slots)?.table;
             let all = self.lead_by_holders(ring, &rules, &mut table);
             if !all && self.pins_yield() {
@@ -205,8 +210,9 @@ impl Fold {
         Ok(self.changes(ring, &table))
     }
 
-    /// Puts a member that holds the range first in every list, the owner where it stays: the assigner
-    /// takes a replacement for one, and may move a small list away whole. Whether it could.
+    /// Puts a current replica first in every new set, preferring the owner. Placement may not have done
+    /// so: it mistakes a replacement for a current replica, and may move a small set entirely. Returns
+    /// whether this succeeded for every slot.
     fn lead_by_holders(&self, ring: &RingState, rules: &Rules, table: &mut SlotTable) -> bool {
         let mut all = true;
         let may_replace_all = ring.may_replace_all(table.rf());
@@ -241,8 +247,8 @@ impl Fold {
         all
     }
 
-    /// This list with one of its new members given up for one of `old`, as spread as it was; balance
-    /// gives way here. None where pins or zones leave no place.
+    /// `list` with one member swapped for a replica from `old`, keeping its zone spread at the cost of
+    /// balance. `None` if pins or zones allow no swap.
     fn with_a_holder(
         &self,
         old: &[Handle],
@@ -274,14 +280,15 @@ impl Fold {
         })
     }
 
-    /// Whether pins give way to the only copies of a range: not to what else is asked for together with
-    /// them, which can be done before or after.
+    /// Whether a pin may be left unsatisfied so that a slot keeps a current replica. It may not when a
+    /// pin change is combined with other changes, because those can run separately instead.
     #[must_use]
     pub fn pins_yield(&self) -> bool {
         self.afterwards.pins.is_none() || self.accepted.len() == 1
     }
 
-    /// What lies between the lists and `table`; every slot, where the quorums of all change.
+    /// The difference between the current replica sets and `table`. It lists every slot if the quorums
+    /// change.
     fn changes(&self, ring: &RingState, table: &SlotTable) -> Vec<SlotChange> {
         if self.requorum(ring).is_none() {
             return diff(&ring.slots, table);
@@ -293,7 +300,7 @@ impl Fold {
         table.slots().map(change).collect()
     }
 
-    /// rf, w and r as published before and after, where they differ.
+    /// The published replication settings before and after the changes, if they differ.
     #[must_use]
     pub fn requorum(&self, ring: &RingState) -> Option<Requorum> {
         let configured = self
@@ -305,7 +312,7 @@ impl Fold {
         (from != to).then_some(Requorum { from, to })
     }
 
-    /// What its lists must keep to besides balance.
+    /// The pins and replication factor that the new replica sets must satisfy.
     #[must_use]
     pub fn rules(&self, ring: &RingState) -> Rules {
         let pins = self.afterwards.pins.as_ref().unwrap_or(&ring.pins);
@@ -318,8 +325,9 @@ impl Fold {
         Rules { rf, ..pins }
     }
 
-    /// The table that the assigner starts from: in every list of a node that is replaced, its
-    /// replacement; last where the node was first, since a new owner must have held the range.
+    /// The table that placement starts from, with each replaced node swapped for its replacement. Where
+    /// the replaced node was the owner, the replacement goes last, because a new owner must already hold
+    /// the slot.
     #[must_use]
     fn base(&self, ring: &RingState) -> SlotTable {
         let mut table = ring.slots.clone();
@@ -346,7 +354,7 @@ impl Fold {
     }
 }
 
-/// Who gives up every range by a change.
+/// The nodes that `change` moves all slots off.
 fn vacated(expected: &Expected, change: &Change) -> Vec<NodeId> {
     match change {
         Change::DrainZone { zone, .. } => expected.standing_in(zone).cloned().collect(),
@@ -354,10 +362,10 @@ fn vacated(expected: &Expected, change: &Change) -> Vec<NodeId> {
     }
 }
 
-/// A slot that lists only these members. O(slots x rf).
+/// The first slot whose replicas are all in `leaving`. O(slots x rf).
 fn emptied<'a>(ring: &RingState, leaving: impl Iterator<Item = &'a NodeId>) -> Option<Slot> {
     if ring.may_replace_all(1) {
-        // Its ranges may pass to nodes that never had them.
+        // This ring may move a slot entirely to nodes that never held it.
         return None;
     }
     let handles: BTreeSet<Handle> = leaving
@@ -370,11 +378,11 @@ fn emptied<'a>(ring: &RingState, leaving: impl Iterator<Item = &'a NodeId>) -> O
     })
 }
 
-/// Members for registered `nodes`, each with the lowest handle that is free, in order of id.
+/// Builds members for the registered `nodes`, giving each the lowest free handle in node ID order.
 #[must_use]
 pub fn new_members(ring: &RingState, nodes: &BTreeSet<NodeId>, state: MemberState) -> Vec<Member> {
     let taken: BTreeSet<Handle> = ring.members.values().map(|member| member.handle).collect();
-    // One walk for all of them: 10,000 may come at once.
+    // Scan the handles only once, because 10,000 nodes may join together.
     let mut free = (0..Handle::NONE.0)
         .map(Handle)
         .filter(|handle| !taken.contains(handle));
@@ -398,13 +406,13 @@ pub fn new_members(ring: &RingState, nodes: &BTreeSet<NodeId>, state: MemberStat
     members
 }
 
-/// The transition that flips back: nothing of what it was to bring comes.
+/// The running transition if it is rolling back, in which case none of its changes will take effect.
 fn undone(ring: &RingState) -> Option<&TransitionState> {
     let transition = ring.transition.as_ref();
     transition.filter(|one| one.step == Step::FlippingBack)
 }
 
-/// The ring as it will be when the running transition is done, or undone.
+/// The projected ring after the running transition completes or finishes rolling back.
 #[must_use]
 pub fn current(ring: &RingState) -> Expected {
     let undone = undone(ring);
@@ -455,7 +463,7 @@ pub fn current(ring: &RingState) -> Expected {
     }
 }
 
-/// Changes that wait, and those that will again once the running transition has flipped back.
+/// The queued changes, including those that the running rollback will requeue.
 pub(crate) fn queued(ring: &RingState) -> impl Iterator<Item = &ChangeRecord> {
     let undone = undone(ring);
     let queued = move |(id, record): &(&ChangeId, &ChangeRecord)| match record.phase {
@@ -467,7 +475,7 @@ pub(crate) fn queued(ring: &RingState) -> impl Iterator<Item = &ChangeRecord> {
     ring.changes.iter().filter(queued).map(|(_, record)| record)
 }
 
-/// The ring as it will be when every change accepted so far is done.
+/// The projected ring after every accepted change has completed.
 #[must_use]
 pub fn after_queue(ring: &RingState) -> Expected {
     let mut expected = current(ring);
@@ -523,7 +531,7 @@ fn apply(ring: &RingState, expected: &mut Expected, change: &Change) {
     strategy::renumber(ring, expected, change);
 }
 
-/// What an operator accepts by a change that passed preflight on `expected`: one sentence each.
+/// Warnings about the consequences of a change that passed preflight on `expected`, one sentence each.
 #[must_use]
 pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<String> {
     let rf = expected.replication.rf;
@@ -566,10 +574,10 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
     notes
 }
 
-/// May `change` follow on `expected`?
+/// Checks that `change` can be applied to the projected ring `expected`.
 ///
 /// # Errors
-/// The constraint that it would break, by name.
+/// The rejection for the first constraint that the change would break.
 pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Result<(), Rejection> {
     allowed(ring, expected, change)?;
     let mut after = expected.clone();
@@ -579,8 +587,8 @@ pub fn preflight(ring: &RingState, expected: &Expected, change: &Change) -> Resu
         let (bits, rf) = (ring.config.slot_bits, then.replication.rf);
         then.pins.check(bits, rf, &then.members)
     };
-    // Where pins cannot be kept to without this change either, one that waits no longer passes, as another was
-    // withdrawn. It will be refused by itself; until then it must not keep anybody from removing the dead.
+    // If the pins are unsatisfiable even without this change, an abort has invalidated another queued
+    // change. That change will be rejected later, and must not block a forced removal until then.
     pinned(&after).or_else(|rejection| match pinned(expected) {
         Ok(()) => Err(rejection),
         Err(_) => Ok(()),
@@ -628,7 +636,7 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             rules::opens_a_zone(expected, node, registered)
         }
         Change::Remove { node, burial } => match burial::leaver(ring, expected, node) {
-            // Whether the others can do without it was asked when it was to leave.
+            // The change that makes the member leave has already checked that the ring can do without it.
             Some(member) => burial::is_true(ring, member, burial),
             None => {
                 burial::lies(ring, expected, node, burial)?;
@@ -711,7 +719,8 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
     }
 }
 
-/// The node is registered, and neither a member nor about to become one.
+/// Checks that the node is registered, has an unused address, and is neither a current nor a pending
+/// member.
 fn newcomer<'a>(
     ring: &'a RingState,
     expected: &Expected,
@@ -723,8 +732,8 @@ fn newcomer<'a>(
     let registered = ring
         .registered(node)
         .ok_or_else(|| Rejection::NotRegistered { node: node.clone() })?;
-    // By members, or those that are about to become some. Addresses are compared first: to look up each of
-    // ten thousand members takes longer.
+    // Look for a current or pending member with the same address. Compare addresses first, because that
+    // is cheaper than a membership lookup for each of 10,000 nodes.
     let taken = ring.roster.iter().find(|(other, entry)| {
         let known = entry.registered.as_ref();
         known.is_some_and(|known| known.endpoint == registered.endpoint)
@@ -740,7 +749,7 @@ fn newcomer<'a>(
     }
 }
 
-/// The node is, or will be, a member that does not leave, and it is not down.
+/// Checks that the node is a current or pending member that is neither leaving nor down.
 pub(crate) fn stands(
     ring: &RingState,
     expected: &Expected,
@@ -764,7 +773,7 @@ pub(crate) fn stands(
     Ok(())
 }
 
-/// Nobody's lists get shorter and no zone is left empty when `node` gives up all its ranges.
+/// Checks that moving all slots off `node` neither shrinks replica sets nor reduces their zone spread.
 fn vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     let members = &expected.members;
     let (zone, weight) = &members[node];
@@ -774,7 +783,8 @@ fn vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     let rf = expected.replication.rf;
     let weighty = |other: &&(Zone, Weight)| other.1.get() > 0;
     let now = members.values().filter(weighty).count();
-    // Lists are as long as min(rf, nodes with weight): one node fewer shortens them only below rf.
+    // A replica set has min(rf, eligible nodes) members, so it shrinks only if fewer than rf nodes
+    // remain.
     if now - 1 < usize::from(rf) {
         return Err(Rejection::ShortensLists {
             node: node.clone(),

@@ -26,7 +26,7 @@ pub(crate) struct Rules {
     pub(crate) concurrent_batches: bool,
     /// Whether durable rings with rf 1 move slots. Copied to each ring, where preflight checks read it.
     pub(crate) moves_single_replicas: bool,
-    /// Whether owners are told to collect tombstones.
+    /// Whether directives let owners collect tombstones.
     pub(crate) collects_tombstones: bool,
     /// Whether [`RingCommand::HandOvers`] may start the failover of an owner that is not marked down,
     /// and whether the leader proposes [`RingCommand::Requeue`].

@@ -15,9 +15,9 @@ pub const LIVENESS_MS: RangeInclusive<u64> = 2_000..=3_600_000;
 /// How long a member may go without a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Liveness {
-    /// Until it is shown as suspect, in ms.
+    /// The time until the member is shown as suspect, in ms.
     pub suspect_ms: u64,
-    /// Until it is marked down and its slots fail over, in ms.
+    /// The time until the member is marked down and its slots fail over, in ms.
     pub down_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Constraints of changes that make nobody come or go by itself: zones, quorums, pins.
+//! Preflight checks for zones, quorums, pins and replacements.
 
 use annulus_ring::{NodeId, Replication, Slot, Zone};
 
@@ -7,7 +7,8 @@ use crate::{
     spans::MAX_SPANS, window,
 };
 
-/// No zone that lists need is left empty, and nobody becomes the one that holds everything.
+/// Checks that a zone change keeps the zone spread and, unless accepted, does not put every slot on one
+/// node.
 pub(crate) fn rezone(
     expected: &Expected,
     node: &NodeId,
@@ -43,8 +44,8 @@ pub(crate) fn rezone(
     Ok(())
 }
 
-/// Nobody is the first of a new zone that lists need, and so the one that holds everything. Where there
-/// are no more nodes than replicas, everybody does, and that is no surprise.
+/// Rejects a joining node that would hold every slot as the first node of a new zone. With at most rf
+/// nodes, every node holds every slot anyway, so the join is allowed.
 pub(crate) fn opens_a_zone(
     expected: &Expected,
     node: &NodeId,
@@ -65,9 +66,9 @@ pub(crate) fn opens_a_zone(
     Ok(())
 }
 
-/// Of a member that is replaced, others hold the ranges too once every change before this one is
-/// done. Lists name min(rf, nodes with weight) members, so only a node that alone has weight holds
-/// them by itself. With rf 1, no other holder is needed.
+/// Checks that another node will hold a replaced member's slots once all earlier changes are done. A
+/// replica set has min(rf, eligible nodes) members, so this fails only if no other node has a nonzero
+/// weight. A ring with rf 1 needs no other replica.
 pub(crate) fn leaves_a_holder(
     ring: &RingState,
     expected: &Expected,
@@ -88,7 +89,7 @@ pub(crate) fn leaves_a_holder(
     Ok(())
 }
 
-/// Lists stay as long, and as spread unless that is accepted, without a zone.
+/// Checks that draining a zone keeps the size of replica sets and, unless accepted, their zone spread.
 pub(crate) fn drain_zone(expected: &Expected, zone: &Zone, accept: bool) -> Result<(), Rejection> {
     let rf = expected.replication.rf;
     let mut after = expected.clone();
@@ -108,7 +109,7 @@ pub(crate) fn drain_zone(expected: &Expected, zone: &Zone, accept: bool) -> Resu
     Ok(())
 }
 
-/// Quorums that go together, and as many nodes as replicas.
+/// Checks that the new quorums are valid, and that there are enough nodes for a higher rf.
 pub(crate) fn replication(
     ring: &RingState,
     expected: &Expected,
@@ -126,7 +127,7 @@ pub(crate) fn replication(
     Ok(())
 }
 
-/// Slots of this ring, well formed.
+/// Checks that the slot set is well formed and within the ring.
 pub(crate) fn of_ring(ring: &RingState, slots: &Spans) -> Result<(), Rejection> {
     let count = ring.slots.slot_count();
     if slots.check(count) {
@@ -139,7 +140,7 @@ pub(crate) fn of_ring(ring: &RingState, slots: &Spans) -> Result<(), Rejection> 
     })
 }
 
-/// The node can hold ranges, and nobody else is to own these.
+/// Checks that the node can hold slots, and that the new pins neither conflict nor exceed the limit.
 pub(crate) fn pin(
     ring: &RingState,
     expected: &Expected,

@@ -19,7 +19,7 @@ use crate::{NodeReport, Reports, RetainedCopies, RingCommand, RingState, due::cu
 /// A running repartition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repartition {
-    /// Numbered with the transitions' sessions.
+    /// The session ID, taken from the same sequence as transition IDs.
     pub session: SessionId,
     /// The new hash function.
     pub hash: HashName,
@@ -38,8 +38,8 @@ pub struct Cutover {
     pub stopped: Epoch,
     /// The first epoch with the new hash.
     pub epoch: Epoch,
-    /// Whether all slots were verified since. A replica from before holds keys of every slot, so
-    /// none is deleted until then.
+    /// Whether all slots have been verified since the cutover. A retained replica from before it holds
+    /// keys of every new slot, so none is deleted until then.
     pub proven: bool,
 }
 
@@ -107,7 +107,7 @@ impl RingState {
     }
 }
 
-/// The stop for the cutover, once every member is ready for it.
+/// The command that stops the ring for the cutover, once every member is ready.
 pub(crate) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let session = ring.repartition.as_ref()?.session;
     let ready = ring.members.values().all(|member| {
@@ -122,11 +122,11 @@ pub(crate) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
 /// The progress of all nodes together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// "copying", "verifying", "catching_up" or "stopped".
+    /// The current phase: "copying", "verifying", "catching_up" or "stopped".
     pub phase: &'static str,
-    /// 0 to 100.
+    /// The share of slots copied, from 0 to 100.
     pub copied_percent: u32,
-    /// 0 to 100.
+    /// The share of slots verified, from 0 to 100.
     pub verified_percent: u32,
     /// Payload bytes received.
     pub copied_bytes: u64,
@@ -188,7 +188,7 @@ pub fn obstacles(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String
             }
         }
     }
-    // An absent node makes every other node report an error.
+    // An absent node makes every other node report an error, so show errors only if no node is absent.
     down.append(&mut absent);
     let mut sentences = if down.is_empty() { errors } else { down };
     if let more @ 1.. = sentences.len().saturating_sub(NAMED) {

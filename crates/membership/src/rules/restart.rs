@@ -1,4 +1,4 @@
-//! Which members can be stopped together without any range falling under its quorums.
+//! Finds which members can be stopped together while every slot keeps its quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,32 +6,32 @@ use annulus_ring::{Handle, NodeId, Replication, Slot};
 
 use crate::{Rejection, Reports, RingState, Word, due::current};
 
-/// The answer to "may these be stopped?".
+/// Whether, and in which groups, a set of members can be stopped safely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restart {
-    /// All that were asked about can be stopped at the same time.
+    /// Whether all requested members can be stopped at the same time.
     pub together: bool,
-    /// Who can be stopped together, one batch after the other has come back; sorted by zone, then
-    /// node, each node at most once.
+    /// Groups that can be stopped together, each after the previous group is back. Nodes are sorted by
+    /// zone and then ID, and appear at most once.
     pub batches: Vec<Vec<NodeId>>,
-    /// Who cannot be stopped at all, and why.
+    /// The members that cannot be stopped even alone.
     pub blocked: Vec<Blocked>,
 }
 
-/// A node without which some range has too few members that are up.
+/// A node without which some slot would lose its quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocked {
-    /// Who.
+    /// The node that cannot be stopped.
     pub node: NodeId,
-    /// A slot that would fall short.
+    /// A slot that would lose its quorum.
     pub slot: Slot,
-    /// Members of its list left up.
+    /// The number of that slot's replicas that would remain up.
     pub up: usize,
-    /// w or r of the list, whichever is more.
+    /// The number required: the larger of w and r.
     pub need: usize,
 }
 
-/// One list that needs so many of its members up.
+/// A replica set, with how many of its members are up and how many it needs.
 struct Need {
     slot: Slot,
     list: Vec<Handle>,
@@ -39,7 +39,7 @@ struct Need {
     need: usize,
 }
 
-/// Lists by which writes are acknowledged or reads answered, each with what it needs.
+/// Every replica set that must supply a write or read quorum.
 fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
     let quorums = ring.quorums();
     let most = |replication: Replication| usize::from(replication.w.max(replication.r));
@@ -94,8 +94,8 @@ pub(crate) fn may_stop(ring: &RingState, node: &NodeId) -> bool {
     !member.is_some_and(|member| owns_beside_others(member.handle))
 }
 
-/// Why `node` cannot be stopped while those that are not `up` are away; none: it can. A node that
-/// is away already changes nothing. O(slots x rf).
+/// Why `node` cannot be stopped, given which members are `up`. `None` if it can, or if it is already
+/// away. O(slots x rf).
 #[must_use]
 pub fn without(ring: &RingState, up: impl Fn(&NodeId) -> bool, node: &NodeId) -> Option<Blocked> {
     let handle = ring.members.get(node)?.handle;
@@ -113,8 +113,8 @@ pub fn without(ring: &RingState, up: impl Fn(&NodeId) -> bool, node: &NodeId) ->
     })
 }
 
-/// Batches of `wanted` (empty: all members) that can be stopped together. First fit, zone by zone,
-/// so that a whole zone is one batch where its ranges allow. O(slots x rf x batches).
+/// Groups the `wanted` members (all if empty) into batches that can be stopped together. It uses first
+/// fit in zone order, so a whole zone forms one batch if quorums allow. O(slots x rf x batches).
 ///
 /// # Errors
 /// [`Rejection::NotMember`].
@@ -142,7 +142,7 @@ pub fn batches(
     members.sort_by_key(|member| (&member.zone, &member.node_id));
 
     let mut answer = Restart::default();
-    // Per batch: how many members of each list are away.
+    // For each batch, how many members of each replica set it stops.
     let mut away: Vec<Vec<usize>> = Vec::new();
     for member in members {
         let node = member.node_id.clone();

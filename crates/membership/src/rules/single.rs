@@ -1,8 +1,8 @@
 //! Moving the slots of a durable ring with one replica.
 //!
-//! No replica stays to take over first, so the switch itself changes the owner. The old owner seals
-//! its moving slots for the joint step, which makes J their last position. If that step stalls, the
-//! leader returns to the step before it and tries again later.
+//! No replica stays to take over first, so the switch itself changes the owner. The old owner seals its
+//! moving slots for the joint step, so the incoming replica can catch up to their final position. If that
+//! step stalls, the leader returns to the previous step and retries later.
 
 use annulus_ring::{Availability, Handle, Step};
 

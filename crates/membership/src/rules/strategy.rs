@@ -63,7 +63,7 @@ pub(crate) fn preflight(
             return Err(LayoutFault::JumpWeights.into());
         }
         Change::Drain { .. } | Change::Remove { .. } | Change::DrainZone { .. } => {
-            // A departure exceeds no limit, whatever else is queued.
+            // Removing a node cannot exceed a size limit, so only the jump bucket order needs a check.
             return match before.buckets.last() {
                 Some(last) if !before.buckets.starts_with(&after.buckets) => {
                     Err(LayoutFault::JumpMiddle { last: last.clone() }.into())

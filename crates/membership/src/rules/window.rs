@@ -1,9 +1,9 @@
-//! The safety window: how long a member that hears nothing from the control plane may go on serving,
-//! and when one that is taken for dead has surely stopped.
+//! The safety window: how long a member may serve without the control plane, and so when a member that
+//! was declared dead has certainly stopped.
 //!
-//! A member counts from when it *sent* its last renewal that a majority confirmed. The leader counts
-//! from its first look at the change that takes the member for dead: from then on nobody confirms a
-//! renewal of that life. So a new leader waits for a whole window again.
+//! A member counts from when it *sent* its last heartbeat that a Raft majority confirmed. The leader
+//! counts from when it first sees the change that declares the member dead, because no heartbeat of that
+//! incarnation is confirmed afterward. A new leader therefore waits a whole window again.
 
 use std::ops::RangeInclusive;
 
@@ -13,17 +13,17 @@ use crate::{
     ChangeId, Event, Rejection, Reports, RingCommand, RingConfig, RingState, decide::Decision,
 };
 
-/// The bounds of a ring's safety window, in ms. A shorter one would end at every election.
+/// The bounds of a ring's safety window, in ms. A shorter window would expire during every election.
 pub const SAFETY_WINDOW_MS: RangeInclusive<u64> = 5_000..=24 * 60 * 60 * 1_000;
 
-/// How long the leader waits for a window of so many ms: longer, by a tenth and a second, which is
-/// more than two clocks drift apart.
+/// How long the leader waits for a safety window to expire, in ms. It adds 10% and one second to allow
+/// for clock drift.
 #[must_use]
 pub fn run_out_ms(window_ms: u64) -> u64 {
     window_ms + window_ms / 10 + 1_000
 }
 
-/// That the ring may have this window.
+/// Checks that a safety window is within bounds and is set only on a durable ring.
 pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     match config.safety_window_ms {
         Some(_) if config.is_cache() => Err(Rejection::NotDurable {
@@ -36,8 +36,8 @@ pub(crate) fn check(config: &RingConfig) -> Result<(), Rejection> {
     }
 }
 
-/// That a durable ring may have these quorums. Where two owners could both gather w, a window is the
-/// fence between them.
+/// Checks a ring's quorums. A write quorum below a majority lets two owners both reach w, so it needs a
+/// safety window to fence the old owner, or the operator's acceptance.
 pub(crate) fn quorums(
     window_ms: Option<u64>,
     replication: Replication,
@@ -51,8 +51,8 @@ pub(crate) fn quorums(
     }
 }
 
-/// Members that are taken for dead and of which it is not known yet that they serve nothing, with
-/// the change that says so and how much of their window is left, in ms.
+/// The members that were declared dead but may still be serving, each with the declaring change and the
+/// time left in its safety window, in ms.
 pub(crate) fn awaited<'a>(
     ring: &'a RingState,
     reports: &'a Reports,
@@ -70,15 +70,15 @@ pub(crate) fn awaited<'a>(
     })
 }
 
-/// The first window that has run out.
+/// The command that records the first expired safety window.
 pub(crate) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     awaited(ring, reports, now_ms)
         .find(|(.., left_ms)| *left_ms == 0)
         .map(|(change, ..)| RingCommand::WindowRanOut { change })
 }
 
-/// Only the leader has a clock. That the member is taken for dead, and so was not heard since, is
-/// checked here.
+/// Decides [`RingCommand::WindowRanOut`]. Only the leader can time the window, so this checks just that
+/// the member is still declared dead, which means that its heartbeats were not confirmed.
 pub(crate) fn ran_out(ring: &RingState, change: ChangeId) -> Result<Decision, Rejection> {
     let awaits = ring.config.safety_window_ms.is_some()
         && ring

@@ -3,85 +3,85 @@
 use annulus_ring::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// What is wrong with a list of a target.
+/// Why a replica set in a proposed target is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TargetFault {
-    /// Sorted, each once, of this table.
+    /// The slots are unsorted, repeated or outside the ring.
     #[error("slots must be sorted, unique and within the ring")]
     Order,
-    /// A handle nobody has.
+    /// No member has this handle.
     #[error("unknown handle {0}")]
     UnknownHandle(u16),
-    /// Twice in one list.
+    /// The handle appears twice in one replica set.
     #[error("duplicate handle {0}")]
     Twice(u16),
-    /// A node without weight or that leaves.
+    /// The node has weight 0 or is leaving.
     #[error("handle {0} is not eligible to receive slots")]
     NotEligible(u16),
-    /// Shorter than it could be.
+    /// The replica set has the wrong size.
     #[error("found {found} replicas, expected {expected}")]
     Length {
-        /// As is.
+        /// The proposed number of replicas.
         found: usize,
-        /// As possible.
+        /// The required number: rf, or the number of eligible nodes if that is lower.
         expected: usize,
     },
-    /// Fewer zones than it could have.
+    /// The replica set spans fewer zones than it could.
     #[error("found {found} zones, expected {expected}")]
     Spread {
-        /// As is.
+        /// The number of zones that the set spans.
         found: usize,
-        /// As possible.
+        /// The number of zones that it could span.
         expected: usize,
     },
-    /// The owner stays but is not first, or a new owner that did not hold the range.
+    /// The owner stays but is no longer first, or the new owner is not a current replica.
     #[error("the owner must stay first or be replaced by an existing replica")]
     Owner,
-    /// Nothing changes there.
+    /// The target lists a slot whose replica set does not change.
     #[error("the replica set is unchanged")]
     Unchanged,
-    /// The replication changes, and the slot does not.
+    /// The target of a replication change omits the slot.
     #[error("the slot is missing, but a replication change must cover every slot")]
     Missing,
-    /// A pin is not honoured.
+    /// The replica set lacks a pinned node.
     #[error("the replica set lacks pinned handle {0}")]
     Unpinned(u16),
-    /// A leaving node still has a list.
+    /// A leaving node would remain in the replica set.
     #[error("handle {0} is leaving, but would still hold the slot")]
     StillHeld(u16),
 }
 
-/// What is wrong with evidence.
+/// Why the evidence for a step is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum EvidenceFault {
-    /// A node of the barrier is missing, or one too many.
+    /// The evidence omits a required node, or includes an extra one.
     #[error("the reporting nodes differ from those that the step requires")]
     Nodes,
-    /// Another life.
+    /// The node's report is from another incarnation.
     #[error("node {0} reported a different incarnation")]
     Incarnation(NodeId),
-    /// Another session.
+    /// The node's report is from another session.
     #[error("node {0} reported a different session")]
     Session(NodeId),
-    /// Not adopted.
+    /// The node has not acknowledged the required epoch.
     #[error("node {node} acknowledged epoch {found}, expected at least {wanted}")]
     Epoch {
-        /// Who.
+        /// The node that lags.
         node: NodeId,
-        /// As acked.
+        /// The epoch that it acknowledged.
         found: Epoch,
-        /// As needed.
+        /// The lowest acceptable epoch.
         wanted: Epoch,
     },
-    /// Who copies, or how many ranges, is not as in the target.
+    /// The receiving nodes or their slot counts differ from the target.
     #[error("the reported copies do not match the target placement")]
     Copies,
-    /// The two ends disagree.
+    /// A receiving node's reports differ from those of its source owners.
     #[error("the report of {0} does not match those of its source owners")]
     Roots(NodeId),
 }
 
-/// What is wrong with a wave.
+/// Why a step of a handover or failover batch is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum WaveFault {
     /// Two batches would share a slot.
@@ -90,62 +90,63 @@ pub enum WaveFault {
     /// [`crate::MAX_WAVES`] or [`crate::MAX_SEALED`] would be exceeded.
     #[error("too many batches are running or too many slots are sealed")]
     TooMany,
-    /// Sorted, unique, of this ring, 1 to 64; of a failover 1 to 1,024.
+    /// The slots are unsorted, repeated or outside the ring, or there are none or too many.
     #[error("expected 1 to 64 sorted, unique slots within the ring (1 to 1,024 in a failover)")]
     Order,
-    /// Not the first of the list.
+    /// The named node does not own the slot.
     #[error("the given node is not the owner")]
     NotOwner,
-    /// Not in the list.
+    /// The successor is not another replica of the slot.
     #[error("the successor is not in the replica set")]
     NotMember,
-    /// Not in the new list.
+    /// The successor is not in the slot's new replica set, or a planned handover needs it to be first
+    /// there.
     #[error("the successor is not in the new replica set")]
     NotInTarget,
-    /// Only before step 2 of a range whose owner leaves, or while nothing moves.
+    /// A transition is moving the slot, and has passed the first step, in which handovers are allowed.
     #[error("a transition is moving the slot")]
     Moving,
-    /// F differs between owner and successor, is of another reign, or some are missing.
+    /// The successor's position is missing, differs from the owner's sealed one, or is from another term.
     #[error("the successor has not caught up to the owner's sealed position")]
     NotHeld,
-    /// Another life than the member's.
+    /// A report came from another incarnation than the member's current one.
     #[error("the seal or confirmation came from a different incarnation")]
     Incarnation,
-    /// Failover of an owner that is not committed as down.
+    /// A failover was proposed for an owner that is not marked down.
     #[error("failover requires the owner to be down")]
     OwnerUp,
-    /// Failover to a member that is committed as down.
+    /// A failover was proposed to a successor that is marked down.
     #[error("the successor is down")]
     SuccessorDown,
-    /// A planned wave ends by what its owner sealed, a failover by what members refuse.
+    /// A failover's commit was proposed for a planned handover, or the reverse.
     #[error("the command does not match the batch's kind (planned handover or failover)")]
     OtherKind,
-    /// Too few members refuse the old reign, or too few of their tails were read.
+    /// Too few replicas have sealed the old term and supplied their tails.
     #[error(
         "only {found} of {needed} required replicas have fenced the old ownership term and \
          supplied their latest writes"
     )]
     Quorum {
-        /// Members that count.
+        /// The number of replicas that have done both.
         found: u8,
-        /// n - w + 1.
+        /// The required number, normally n - w + 1 of n replicas.
         needed: u8,
     },
 }
 
-/// Why a copy may not be deleted.
+/// Why a retained replica may not be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PermitFault {
-    /// Grace runs.
+    /// The grace period has this many ms left.
     #[error("the grace period has {0} ms left")]
     Grace(u64),
-    /// A transition touches the range.
+    /// A transition is moving the slot.
     #[error("a transition is moving the slot")]
     Moving,
-    /// Evidence is not of the read set, too old, or of another life.
+    /// The evidence does not match the read set, is too old, or is from another incarnation.
     #[error("not every replica in the read set has reported a verified copy")]
     Unverified,
-    /// Fewer copies than min(rf, nodes with weight), or narrower spread.
+    /// The slot has fewer replicas, or spans fewer zones, than the members allow.
     #[error("too few replicas would remain")]
     TooFew,
 }

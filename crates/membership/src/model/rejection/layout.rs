@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 /// Why a ring's layout strategy does not allow a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LayoutFault {
-    /// A pin on a ring whose table is computed.
+    /// A pin was requested on a ring whose layout computes every replica set.
     #[error(
         "pins need the slots layout, because other layouts compute every replica set; run \
          `annulus ring convert RING --layout slots` and wait for it to finish"
     )]
     Pins,
-    /// A layout change on a ring with pins.
+    /// A layout change was requested on a ring with pins.
     #[error("the ring has pins, which only the slots layout supports; unpin its slots first")]
     Pinned,
-    /// A layout change before the bootstrap.
+    /// A layout change was requested before the bootstrap.
     #[error(
         "the layout cannot change before the ring is bootstrapped; run `annulus ring bootstrap RING`"
     )]
@@ -23,13 +23,13 @@ pub enum LayoutFault {
     /// The token count is out of range.
     #[error("{}", StrategyError::TokenCount(*.0))]
     TokenCount(u32),
-    /// Slots times nodes is too large.
+    /// The product of slots and nodes is too large for the rendezvous layout.
     #[error("{}; use the tokens or slots layout", StrategyError::TooManyPairs(*.0))]
     RendezvousSize(u64),
-    /// Jump on a durable or replicated ring.
+    /// The jump layout was requested for a durable or replicated ring.
     #[error("the jump layout picks one node per slot, so it needs a cache ring with one replica")]
     JumpReplicas,
-    /// Jump with weights.
+    /// The jump layout needs equal, nonzero weights.
     #[error(
         "the jump layout gives every node an equal share, so all nodes must keep the same nonzero weight"
     )]

@@ -1,4 +1,4 @@
-//! A command refused by `decide`: an answer, not a failure. Nothing was touched.
+//! Why `decide` rejected a command. A rejection is a normal outcome and leaves the state unchanged.
 //!
 //! Messages name no flags. The CLI adds those, and takes their values from the error's metadata.
 
@@ -19,13 +19,13 @@ pub use layout::LayoutFault;
 pub(crate) use metadata::REPARTITION;
 pub use metadata::cause;
 
-/// Why a command was refused. The variant's name is shown to people and is stable.
+/// Why a command was rejected. Variant names are the stable error reasons that users see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// No `Init` yet.
+    /// The cluster has not been initialized.
     #[error("the cluster is not initialized; run `annulus cluster init`")]
     NotInitialised,
-    /// Another cluster id.
+    /// The cluster was already initialized with another ID.
     #[error("the cluster is already initialized with a different ID")]
     AlreadyInitialised,
     /// The command belongs to a level that the cluster has not reached.
@@ -38,406 +38,408 @@ pub enum Rejection {
         /// The cluster's level.
         current: FeatureLevel,
     },
-    /// Name is taken.
+    /// A ring with this name already exists.
     #[error("ring {ring} already exists")]
     RingExists {
-        /// Which.
+        /// The requested name.
         ring: RingName,
     },
-    /// No such ring.
+    /// No ring has this name.
     #[error("ring {ring} does not exist; see `annulus ring list`")]
     UnknownRing {
-        /// Which.
+        /// The requested name.
         ring: RingName,
     },
-    /// Too many rings.
+    /// The cluster cannot hold another ring.
     #[error("the cluster has reached its limit of {limit} rings")]
     TooManyRings {
-        /// The limit.
+        /// The maximum number of rings.
         limit: usize,
     },
-    /// k out of range.
+    /// The number of slot bits is out of range.
     #[error("invalid slot bits {found}, expected 1 to 18")]
     SlotBits {
-        /// As asked.
+        /// The requested number of bits.
         found: u8,
     },
-    /// rf, w, r.
+    /// The replication factor or the quorums are invalid.
     #[error("{0}")]
     Replication(String),
-    /// A setting that only caches have.
+    /// A cache setting was given for a durable ring.
     #[error("{setting} applies only to cache rings")]
     NotACache {
-        /// Which.
+        /// The name of the setting.
         setting: String,
     },
-    /// A setting that only durable rings have.
+    /// A setting of durable rings was given for a cache ring.
     #[error("{setting} applies only to durable rings, and this is a cache ring")]
     NotDurable {
-        /// Which.
+        /// The name of the setting.
         setting: String,
     },
-    /// So short that every election ends it, or so long that nobody waits for it.
+    /// The safety window is so short that an election would exhaust it, or too long to wait out.
     #[error(
         "invalid safety window of {found_ms} ms, expected {} s to {} h, or none",
         SAFETY_WINDOW_MS.start() / 1_000,
         SAFETY_WINDOW_MS.end() / 3_600_000
     )]
     SafetyWindow {
-        /// As given.
+        /// The requested window, in ms.
         found_ms: u64,
     },
-    /// The change takes nobody for dead whose safety window is waited for.
+    /// The change is not waiting for a dead member's safety window.
     #[error("change {change} is not waiting for a safety window")]
     NoWindow {
-        /// Which.
+        /// The change named in the command.
         change: ChangeId,
     },
-    /// A share of nothing, or of more than all.
+    /// The warm-up's hit ratio is out of range.
     #[error("invalid hit ratio of {found} per 1,000, expected 1 to 1,000")]
     HitRatio {
-        /// As given.
+        /// The requested hits per 1,000 lookups.
         found: u16,
     },
-    /// A durable ring with one replica, at feature level 1.
+    /// A durable ring with one replica cannot move slots at feature level 1.
     #[error("a durable ring with rf 1 cannot move slots at feature level 1")]
     SingleReplica,
-    /// Founding twice.
+    /// The ring is already bootstrapped.
     #[error("ring {ring} is already bootstrapped; add a node with `annulus node join {ring} NODE`")]
     AlreadyFounded {
-        /// Which.
+        /// The ring's name.
         ring: RingName,
     },
-    /// Not founded yet.
+    /// The ring is not bootstrapped yet.
     #[error("ring {ring} is not bootstrapped; run `annulus ring bootstrap {ring}`")]
     NotFounded {
-        /// Which.
+        /// The ring's name.
         ring: RingName,
     },
-    /// Nobody to found with.
+    /// The bootstrap has no initial members.
     #[error("no nodes to bootstrap the ring with; start their agents, then name or join the nodes")]
     NoFounders,
-    /// A founder that is not what the proposer saw.
+    /// An initial member has registered again since the proposer saw it.
     #[error("initial member {node} is not registered as incarnation {incarnation}")]
     FounderChanged {
-        /// Who.
+        /// The initial member.
         node: NodeId,
-        /// As claimed.
+        /// The incarnation that the proposer saw.
         incarnation: Incarnation,
     },
-    /// Fewer nodes than rf.
+    /// The bootstrap has fewer nodes than rf.
     #[error("rf {rf} needs {rf} nodes with a nonzero weight, found {found}")]
     TooFewNodes {
-        /// Nodes with weight.
+        /// The number of nodes with a nonzero weight.
         found: usize,
-        /// Wanted.
+        /// The replication factor.
         rf: u8,
     },
-    /// Fewer zones than rf among the founders.
+    /// The initial members span fewer zones than rf.
     #[error("the nodes are in {found} zone(s), but rf {rf} needs {rf} for one replica per zone")]
     TooFewZones {
-        /// Zones with weight.
+        /// The number of zones that have a node with a nonzero weight.
         found: usize,
-        /// Wanted.
+        /// The replication factor.
         rf: u8,
     },
     /// Every weight is 0.
     #[error("every weight is 0; at least one node needs a nonzero weight")]
     NoWeight,
-    /// The id has no registered agent.
+    /// No agent has registered with this node ID.
     #[error("node {node} is not registered; start its agent with an empty directory first")]
     NotRegistered {
-        /// Who.
+        /// The unregistered node.
         node: NodeId,
     },
-    /// Registered, and the leader has no link to it. An answer to `ring found` only, by the leader.
+    /// An initial member is registered but not connected. Only the leader returns this, for a bootstrap.
     #[error("node {node} is not connected ({}); start its agent, or bootstrap without it", last_heard(*.silent_ms))]
     NotLinked {
-        /// Who.
+        /// The disconnected node.
         node: NodeId,
-        /// For how long nothing was heard of it, in ms; none: never, by this leader.
+        /// The time since its last heartbeat, in ms; `None` if this leader has received none.
         silent_ms: Option<u64>,
     },
-    /// Not a member.
+    /// The node is not a member.
     #[error("node {node} is not a member; see `annulus node list RING`")]
     NotMember {
-        /// Who.
+        /// The requested node.
         node: NodeId,
     },
-    /// Already a member, or about to be.
+    /// The node is already a member or has a pending join.
     #[error("node {node} is already a member or has a pending join")]
     AlreadyMember {
-        /// Who.
+        /// The requested node.
         node: NodeId,
     },
-    /// Already leaving.
+    /// The member is already leaving.
     #[error("node {node} is already draining or has a pending drain")]
     AlreadyDraining {
-        /// Who.
+        /// The leaving member.
         node: NodeId,
     },
-    /// A replacement takes the very ranges, so it must stand in the same zone.
+    /// A replacement takes over exactly the same slots, so it must be in the same zone.
     #[error(
         "{node} is in zone {zone}, but its replacement {by} is in zone {other}; join {by} and \
          drain {node} instead"
     )]
     ReplacementZone {
-        /// Who leaves.
+        /// The member to replace.
         node: NodeId,
-        /// Its zone.
+        /// The member's zone.
         zone: Zone,
-        /// Who comes.
+        /// The replacement.
         by: NodeId,
-        /// Its zone.
+        /// The replacement's zone.
         other: Zone,
     },
-    /// It could own nothing.
+    /// The replacement has weight 0, so it could hold no slots.
     #[error("replacement {by} has weight 0 and cannot hold slots; start it with a nonzero weight")]
     ReplacementWeight {
-        /// Who comes.
+        /// The replacement.
         by: NodeId,
     },
-    /// Every range has its one copy there: nobody stays to take the ranges over and to be copied
-    /// from, so the replacement would wait for ever.
+    /// The member holds the only replica of every slot. No other replica could take over and serve the
+    /// copy, so the replacement would never finish.
     #[error(
         "{node} holds the only replica of every slot, so {by} has no other source to copy from; \
          join another node with a nonzero weight first"
     )]
     ReplacesOnlyHolder {
-        /// Who leaves.
+        /// The member to replace.
         node: NodeId,
-        /// Who comes.
+        /// The replacement.
         by: NodeId,
     },
-    /// Two nodes that give one address would answer for each other.
+    /// Two nodes advertise the same address, so one would receive the other's requests.
     #[error(
         "{node} advertises {endpoint}, which {by} already uses; restart it with a different \
          advertised address"
     )]
     EndpointTaken {
-        /// Who asks.
+        /// The node that requested the address.
         node: NodeId,
-        /// For which address.
+        /// The contested address.
         endpoint: Endpoint,
-        /// Whose it is.
+        /// The node that already uses it.
         by: NodeId,
     },
-    /// Nothing to change.
+    /// The member already has this weight, or will have it.
     #[error("{node} already has weight {weight}, or a pending change sets it")]
     SameWeight {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// As asked.
+        /// The requested weight.
         weight: Weight,
     },
-    /// Slots that are none.
+    /// The slot set is empty, malformed or outside the ring.
     #[error(
         "invalid slots {slots}: expected 1 to {limit} sorted, separate intervals within 0 to {last}"
     )]
     BadSlots {
-        /// As asked.
+        /// The requested slots.
         slots: Spans,
-        /// Most stretches.
+        /// The maximum number of intervals.
         limit: usize,
         /// The ring's last slot.
         last: Slot,
     },
-    /// A pin to nobody.
+    /// Slots cannot be pinned to a node with weight 0.
     #[error(
         "cannot pin slots to {node}, which has weight 0; run \
          `annulus node weight RING {node} WEIGHT` first"
     )]
     PinWeight {
-        /// Who.
+        /// The node with weight 0.
         node: NodeId,
     },
-    /// Nothing to change.
+    /// The requested pins already exist or are pending.
     #[error(
         "slots {slots} are already pinned to {node} in this way, or a pending change pins them"
     )]
     SamePins {
-        /// Who.
+        /// The pinned node.
         node: NodeId,
-        /// As asked.
+        /// The requested slots.
         slots: Spans,
     },
-    /// Nothing to lift.
+    /// The node has no matching pin to remove.
     #[error("no matching slot is pinned to {node}; `annulus ring show RING` lists the pins")]
     NotPinned {
-        /// Who.
+        /// The requested node.
         node: NodeId,
     },
-    /// Too many pins.
+    /// The ring would exceed the pin limit.
     #[error("the ring would have {found} pins, at most {limit} are allowed; pin fewer slots")]
     TooManyPins {
-        /// With those asked for.
+        /// The number of pins, including the requested ones.
         found: usize,
-        /// The limit.
+        /// The maximum number of pins.
         limit: usize,
     },
-    /// Two owners.
+    /// The slot is already pinned to another owner.
     #[error(
         "slot {slot} is already pinned to owner {by}; `annulus ring unpin RING {by}` removes that \
          node's pins"
     )]
     OwnerPinned {
-        /// Which.
+        /// The contested slot.
         slot: Slot,
-        /// Whose.
+        /// The node that is pinned as its owner.
         by: NodeId,
     },
-    /// It would hold nothing, and must hold these.
+    /// The change would move all slots off a node that has pins.
     #[error(
         "slots {slots} are pinned to {node}, which would no longer hold slots; run \
          `annulus ring unpin RING {node}` first"
     )]
     Pinned {
-        /// To whom.
+        /// The pinned node.
         node: NodeId,
-        /// Which.
+        /// The slots pinned to it.
         slots: Spans,
     },
-    /// Pins against rf and spread.
+    /// A slot's pins would exceed rf or reduce its zone spread.
     #[error(
         "the pin of slot {slot} to {node} in zone {zone} would exceed rf or reduce zone spread; \
          `annulus ring unpin RING {node}` removes that node's pins"
     )]
     NoRoomForPin {
-        /// Which.
+        /// The slot with conflicting pins.
         slot: Slot,
-        /// Pinned to whom.
+        /// The pinned node that does not fit.
         node: NodeId,
-        /// Its zone.
+        /// That node's zone.
         zone: Zone,
     },
-    /// Nothing to change.
+    /// The ring already has these replication settings, or will have them.
     #[error("the ring already has rf {} w {} r {}, or a pending change sets them", .to.rf, .to.w, .to.r)]
     SameReplication {
-        /// As asked.
+        /// The requested settings.
         to: Replication,
     },
-    /// Fewer nodes than replicas.
+    /// The new replication factor exceeds the number of nodes.
     #[error("rf {rf} needs {rf} nodes with a nonzero weight, found {found}; join more nodes first")]
     RfNeedsNodes {
-        /// As asked.
+        /// The requested replication factor.
         rf: u8,
-        /// Nodes with weight.
+        /// The number of nodes with a nonzero weight.
         found: usize,
     },
-    /// Nothing to change.
+    /// The member is already in this zone, or will be.
     #[error("{node} is already in zone {zone}, or a pending change moves it there")]
     SameZone {
-        /// Who.
+        /// The member.
         node: NodeId,
-        /// As asked.
+        /// The requested zone.
         zone: Zone,
     },
-    /// The only one of its zone, while there are no more zones than replicas.
+    /// The node would be alone in its zone with at most rf zones, so it would hold a replica of every
+    /// slot.
     #[error(
         "{node} would be alone in zone {zone} and get a replica of every slot; add several nodes \
          to that zone in one plan"
     )]
     CarriesAll {
-        /// Who.
+        /// The node that would hold every slot.
         node: NodeId,
-        /// Where.
+        /// The node's zone.
         zone: Zone,
     },
-    /// No member stands there.
+    /// The zone has no members that are staying.
     #[error("zone {zone} has no remaining members; `annulus node list RING` shows the zones")]
     UnknownZone {
-        /// As asked.
+        /// The requested zone.
         zone: Zone,
     },
-    /// The zone's drain would shorten lists.
+    /// Draining the zone would leave fewer nodes than rf.
     #[error(
         "draining zone {zone} would leave {left} node(s) with a nonzero weight, fewer than rf \
          {rf}; join nodes in other zones first"
     )]
     ZoneShortens {
-        /// Which.
+        /// The zone to drain.
         zone: Zone,
-        /// Nodes with weight left.
+        /// The number of remaining nodes with a nonzero weight.
         left: usize,
-        /// rf.
+        /// The replication factor.
         rf: u8,
     },
-    /// The zone's drain would narrow the spread.
+    /// Draining the zone would make replica sets span fewer zones.
     #[error(
         "without zone {zone}, replicas would span {left} zone(s) instead of {now}; join nodes in \
          another zone first"
     )]
     ZoneLost {
-        /// Which.
+        /// The zone to drain.
         zone: Zone,
-        /// Zones with weight left.
+        /// The number of zones that could hold replicas afterward.
         left: usize,
-        /// Zones with weight now.
+        /// The number of zones that can hold replicas now.
         now: usize,
     },
-    /// Nobody who stays holds the range.
+    /// All replicas of a slot are in the zone to drain, so none could take it over.
     #[error(
         "every replica of slot {slot} is in zone {zone}, so no remaining node can take it over; \
          wait for the other changes to finish"
     )]
     ZoneHoldsAll {
-        /// Which.
+        /// The first such slot.
         slot: Slot,
-        /// Where.
+        /// The zone to drain.
         zone: Zone,
     },
-    /// Silent for too long.
+    /// The node is marked down.
     #[error("node {node} is down; restart it, or force its removal if it is permanently lost")]
     NodeDown {
-        /// Who.
+        /// The node that is down.
         node: NodeId,
     },
-    /// Only a member that is down is taken for dead.
+    /// Only a member that is marked down can be declared dead.
     #[error("node {node} is not down; remove a live node with `annulus node drain RING {node}`")]
     NodeUp {
-        /// Who.
+        /// The member that is up.
         node: NodeId,
     },
-    /// It is silent because it is looked after.
+    /// The member is in maintenance, so its missed heartbeats do not show that it is dead.
     #[error(
         "node {node} is in maintenance and is expected to be unresponsive; end the maintenance \
          first if it will not return"
     )]
     InMaintenance {
-        /// Who.
+        /// The member in maintenance.
         node: NodeId,
     },
-    /// An operator said that it is dead.
+    /// The node was declared dead and is being removed.
     #[error(
         "node {node} was declared dead and is being removed; abort the removal, or restart the \
          node with an empty directory afterwards"
     )]
     TakenForDead {
-        /// Who.
+        /// The node that was declared dead.
         node: NodeId,
     },
-    /// No copy of these ranges is left that could be read.
+    /// Some slots of the dead member have no other live replica, and the operator has not given them up.
     #[error(
         "some slots of {node} have no other live replica; restart a replica, or give up their data \
          and recreate them empty (slots {})",
         .slots.quote()
     )]
     NoSurvivor {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
-        /// Which ranges.
+        /// The slots without a live replica.
         slots: Spans,
     },
-    /// Ranges begin anew at members: newcomers join by a transition, which needs owners.
+    /// No live member can take the slots to recreate. A new node cannot either, because a join needs
+    /// owners.
     #[error(
         "cannot recreate {node}'s slots: no live node has a nonzero weight; restart a node, abort \
          another node's drain, or create a new ring"
     )]
     NobodyToBegin {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
     },
-    /// Who wants ranges to begin anew names those of which nobody is up, and no other.
+    /// The operator asked to recreate a slot that has a live replica or is not on the dead member.
     #[error(
         "cannot recreate slot {slot} empty: it has a live replica or is not on {node}; {}",
         match .nobody.is_empty() {
@@ -446,116 +448,116 @@ pub enum Rejection {
         }
     )]
     Survivors {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
-        /// The first that was quoted wrongly.
+        /// The first slot that was named wrongly.
         slot: Slot,
-        /// What may be quoted.
+        /// The slots without a live replica, which may be named.
         nobody: Spans,
     },
-    /// Acknowledged writes may be gone with the dead; the operator must quote where.
+    /// The removal may lose acknowledged writes in slots that the operator has not confirmed.
     #[error(
         "{ranges} slot(s) of {node} have too few live replicas to prove that no acknowledged write \
          is lost; restart a replica, or accept the possible loss (slots {})",
         .slots.quote()
     )]
     MayLose {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
-        /// How many ranges.
+        /// The number of slots at risk.
         ranges: usize,
-        /// Which.
+        /// The slots at risk.
         slots: Spans,
     },
-    /// Nobody can stand for its refusals but who knows that it is stopped.
+    /// Too few replicas remain to fence the member, so the operator must confirm that it is stopped.
     #[error(
         "slot(s) {slots} have too few remaining replicas to fence {node}, which may still be \
          serving; confirm that its process is stopped"
     )]
     NotStopped {
-        /// Who is dead.
+        /// The dead member.
         node: NodeId,
-        /// Of which ranges.
+        /// The slots in which it cannot be fenced.
         slots: Spans,
     },
-    /// A node that is merely restarted must not be removed.
+    /// The automatic removal delay is so short that a restart could trigger it.
     #[error("the automatic removal delay of {found} ms is too short, expected at least {limit} ms")]
     AutoRemoveTooSoon {
-        /// As asked, in ms.
+        /// The requested delay, in ms.
         found: u64,
-        /// At least, in ms.
+        /// The minimum delay, in ms.
         limit: u64,
     },
-    /// It fell silent before it held what it was to gain.
+    /// A joining node stayed down for too long before the switch.
     #[error(
         "node {node} was unresponsive for too long while joining; join it again when its agent is running"
     )]
     JoinerSilent {
-        /// Who.
+        /// The joining node.
         node: NodeId,
     },
-    /// Planning again ends with the switch.
+    /// A transition cannot be replanned after the switch.
     #[error(
         "cannot replan at step {step}: after the switch, a transition can only finish or roll back"
     )]
     TooLateToReplan {
-        /// Where it is.
+        /// The transition's current step.
         step: Step,
     },
-    /// Without the node the target would be the same.
+    /// Replanning without the node would produce the same target.
     #[error("nothing to replan: no slot assigned to node {node} can go to another node")]
     NothingToReplan {
-        /// Who.
+        /// The node to leave out.
         node: NodeId,
     },
-    /// The ring stands still.
+    /// Movement is paused.
     #[error("movement is paused ({reason}); continue with `annulus ring resume RING`")]
     Paused {
-        /// As the operator said.
+        /// The operator's reason for the pause.
         reason: String,
     },
-    /// Nothing may be deleted.
+    /// Deletion is on hold.
     #[error("deletion is on hold ({reason}); release the hold with `annulus ring unhold RING`")]
     Held {
-        /// As the operator said.
+        /// The operator's reason for the hold.
         reason: String,
     },
-    /// One step is no row.
+    /// The step count of a gradual change is out of range.
     #[error("invalid step count {found}, expected 2 to {limit}")]
     BadSteps {
-        /// As asked.
+        /// The requested number of steps.
         found: u32,
-        /// The limit.
+        /// The maximum number of steps.
         limit: u32,
     },
-    /// Not everything comes in parts.
+    /// This kind of change cannot be applied gradually.
     #[error("a {kind} cannot be split into steps; only drains and weight changes can")]
     NoSteps {
-        /// Of what kind it is.
+        /// The kind of the requested change.
         kind: String,
     },
-    /// Part of a row whose part before did not end well.
+    /// The previous step of a gradual change was aborted or rejected.
     #[error("the previous step, change {change}, was aborted or rejected")]
     RowBroken {
-        /// Which.
+        /// The previous step.
         change: ChangeId,
     },
-    /// A change of coordinates.
+    /// A conversion cannot change a durable ring's hash or layout.
     #[error("{}", layout::not_convertible(what))]
     OtherCoordinates {
-        /// From what to what.
+        /// The old and new setting, as text.
         what: String,
     },
-    /// A cache ring was to get a layout that running rings do not have.
+    /// A conversion of a cache ring named a layout other than `slots`.
     #[error("{}", layout::unknown(layout))]
     OnlySlots {
-        /// As asked.
+        /// The requested layout.
         layout: String,
     },
     /// The layout strategy cannot do this.
     #[error("{reason}")]
     UnsupportedByLayout {
-        /// Why not.
+        /// The limitation of the layout.
         reason: LayoutFault,
     },
     /// The ring would exceed the token limit.
@@ -563,18 +565,18 @@ pub enum Rejection {
         "the ring would have {found} tokens, at most {limit} are allowed; lower the token count or the weights"
     )]
     TooManyTokens {
-        /// Over all members.
+        /// The total number of tokens over all members.
         found: u64,
-        /// The limit.
+        /// The maximum number of tokens.
         limit: u64,
     },
-    /// Nothing to change.
+    /// The ring already has the requested hash, seed and layout.
     #[error("the ring already has this hash, seed and layout")]
     SameCoordinates,
-    /// Slots are not renamed under what names them.
+    /// A conversion renumbers slots, so it cannot start while other work refers to them.
     #[error("cannot convert the ring while {what}; wait for it to finish, then retry")]
     NotAtRest {
-        /// What is not.
+        /// A description of the unfinished work.
         what: String,
     },
     /// The command would change the replica sets that a repartition is filling.
@@ -595,88 +597,88 @@ pub enum Rejection {
         /// The first such member.
         node: NodeId,
     },
-    /// Slots get other names just now.
+    /// A conversion is renumbering the slots.
     #[error("the ring is being converted; retry shortly")]
     Converting,
-    /// Finished, aborted, or another one.
+    /// The named conversion is not running.
     #[error("no conversion started at epoch {begun} is running")]
     NotConverting {
-        /// As named.
+        /// The starting epoch that the command named.
         begun: Epoch,
     },
-    /// Nothing to end.
+    /// The member is not in maintenance.
     #[error("{node} is not in maintenance")]
     NotMaintained {
-        /// Who.
+        /// The requested member.
         node: NodeId,
     },
-    /// No time, or too much.
+    /// The maintenance duration is zero or too long.
     #[error("invalid maintenance duration of {found} ms, expected 1 ms to {limit} ms (7 days)")]
     MaintenanceTime {
-        /// As asked.
+        /// The requested duration, in ms.
         found: u64,
-        /// The limit.
+        /// The maximum duration, in ms.
         limit: u64,
     },
-    /// Too many away at once.
+    /// Stopping the node would leave a slot without a quorum.
     #[error(
         "without {node}, slot {slot} has {up} live replica(s) and needs {need}; \
          `annulus node ok-to-restart RING` shows which nodes can stop together"
     )]
     TooManyAway {
-        /// Who.
+        /// The node to stop.
         node: NodeId,
-        /// A slot that would fall short.
+        /// A slot that would lose its quorum.
         slot: Slot,
-        /// Members of its list left up.
+        /// The number of its replicas that would remain up.
         up: usize,
-        /// w or r, whichever is more.
+        /// The number required: the larger of w and r.
         need: usize,
     },
-    /// Nothing to resume.
+    /// The ring is not paused.
     #[error("movement is not paused")]
     NotPaused,
-    /// Nothing to lift.
+    /// The ring has no deletion hold.
     #[error("the ring has no deletion hold")]
     NotHeld,
-    /// Empty, too long or not printable.
+    /// The reason text is empty, too long or not printable.
     #[error("the reason is empty, not printable, or longer than {limit} bytes")]
     BadReason {
-        /// Most bytes.
+        /// The maximum length, in bytes.
         limit: usize,
     },
-    /// A member is in no state for this.
+    /// The member is not active.
     #[error("node {node} is {state}; only an active node can be drained")]
     NotActive {
-        /// Who.
+        /// The requested member.
         node: NodeId,
         /// Its state.
         state: annulus_ring::MemberState,
     },
-    /// Join and agent disagree.
+    /// The join names another zone than the agent registered with.
     #[error(
         "node {node} registered with zone {registered}, but the join specifies {asked}; correct \
          one of them"
     )]
     ZoneDiffers {
-        /// Who.
+        /// The joining node.
         node: NodeId,
-        /// The agent's.
+        /// The zone that the agent registered with.
         registered: Zone,
-        /// The operator's.
+        /// The zone that the operator named.
         asked: Zone,
     },
-    /// Join and agent disagree.
+    /// The join names another weight than the agent registered with.
     #[error(
         "node {node} registered with weight {registered}, but the join specifies {asked}; correct \
          one of them"
     )]
     WeightDiffers {
-        /// Who.
+        /// The joining node.
         node: NodeId,
-        /// The agent's.
+        /// The weight that the agent registered with.
         registered: Weight,
-        /// The operator's.
+        /// The weight that the operator named.
         asked: Weight,
     },
     /// The agent was restarted with another zone or weight.
@@ -685,204 +687,204 @@ pub enum Rejection {
          {what} {registered}, then change it with `annulus node {what} RING {node} {found}`"
     )]
     FactsDiffer {
-        /// Who.
+        /// The restarted node.
         node: NodeId,
-        /// "zone" or "weight".
+        /// The setting that differs: "zone" or "weight".
         what: String,
-        /// As registered.
+        /// The registered value.
         registered: String,
-        /// As said now.
+        /// The value that the agent reports now.
         found: String,
     },
-    /// Data of a directory that was never registered here.
+    /// The node's directory holds data but was never registered in this ring.
     #[error(
         "node {node}: the directory holds data but was never registered in this ring; start the \
          agent with an empty directory"
     )]
     ForeignData {
-        /// Who.
+        /// The connecting node.
         node: NodeId,
     },
-    /// An emptied disk, or a copy of the id elsewhere.
+    /// A member's ID was used with a new directory: its disk was wiped, or another node has the same ID.
     #[error(
         "node {node} is already a member at {endpoint}, but this directory is new and lacks its \
          data; restore the old directory, or force the member's removal once it is down and join \
          it again"
     )]
     EmptiedDirectory {
-        /// Who.
+        /// The connecting node.
         node: NodeId,
-        /// Where the member listens.
+        /// The existing member's address.
         endpoint: Endpoint,
     },
-    /// A birth of a life that has ended.
+    /// The node's directory belongs to an incarnation that was removed.
     #[error(
         "node {node}: this directory belongs to incarnation {incarnation}, which was removed; \
          start the agent with an empty directory"
     )]
     RemovedIncarnation {
-        /// Who.
+        /// The connecting node.
         node: NodeId,
-        /// Which life.
+        /// The removed incarnation.
         incarnation: Incarnation,
     },
-    /// Not the life that is registered.
+    /// The node reported another incarnation than the registered one.
     #[error("node {node} is registered as incarnation {expected}, not {found}")]
     WrongIncarnation {
-        /// Who.
+        /// The reporting node.
         node: NodeId,
-        /// As registered.
+        /// The registered incarnation.
         expected: Incarnation,
-        /// As said.
+        /// The reported incarnation.
         found: Incarnation,
     },
-    /// Ring is full.
+    /// The ring cannot hold another member.
     #[error("the ring has reached its limit of {limit} members")]
     TooManyMembers {
-        /// The limit.
+        /// The maximum number of members.
         limit: usize,
     },
-    /// Too many changes wait.
+    /// The change queue is full.
     #[error("the queue is full ({limit} changes); retry when some have finished")]
     QueueFull {
-        /// The limit.
+        /// The maximum number of queued changes.
         limit: usize,
     },
-    /// The drain would shorten lists.
+    /// The change would leave fewer nodes than rf.
     #[error(
         "without {node}, {left} node(s) would have a nonzero weight, fewer than rf {rf}; join \
          another node first"
     )]
     ShortensLists {
-        /// Who.
+        /// The node that would give up its slots.
         node: NodeId,
-        /// Nodes with weight left.
+        /// The number of remaining nodes with a nonzero weight.
         left: usize,
-        /// rf.
+        /// The replication factor.
         rf: u8,
     },
-    /// The drain would narrow the spread.
+    /// The change would empty a zone, so that replica sets would span fewer zones.
     #[error(
         "{node} is the last node in zone {zone}: replicas would span {left} zone(s) instead of \
          {now}; join a node in {zone} first"
     )]
     EmptiesZone {
-        /// Who.
+        /// The last node of the zone.
         node: NodeId,
         /// Its zone.
         zone: Zone,
-        /// Zones with weight left.
+        /// The number of zones that could hold replicas afterward.
         left: usize,
-        /// Zones with weight now.
+        /// The number of zones that can hold replicas now.
         now: usize,
     },
-    /// The operator looked at an older layout.
+    /// The layout has changed since the operator reviewed it.
     #[error(
         "the layout changed: expected layout epoch {expected}, found {found}; review it with \
          `annulus ring show RING`"
     )]
     StaleLayout {
-        /// As asked.
+        /// The layout epoch that the request expected.
         expected: Epoch,
-        /// As is.
+        /// The current layout epoch.
         found: Epoch,
     },
-    /// One at a time.
+    /// Another transition is running.
     #[error("transition {transition} is running, and a ring runs only one at a time")]
     TransitionRuns {
-        /// Which.
+        /// The running transition.
         transition: TransitionId,
     },
-    /// No such transition, or none.
+    /// The named transition is not running.
     #[error("transition {transition} is not running")]
     NoTransition {
-        /// Which.
+        /// The transition that the command named.
         transition: TransitionId,
     },
-    /// Nothing to settle.
+    /// No transition is in its soak period.
     #[error("nothing to settle: no transition is in its soak period")]
     NothingToSettle,
-    /// Another step.
+    /// The transition is in another step than the command expected.
     #[error("the transition is at step {found}, expected {expected}")]
     WrongStep {
-        /// As the command says.
+        /// The step that the command expected.
         expected: Step,
-        /// As is.
+        /// The current step.
         found: Step,
     },
-    /// Unknown change.
+    /// The ring has no record of this change.
     #[error("change {change} is unknown; `annulus change list RING` lists the changes")]
     UnknownChange {
-        /// Which.
+        /// The requested change.
         change: ChangeId,
     },
-    /// Ended already.
+    /// The change has already ended.
     #[error("change {change} has already ended")]
     ChangeEnded {
-        /// Which.
+        /// The requested change.
         change: ChangeId,
     },
-    /// Withdrawn already, and on its way back from the switch.
+    /// The transition is already rolling back.
     #[error("the transition is already rolling back; its changes will then be aborted or requeued")]
     FlipsBack,
-    /// A target that cannot be.
+    /// The proposed target breaks a placement rule.
     #[error("invalid target placement for slot {slot}: {reason}")]
     BadTarget {
-        /// Where.
+        /// The first invalid slot.
         slot: Slot,
-        /// What is wrong.
+        /// The broken rule.
         reason: TargetFault,
     },
-    /// Computed on another layout, by another assigner, or for other changes.
+    /// The target was computed for another layout epoch or for other changes.
     #[error("the target placement is out of date; compute it again")]
     StaleTarget,
-    /// Evidence is not what the step asks for.
+    /// The evidence does not satisfy the step.
     #[error("invalid evidence: {reason}")]
     Evidence {
-        /// What is wrong.
+        /// The defect in the evidence.
         reason: EvidenceFault,
     },
-    /// A wave runs.
+    /// A handover batch must finish first.
     #[error("handover batch {wave} is running, and a ring runs only one at a time")]
     WaveRuns {
-        /// Which.
+        /// The running batch.
         wave: WaveId,
     },
-    /// No such wave.
+    /// The named batch is not running.
     #[error("handover batch {wave} is not running")]
     NoWave {
-        /// Which.
+        /// The batch that the command named.
         wave: WaveId,
     },
-    /// A wave that breaks a rule.
+    /// A step of a handover or failover batch is invalid.
     #[error("cannot hand over slot {slot}: {reason}")]
     BadWave {
-        /// Where.
+        /// The first affected slot.
         slot: Slot,
-        /// What is wrong.
+        /// The broken rule.
         reason: WaveFault,
     },
-    /// Ranges whose owner leaves are handed over first.
+    /// Outgoing owners must hand over their slots before the transition advances.
     #[error("{ranges} slot(s) are still owned by an outgoing replica")]
     OwnersLeave {
-        /// How many.
+        /// The number of slots still to hand over.
         ranges: u32,
     },
-    /// The soak runs.
+    /// The soak period has not ended.
     #[error("the soak has {left_ms} ms left; end it now with `annulus node settle RING`")]
     Soaking {
-        /// How long.
+        /// The remaining time, in ms.
         left_ms: u64,
     },
-    /// No such retained copy.
+    /// The node has no matching retained replica.
     #[error("node {node} has no retained replica of slot {slot} from that session")]
     NoSuchCopy {
-        /// Who.
+        /// The node that the command named.
         node: NodeId,
-        /// Which.
+        /// The first unmatched slot.
         slot: Slot,
     },
-    /// Nothing to discard.
+    /// There are no retained replicas to discard.
     #[error(
         "{} no retained replicas to discard; see `annulus why-kept RING`",
         match node {
@@ -891,42 +893,42 @@ pub enum Rejection {
         }
     )]
     NothingRetained {
-        /// Whose; none: anybody's.
+        /// The requested node; `None` means the whole ring.
         node: Option<NodeId>,
     },
-    /// Grace runs, a transition touches it, or too few copies elsewhere.
+    /// A retained replica may not be deleted yet.
     #[error("cannot delete the retained replica of slot {slot}: {reason}")]
     NotPermitted {
-        /// Which.
+        /// The first affected slot.
         slot: Slot,
-        /// Why not.
+        /// The unmet condition.
         reason: PermitFault,
     },
-    /// A plan of nothing.
+    /// The plan has no changes.
     #[error("a plan needs at least one change, such as `join n7`")]
     EmptyPlan,
-    /// A plan of too much.
+    /// The plan has too many changes.
     #[error(
         "the plan has {found} changes, at most {limit} are allowed; split it into several plans"
     )]
     TooManyPlanned {
-        /// As asked.
+        /// The number of requested changes.
         found: usize,
-        /// The limit.
+        /// The maximum number of changes.
         limit: usize,
     },
-    /// The layout is about to change, or does.
+    /// Queued or running changes would make a plan stale.
     #[error(
         "{count} pending change(s) would make the plan stale; wait for them or abort them, \
          starting with `annulus node abort RING {first}`, then plan again"
     )]
     ChangesPending {
-        /// The first of them.
+        /// The first pending change.
         first: ChangeId,
-        /// How many.
+        /// The number of pending changes.
         count: usize,
     },
-    /// One of its changes would wait for a transition of its own.
+    /// One of the plan's changes needs a separate transition.
     #[error(
         "{change} cannot share a transition with the preceding changes; plan it separately when \
          they finish"
@@ -935,41 +937,41 @@ pub enum Rejection {
         /// Kind and node of the change.
         change: String,
     },
-    /// Dropped, pushed out by newer ones, or never made.
+    /// The plan was dropped, was evicted by newer plans, or never existed.
     #[error("plan {plan} does not exist; see `annulus plan list RING`")]
     UnknownPlan {
-        /// Which.
+        /// The requested plan.
         plan: PlanId,
     },
-    /// Twice is not once.
+    /// The plan was already committed.
     #[error(
         "plan {plan} was already committed as change {change}; see `annulus plan show RING {plan}`"
     )]
     PlanCommitted {
-        /// Which.
+        /// The requested plan.
         plan: PlanId,
-        /// The first change that it became.
+        /// The first change that the plan created.
         change: ChangeId,
     },
-    /// Made on another layout.
+    /// The layout has changed since the plan was made.
     #[error(
         "plan {plan} was made at layout epoch {planned}, but the ring is now at {found}; plan \
          again, then compare with `annulus plan diff RING {plan} PLAN`"
     )]
     StalePlan {
-        /// Which.
+        /// The stale plan.
         plan: PlanId,
-        /// Its layout epoch.
+        /// The layout epoch at which the plan was made.
         planned: Epoch,
-        /// As is.
+        /// The current layout epoch.
         found: Epoch,
     },
-    /// Made with other facts about a node.
+    /// A node's registration has changed since the plan was made.
     #[error("{node} registered again after plan {plan} was made; plan again")]
     PlanOutdated {
-        /// Which.
+        /// The outdated plan.
         plan: PlanId,
-        /// Who.
+        /// The node whose registration changed.
         node: NodeId,
     },
     /// The failure-detection times are out of range or order.
@@ -978,20 +980,20 @@ pub enum Rejection {
          and the suspect time must not exceed the down time"
     )]
     BadLiveness {
-        /// As requested.
+        /// The requested suspect time, in ms.
         suspect_ms: u64,
-        /// As requested.
+        /// The requested down time, in ms.
         down_ms: u64,
     },
-    /// Too long a tick.
+    /// The tick adds too much ring time.
     #[error("invalid tick of {found} ms, expected at most {limit} ms")]
     TickTooLong {
-        /// As asked.
+        /// The proposed time, in ms.
         found: u64,
-        /// The limit.
+        /// The maximum time, in ms.
         limit: u64,
     },
-    /// The assigner found no table.
+    /// The placement algorithm found no valid table.
     #[error("{0}")]
     Assign(String),
     /// An abort would give replicas back to a dead node. Only the proposer returns this.
@@ -1019,7 +1021,7 @@ pub enum Rejection {
          certificates have expired, or replace the CA"
     )]
     TooManyRevoked {
-        /// The limit.
+        /// The maximum number of revoked identities.
         limit: usize,
     },
     /// There is no revocation to end.
@@ -1080,12 +1082,12 @@ pub enum Rejection {
         /// The ring.
         ring: RingName,
     },
-    /// Deletion was not forced.
+    /// The ring has members, and its deletion was not forced.
     #[error("ring {ring} still has {members} member(s), which would stop serving")]
     RingHasMembers {
         /// The ring.
         ring: RingName,
-        /// How many.
+        /// The number of members.
         members: usize,
     },
     /// A member cannot be forgotten.
@@ -1105,11 +1107,11 @@ pub enum Rejection {
     /// A soak or grace is out of range.
     #[error("invalid {setting} of {found_ms} ms, expected at most {limit_ms} ms")]
     TimeTooLong {
-        /// Which of the two.
+        /// The setting: "soak" or "grace".
         setting: String,
-        /// As requested.
+        /// The requested time, in ms.
         found_ms: u64,
-        /// The limit.
+        /// The maximum time, in ms.
         limit_ms: u64,
     },
 }
@@ -1142,7 +1144,7 @@ impl Rejection {
     /// The variant's name: stable, for scripts and for `Refused.name` on the wire.
     #[must_use]
     pub fn name(&self) -> String {
-        // Debug of an enum starts with its variant.
+        // The `Debug` output of an enum starts with the variant's name.
         let debug = format!("{self:?}");
         debug
             .split([' ', '(', '{'])

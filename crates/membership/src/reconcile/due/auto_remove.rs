@@ -1,5 +1,5 @@
-//! Removal of members that stay dead, where a ring asks for it. Off by default; one at a time; and it
-//! freezes itself when so many look dead that rather the leader is cut off, or a zone is.
+//! Automatic removal of members that stay down, one at a time. It is off by default. It is suspended when
+//! so many members are down that a partition or a zone outage is the likelier cause.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,12 @@ use annulus_ring::{Availability, Zone};
 
 use crate::{Burial, Change, ChangeRecord, Reports, RingCommand, RingState, decide};
 
-/// Of one zone at most so many may be down while any is removed by itself.
+/// Automatic removal is suspended if any zone has more members down than this.
 const DOWN_PER_ZONE: usize = 1;
-/// Of all members at most one in so many.
+/// Automatic removal is suspended if several members are down, and they exceed one in this many.
 const DOWN_ONE_IN: usize = 4;
 
-/// The removal of the member that is down longest, if the ring's time for it is over and nothing
-/// speaks against it.
+/// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
 pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let after_ms = ring.auto_remove_ms?;
     // A chain waits for the dead node, so it must not prevent the removal.
@@ -32,7 +31,7 @@ pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
     let (_, member) = silent.max_by_key(|(down_ms, _)| *down_ms)?;
     let change = Change::Remove {
         node: member.node_id.clone(),
-        // Nothing is quoted and nothing vouched for: what needs an operator's word waits for one.
+        // Confirm no risks, so a removal that could lose data is left to an operator.
         burial: Burial::default(),
     };
     let expected_layout_epoch = Some(ring.layout_epoch);
@@ -43,7 +42,7 @@ pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ri
     })
 }
 
-/// Whether too much looks dead for removing any of it without a word.
+/// Whether so many members are down that automatic removal is suspended.
 pub(crate) fn frozen(ring: &RingState) -> bool {
     let mut down: BTreeMap<&Zone, usize> = BTreeMap::new();
     let members = ring.members.values();

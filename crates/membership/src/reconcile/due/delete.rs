@@ -1,4 +1,4 @@
-//! Leave to delete copies that nobody needs any more, and the note that they are gone.
+//! Proposes deletion permits for retained replicas, and records completed deletions.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,14 @@ use crate::{
     CopySet, NodeEvidence, Reports, RetainedCopies, RingCommand, RingState, SlotEvidence, State,
 };
 
-/// A permit waits for this many provable copies, or for all.
+/// A permit is proposed once this many retained replicas are verified, or all of them.
 const PERMIT_BATCH: usize = 256;
-/// And is for so many at most: what is said of each is in the log entry, up to 1 KiB with seven members.
+/// The most slots in one permit. Each adds evidence to the log entry, up to 1 KiB with seven replicas.
 const MAX_PERMIT: usize = 1_024;
-/// Or for this long, in ms.
+/// A smaller permit is proposed once this long has passed since the last one, in ms.
 const PERMIT_PAUSE_MS: u64 = 5_000;
 
-/// Copies that were permitted and that their node no longer keeps.
+/// The command that records permitted replicas which their node no longer reports holding.
 pub(super) fn released(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     let permitted = |copies: &&RetainedCopies| !copies.permitted.is_empty();
     ring.retained.iter().filter(permitted).find_map(|copies| {
@@ -47,7 +47,7 @@ fn copy_set(copies: &RetainedCopies, slots: Vec<Slot>) -> CopySet {
     }
 }
 
-/// Copies whose grace is over and whose read set has proven to hold the range.
+/// A permit for retained replicas whose grace period is over and whose slot's read set is verified.
 pub(super) fn permit(
     state: &State,
     ring: &RingState,
@@ -110,7 +110,8 @@ pub(crate) fn grace_over(state: &State, ring: &RingState, copies: &RetainedCopie
     copies.grace_left_ms(ring.config.grace_ms, state.ring_time_ms) == 0
 }
 
-/// Whether a member's copy was not found equal to its owner's since `since`. The owner's own is.
+/// Whether a member's replica has not matched the owner's digest since epoch `since`. False for the
+/// owner.
 pub(crate) fn differs(
     ring: &RingState,
     reports: &Reports,
@@ -131,7 +132,7 @@ pub(crate) fn differs(
     equal() != Some(true)
 }
 
-/// The read set's proof that it holds a slot, younger than `since`.
+/// Evidence that every replica of `slot` has matched the owner's digest since epoch `since`.
 fn verified(ring: &RingState, reports: &Reports, slot: Slot, since: Epoch) -> Option<SlotEvidence> {
     let list = ring.slots.list(slot);
     if ring.sets(slot).step.is_some() || list.is_empty() {

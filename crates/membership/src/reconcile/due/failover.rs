@@ -1,5 +1,5 @@
-//! Failover, as the leader drives it: whose ranges need another owner, who refuses the old one
-//! already, and whether the successor holds their tails.
+//! The leader's side of failover: which slots need a new owner, which replicas have sealed the old
+//! owner's term, and whether the successor has stored their tails.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -18,7 +18,7 @@ use crate::{
 /// The slots that need a new owner and can get one.
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
-    /// By owner and successor.
+    /// The slots that can fail over now, by owner and successor.
     pub by_pair: BTreeMap<(Handle, Handle), Vec<Slot>>,
     /// Only an outgoing replica can take these over, so the transition must be undone first.
     pub after_rollback: Vec<Slot>,
@@ -58,8 +58,8 @@ pub(super) fn due(
                         .is_none_or(|step| step == Step::Prepared && sets.new[0] == handle)
             });
         }
-        // A node fences a batch as a whole or not at all, so slots in which it is not trusted get
-        // batches of their own. After a timeout any replica may be at fault, so each replica set does.
+        // A node seals a whole batch or none of it, so slots in which it is untrusted get separate
+        // batches. After a timeout any replica may be at fault, so each replica set gets its own batch.
         let isolates = reports.by_slot && reports.batches.has_timed_out(&owner.node_id);
         let mut groups: BTreeMap<Vec<Handle>, Vec<Slot>> = BTreeMap::new();
         for slot in slots {
@@ -159,7 +159,7 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
                     found.by_pair.get(&(from, to)).map_or(0, Vec::len),
                 )
             })
-            // An owner that runs is replaced only by one that would do better.
+            // Replace an owner that still runs only with a live successor that can reach a write quorum.
             .filter(|one| {
                 !cut_off
                     || (one.liveness == Word::Up
@@ -185,8 +185,8 @@ pub(crate) fn takeovers(ring: &RingState, reports: &Reports, fleet: &Fleet<'_>) 
     found
 }
 
-/// Who refuses the silent owner of a failover already, as far as this leader has heard: linked, in
-/// the member's life, since the intent. Sorted by node.
+/// The connected, trusted replicas that have reported sealing the owner's term since this failover began,
+/// sorted by node.
 pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<NodeEvidence> {
     let Some(intent) = wave.intent else {
         return Vec::new();
@@ -211,8 +211,8 @@ pub(crate) fn fenced(ring: &RingState, reports: &Reports, wave: &Wave) -> Vec<No
     fenced
 }
 
-/// Whose tails the successor should store: all that refuse, once they are enough for every range.
-/// A node that reaches the leader, but that the successor cannot reach, cannot serve its tail.
+/// The sealed replicas whose tails the successor must store, once there are enough for every slot. It
+/// excludes nodes that the successor cannot reach, even if they are connected to the leader.
 pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<Vec<NodeId>> {
     let mut fenced = fenced(ring, reports, wave);
     let failing = &current(ring, reports, &wave.successor)?.failing;
@@ -245,7 +245,7 @@ pub(super) fn stored<'a>(
         .get(&wave.id)
 }
 
-/// The commit of a failover. It is invalid if a node that was read has since disconnected.
+/// The commit of a failover. It is invalid if a node that supplied a tail has since disconnected.
 pub(super) fn commit(ring: &RingState, wave: &Wave, reports: &Reports) -> Option<HandOver> {
     let read = stored(ring, wave, reports)?.clone();
     let mut fenced = fenced(ring, reports, wave);

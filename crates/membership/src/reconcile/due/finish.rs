@@ -5,9 +5,10 @@ use annulus_ring::Availability;
 use super::{FAILOVER_BUDGET_MS, SEAL_BUDGET_MS, failover, wave};
 use crate::{HandOver, Reports, RingState, Wave, decide::hand_over_passes};
 
-/// Least and most time that a finished handover waits to share an epoch with others, in ms.
+/// The minimum and maximum time that a finished handover waits to share an epoch with others, in ms.
 const HANDOVER_LINGER_MS: (u64, u64) = (5, 200);
-/// The same for a failover, whose slots have already been unavailable for the down time.
+/// The minimum and maximum wait of a finished failover, whose slots were already unavailable for the down
+/// time.
 const FAILOVER_LINGER_MS: (u64, u64) = (250, 1_000);
 
 /// The commits and aborts that are due.
@@ -57,7 +58,7 @@ pub(super) fn due(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<H
         let budget_ms = batch.intent.map_or(SEAL_BUDGET_MS, |_| {
             FAILOVER_BUDGET_MS << reports.batches.doublings(batch)
         });
-        // These slots must not wait out the budget before they fail over.
+        // Abort at once, so that these slots can fail over without waiting for the batch's timeout.
         if is_down(&batch.successor) || (batch.intent.is_none() && is_down(&batch.owner)) {
             steps.push(HandOver::Abort { wave: batch.id });
         } else if reports.batches.age_ms(batch.id, now_ms) > budget_ms {

@@ -1,5 +1,5 @@
-//! The leader's next command: looks at the state and at what nodes reported, and says which step
-//! is due. Nothing is owed by `apply`: a new leader looks at the same state and goes on.
+//! The reconciler, which derives the leader's next command from the state and the nodes' reports. `apply`
+//! leaves no pending side effects, so a new leader simply continues from the same state.
 
 pub(crate) mod auto_remove;
 mod delete;
@@ -27,25 +27,25 @@ use crate::{
     fold, joint_blocker, repartition, single, strategy, window,
 };
 
-/// How long a failover may wait for refusals and tails before another successor is tried, in ms.
+/// How long a failover may wait for seals and tails before another successor is tried, in ms.
 pub const FAILOVER_BUDGET_MS: u64 = 5_000;
-/// How long a joiner may be down before its transition starts again without it, in ms.
+/// How long a joining node may be down before its transition restarts without it, in ms.
 pub const REPLAN_AFTER_MS: u64 = 15 * 60 * 1000;
-/// How long a wave may stay sealed before the leader commits its abort, in ms.
+/// How long a planned handover may keep slots sealed before the leader aborts it, in ms.
 pub const SEAL_BUDGET_MS: u64 = 2_000;
-/// How long after an aborted wave its pair is tried again, in ms.
+/// The delay before an owner and successor retry after their batch timed out, in ms.
 pub const WAVE_PAUSE_MS: u64 = 1_000;
 /// Keeps an entry with many batches below the log's limit of 8 MiB.
 const MAX_BATCHED_BYTES: usize = 6 << 20;
-/// Ticks are proposed about this often while something runs out, in ms.
+/// The approximate interval between ticks while any ring-time deadline is pending, in ms.
 pub const TICK_MS: u64 = 5_000;
 
 /// What a ring's leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Propose this.
+    /// Propose this command.
     Propose(RingCommand),
-    /// See which of the waiting changes go together, and where that moves what, with [`starting`].
+    /// Call [`starting`] to choose which queued changes run together and compute their target.
     Plan,
 }
 
@@ -62,8 +62,8 @@ pub fn due(
     }
 }
 
-/// As [`due`], but without the planning of changes: of a large ring that takes longer than a leader may hold
-/// everybody up.
+/// Like [`due`], but leaves computing a target to the caller. On a large ring that takes too long to do
+/// while holding the leader's lock.
 pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) -> Option<Next> {
     let ring = state
         .rings
@@ -95,14 +95,15 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .or_else(|| auto_remove::due(ring, reports, now_ms))
         .or_else(|| delete::permit(state, ring, reports, now_ms))
         .or_else(|| match ring.repartition {
-            // Each new owner would have its slots verified again.
+            // Skip rebalancing during a repartition, because each new owner's slots would need verifying
+            // again.
             Some(_) => None,
             None => tidy::tidy(state, ring, reports, now_ms),
         })
         .map(Next::Propose)
 }
 
-/// The step due of what goes on already, or is urgent; nothing else is looked at before its end.
+/// The next command for urgent or already running work. `Break` means that no other work may start yet.
 fn under_way(
     state: &State,
     ring: &RingState,
@@ -113,15 +114,15 @@ fn under_way(
         return ControlFlow::Break(Some(command));
     }
     if let Some(running) = &ring.conversion {
-        // Also while paused: it takes effect or is given up, it does not keep everybody waiting.
+        // A conversion finishes or is canceled even during a pause, because it stops every member.
         return ControlFlow::Break(conversion::due(ring, running, reports, now_ms));
     }
-    // Also while paused: a batch ends or is aborted, it does not stay sealed.
+    // Batches end even during a pause, so that slots do not stay sealed.
     let ends = batched(state, finish::due(ring, reports, now_ms));
     if ends.is_some() || !(ring.waves.is_empty() || state.rules().concurrent_batches) {
         return ControlFlow::Break(ends);
     }
-    // Nor does a pause leave ranges without an owner, or a transition that cannot end.
+    // A pause must not leave slots without an owner either, or a transition unable to end.
     if let Some(command) = window::due(ring, reports, now_ms)
         .or_else(|| start_batches(state, ring, failover::due(state, ring, reports, now_ms)))
         .or_else(|| replan(ring, reports, now_ms))
@@ -176,7 +177,7 @@ fn start_batches(state: &State, ring: &RingState, mut steps: Vec<HandOver>) -> O
     batched(state, steps)
 }
 
-/// All members that are committed as up and are down, or else those that are the other way round.
+/// The command that commits changed availability, for all members that changed in the same direction.
 fn availability(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let mut changed = ring.members.values().filter_map(|member| {
         let availability = reports.availability(&member.node_id);
@@ -200,8 +201,8 @@ fn availability(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<Ring
     })
 }
 
-/// A tick, while a soak, a warm-up or a grace runs. `since_ms` is how long ago ring time was last raised, on
-/// the leader's monotonic clock.
+/// The tick to propose while a soak, warm-up, grace period or maintenance runs. `since_ms` is the time
+/// since ring time last advanced, on the leader's monotonic clock.
 #[must_use]
 pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
     let running = state.rings.values().filter(|ring| ring.recovery.is_none());
@@ -234,10 +235,10 @@ pub fn tick_due(state: &State, since_ms: u64) -> Option<Command> {
     })
 }
 
-/// The founders that `ring found` names. `nodes` empty: all whose join was collected.
+/// The initial members for a bootstrap. If `nodes` is empty, these are all nodes with a queued join.
 ///
 /// # Errors
-/// What `decide` would say, or that a named node has no open link with an empty directory.
+/// The rejection that `decide` would return, or one for a node that is disconnected or has data.
 pub fn founders(
     state: &State,
     name: &RingName,
@@ -292,10 +293,11 @@ pub fn founders(
     Ok(founders)
 }
 
-/// Founders and target for `ring found`. Like [`starting`] it follows from the ring alone, and may take a second.
+/// Builds the bootstrap command and its placement. Like [`starting`], it reads only the ring and may take
+/// a second.
 ///
 /// # Errors
-/// What `decide` would say.
+/// The rejection that `decide` would return.
 pub fn found_command(
     ring: &RingState,
     founders: Vec<Founder>,
@@ -327,8 +329,8 @@ pub fn found_command(
     })
 }
 
-/// The running transition gives ranges to a joiner that was down for [`REPLAN_AFTER_MS`], or leaves
-/// some to a member that is taken for dead: it starts again without it.
+/// Restarts the running transition if it depends on a joining node that has been down for
+/// [`REPLAN_AFTER_MS`], or on a member that was declared dead.
 fn replan(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
     let transition = ring.transition.as_ref()?;
     if transition.step >= Step::Switched {
@@ -398,7 +400,7 @@ pub(crate) fn unverified_joiners<'a>(
     joiners.filter_map(|node| Some((node, reports.unverified(node)?)))
 }
 
-/// A member's report, if it speaks in the member's life.
+/// A member's report, if it comes from the member's current incarnation.
 pub(crate) fn current<'a>(
     ring: &RingState,
     reports: &'a Reports,

@@ -1,4 +1,4 @@
-//! What the next step of a transition waits for: its evidence from what was reported, or what that lacks.
+//! Builds the evidence for a transition's next step from the nodes' reports, or lists what is missing.
 
 use annulus_ring::{Epoch, Handle, NodeId, Position, SessionId, Slot, Step};
 
@@ -9,29 +9,29 @@ use crate::{
     evidence::{Barrier, Proof, RootBuilder, ranges_of},
 };
 
-/// What the evidence for the next step still lacks, one per node.
+/// A piece of evidence that one node has not supplied yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
-    /// Who owes something.
+    /// The node that the step waits for.
     pub node: NodeId,
-    /// What.
+    /// The missing evidence.
     pub what: Missing,
-    /// Of ranges: whom it has them from.
+    /// If slots lack their proof, the owners that they are copied from.
     pub from: Vec<NodeId>,
 }
 
-/// What a node still owes.
+/// The kind of evidence that a node has not supplied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Missing {
-    /// It is not heard at all, or not in the member's life.
+    /// The member's current incarnation is not connected.
     Link,
-    /// It has not adopted this epoch.
+    /// The node has not adopted this epoch.
     Ack(Epoch),
-    /// So many ranges do not have their proof.
+    /// This many slots lack this kind of proof.
     Ranges(usize, Proof),
 }
 
-/// The evidence for the next step, or what it lacks. O(ranges that move x rf).
+/// The evidence for the next step, or the gaps in it. O(moving slots x rf).
 pub(crate) fn gather(
     state: &State,
     ring: &RingState,
@@ -64,7 +64,7 @@ pub(crate) fn gather(
             continue;
         };
         if transition.step == Step::Switched && !report.linked {
-            // The end wants all of N up: the old copies are the way back until then.
+            // Every replica must be connected at the end, after which a rollback is no longer possible.
             gap(Missing::Link);
         }
         if report.adopted < *wanted {
@@ -86,7 +86,7 @@ pub(crate) fn gather(
     }
 }
 
-/// What both ends said of each member's copies. Once anything is missing only the gaps are of use.
+/// The evidence for each receiving node's copies. The result is meaningless once `gaps` has an entry.
 fn copies(
     ring: &RingState,
     transition: &TransitionState,
@@ -137,7 +137,7 @@ fn copies(
 
 type Proven = (Option<Position>, Option<[u8; 32]>);
 
-/// What both ends say of one slot, if that is enough and of the present reign.
+/// One slot's position and digest, if the owner's and the receiver's reports satisfy `proof`.
 fn prove(
     ring: &RingState,
     transition: &TransitionState,
@@ -163,7 +163,7 @@ fn prove(
             let same = here.cut == there.cut
                 && here.digest == there.digest
                 && here.records == there.records;
-            // Not older than the copy, of the present reign, and without holes up to it.
+            // The cut must be no older than the copy, in the current term, and have no gaps below it.
             let old = here.cut < standing.copied?;
             let good = !old && here.cut.reign == reign && standing.watermark? >= here.cut;
             (same && good).then_some((Some(here.cut), Some(here.digest)))
@@ -182,7 +182,8 @@ fn prove(
     }
 }
 
-/// The cut at which a member's live copy equalled its owner's, both younger than `since`.
+/// The cut at which a member's live replica matched the owner's, if both digests date from `since` or
+/// later.
 pub(super) fn equal_live(
     owner: &NodeReport,
     member: &NodeReport,

@@ -1,4 +1,4 @@
-//! Which of the waiting changes begin, together.
+//! Chooses which queued changes start together.
 
 use std::collections::BTreeSet;
 
@@ -10,29 +10,30 @@ use crate::{
     decide::may_be_target, fold,
 };
 
-/// Waiting changes that do not go together are tried in up to so many pieces of a size.
+/// When changes cannot run together, all subsets of one size are tried only if there are at most this
+/// many.
 const ALL_PIECES: usize = 8;
 
-/// The waiting changes that may begin.
+/// The queued changes that may start.
 pub(super) fn waiting(ring: &RingState) -> fold::Fold {
     let mut fold = fold::fold(ring);
     if !burial::given_up(ring).is_empty() {
-        // Nothing else could end before such ranges begin anew.
+        // No transition could end before the given-up slots are recreated.
         fold.accepted.clear();
     }
     fold
 }
 
-/// The command that begins as many of the waiting changes as go together, if any can. It follows from the ring
-/// alone, and needs no lock: O(log(waiting)) targets are tried, each of which takes the assigner up to a second
-/// for the largest rings.
+/// The command that starts as many queued changes as can run together, if any can. It reads only the
+/// ring, so it needs no lock. It tries O(log(queued)) targets, each of which takes up to a second on the
+/// largest rings.
 #[must_use]
 pub fn starting(ring: &RingState) -> Option<RingCommand> {
     let fold = waiting(ring);
     if ring.chain.is_some() && fold.accepted.is_empty() && fold.refused.is_empty() {
         return realign(ring);
     }
-    // A change that cannot start in the middle of a chain can at its end.
+    // A change that cannot start in the middle of a chain can start after it, so continue the chain.
     start(ring, &fold).or_else(|| realign(ring))
 }
 
@@ -47,9 +48,9 @@ fn realign(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// As many of the waiting changes as one transition can carry out. Together they may leave a range
-/// without a member that held it (a pin, a zone and a smaller rf); one after the other they do not,
-/// the dead first, and the rest waits.
+/// Starts as many queued changes as one transition can carry out. Combined changes (say a pin, a zone
+/// change and a lower rf) may leave a slot with no current replica, although they are safe in sequence. A
+/// subset then runs, forced removals first, and the rest stay queued.
 fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
     let start = |changes: &[ChangeId], target| RingCommand::Start {
         changes: changes.to_vec(),
@@ -66,7 +67,7 @@ fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
         (fold.accepted == part).then_some(fold)
     });
     for fold in std::iter::once(fold.clone()).chain(parts) {
-        // No table at all cannot be: preflight keeps at least rf nodes with weight.
+        // Placement cannot fail here, because preflight keeps at least rf nodes with a nonzero weight.
         let target = fold.target(ring).ok()?;
         let (link, _) = chain::next_link(ring, &fold, &target).ok()?;
         if keeps_the_dead(ring, &link) {
@@ -78,12 +79,12 @@ fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
             return Some(start(&fold.accepted, target));
         }
     }
-    // A removal that is refused is what the others wait for.
+    // The other changes may be waiting for a removal that fails preflight, so record its rejection.
     (!fold.refused.is_empty()).then(refusals_only)
 }
 
-/// Parts of these changes in the order in which they are tried: with the dead before without them;
-/// what makes room beside less and less of what takes it, before less and less of all.
+/// Subsets of the changes, in the order to try them. Subsets with the forced removals come first. Within
+/// each half, changes that add capacity are kept while the others shrink, and then all shrink.
 fn parts(ring: &RingState, accepted: &[ChangeId]) -> Vec<Vec<ChangeId>> {
     let change = |id: &&ChangeId| ring.changes.get(id).map(|record| &record.change);
     let buries = |id: &&ChangeId| change(id).is_some_and(|change| change.buries().is_some());
@@ -107,7 +108,7 @@ fn parts(ring: &RingState, accepted: &[ChangeId]) -> Vec<Vec<ChangeId>> {
     parts
 }
 
-/// All, both halves, all quarters, all eighths, then the first of less and less, at last none.
+/// Yields all changes, then each half, quarter and eighth, then ever shorter prefixes, and finally none.
 fn pieces(changes: &[ChangeId]) -> impl Iterator<Item = &[ChangeId]> {
     let halved = |size: &usize| (*size > 1).then_some(size.div_ceil(2));
     let sizes = std::iter::successors(Some(changes.len().max(1)), halved);
@@ -118,7 +119,7 @@ fn pieces(changes: &[ChangeId]) -> impl Iterator<Item = &[ChangeId]> {
     sizes.flat_map(of_size).chain([&changes[..0]])
 }
 
-/// Whether somebody who is taken for dead would be in a new list: all would be planned anew.
+/// Whether a new replica set contains a member that was declared dead, which would force a replan.
 fn keeps_the_dead(ring: &RingState, target: &[SlotChange]) -> bool {
     let dead: BTreeSet<Handle> = ring
         .burials()
@@ -128,16 +129,16 @@ fn keeps_the_dead(ring: &RingState, target: &[SlotChange]) -> bool {
     lists.any(|list| list.iter().any(|handle| dead.contains(handle)))
 }
 
-/// New lists for the ranges that are to begin anew, once everybody in them has acked what was before.
+/// The command that recreates given-up slots, once their new replicas have acknowledged the last change.
 pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
     let slots = burial::extinct(ring);
     if slots.is_empty() {
-        // Some of their members may serve yet.
+        // Some of the slots' dead replicas may still be serving.
         return None;
     }
     let rules = place::Rules::default();
     let table = place::assign_with(&ring.slots, &burial::living(ring), &rules);
-    // Nobody with weight may be up.
+    // Placement fails if no node with a nonzero weight is up.
     let table = table.ok()?.table;
     let lists: Vec<SlotChange> = slots
         .into_iter()

@@ -1,5 +1,5 @@
-//! What is tidied when nothing else is due: lists that lack members, owners that are not even, and ranges of
-//! who is in maintenance.
+//! Background work: filling incomplete replica sets, primary rebalancing, and handing over the slots of
+//! members in maintenance.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::{
     strategy::PreferredOwners,
 };
 
-/// What lists still lack when nothing else is due: members, then owners that are as even as they can be. Both
-/// follow from the lists and from who is there, so that is looked at once.
+/// Fills incomplete replica sets, and then rebalances owners. Both depend only on the layout and on which
+/// members are available, so the check is skipped until one of those changes.
 pub(super) fn tidy(
     state: &State,
     ring: &RingState,
@@ -30,9 +30,9 @@ pub(super) fn tidy(
     }
 }
 
-/// Lists that are not as the last change should have left them get what they lack, once everybody is up who
-/// would have it: a range may have begun anew when fewer nodes were there than rf, or a pin have given way.
-/// O(slots x rf) where they are as they should be.
+/// Starts a transition that fixes replica sets which break the placement rules, once all target nodes are
+/// up. Such sets arise when a slot was recreated with fewer than rf nodes, or a pin was left unsatisfied.
+/// O(slots x rf) if no set needs fixing.
 fn fill_up(ring: &RingState) -> Option<RingCommand> {
     if ring.config.is_cache() || ring.chain.is_some() {
         return None;
@@ -56,9 +56,8 @@ fn fill_up(ring: &RingState) -> Option<RingCommand> {
     })
 }
 
-/// Handovers that balance the owners, or restore the strategy's: (slot, successor).
-/// Who is in maintenance owns nothing where
-/// its lists name anybody else.
+/// The (slot, successor) handovers that balance the owners, or restore those that the layout prefers. A
+/// member in maintenance keeps only slots that no other replica can take.
 pub(crate) fn even_owners(
     ring: &RingState,
     preferred: &mut PreferredOwners,
@@ -67,7 +66,7 @@ pub(crate) fn even_owners(
         let member = ring.by_handle(handle);
         member.is_some_and(|member| ring.maintenance.contains_key(&member.node_id))
     };
-    // Whoever is down is given nothing; once it is up again, owners are evened out anew.
+    // A member that is down gets no slots. Owners are rebalanced again when it is back up.
     let up = |handle: Handle| {
         let member = ring.by_handle(handle);
         member.is_some_and(|member| member.availability == Availability::Up)
@@ -99,8 +98,8 @@ pub(crate) fn even_owners(
     place::even_owners_with(&table, &candidates, &pinned)
 }
 
-/// The next wave that takes ranges from a member in maintenance: it does not wait for a transition,
-/// but leaves alone what that moves.
+/// The next batches that hand over slots from members in maintenance. They run even during a transition,
+/// but skip the slots that it moves.
 pub(super) fn maintenance_wave(
     ring: &RingState,
     reports: &mut Reports,
@@ -119,7 +118,7 @@ pub(super) fn maintenance_wave(
         let owned = leads(slot).is_some_and(|owner| maintained.contains(&owner));
         owned && ring.sets(slot).step.is_none()
     };
-    // Cheap, and all that is looked at while the rest moves.
+    // This check is cheap, and avoids computing a rebalance while all of those slots are moving.
     if !ring.slots.slots().any(leaves) {
         return Vec::new();
     }
@@ -129,7 +128,7 @@ pub(super) fn maintenance_wave(
     wave::round(ring, reports, hand_overs, now_ms)
 }
 
-/// Evens the owners out when nothing else runs: hand-overs inside unchanged lists.
+/// The next batches of primary rebalancing, which changes owners but not replicas.
 fn evening(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let mut wanted = even_owners(ring, &mut reports.preferred_owners);
     if wanted.is_empty() && ring.waves.is_empty() {

@@ -13,28 +13,29 @@ const HEARTBEAT_SPREAD_MS: u64 = 1_200;
 pub const SUSPECT_MS: u64 = 5_000;
 /// The default down time, in ms.
 pub const DOWN_MS: u64 = 10_000;
-/// How long a node that was down must be heard before it is up again, in ms. Doubles each time it
-/// goes down again within [`HOLD_DOWN_MAX_MS`] of its return.
+/// How long a node that was down must send heartbeats before it is marked up, in ms. This hold-down
+/// doubles each time the node goes down again within [`HOLD_DOWN_MAX_MS`] of its return.
 pub const HOLD_DOWN_MS: u64 = 30_000;
 /// The longest hold-down, in ms.
 pub const HOLD_DOWN_MAX_MS: u64 = 60 * 60 * 1000;
 
-/// The leader's opinion of a member, from its own monotonic clock. Nothing depends on it but who is
-/// tried last ([`Availability`]) and what people are told; it moves no ownership.
+/// A member's liveness, as the leader judges it by its own monotonic clock. It drives [`Availability`],
+/// status and the start of failovers, but safety never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Word {
-    /// Heard lately.
+    /// The member has sent a heartbeat recently.
     Up,
-    /// Silent for the ring's suspect time.
+    /// The member has sent no heartbeat for the ring's suspect time.
     Suspect,
-    /// Silent, unreachable by all peers, or without its store, for the ring's down time.
+    /// The member has been unresponsive, unreachable by all peers, or without its store for the down
+    /// time.
     Down,
-    /// Heard again, and its hold-down runs.
+    /// The member sends heartbeats again, but is not marked up until its hold-down ends.
     Recovering,
 }
 
 impl Word {
-    /// The word used everywhere.
+    /// The lowercase name that status output and the API use.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -46,17 +47,17 @@ impl Word {
     }
 }
 
-/// What is remembered of a member that was down.
+/// The failure detector's record of a member that is or was down.
 #[derive(Clone, Debug)]
 pub(super) struct Watched {
     down: bool,
-    /// Since when, as this leader sees it.
+    /// When this leader first considered the member down.
     down_since_ms: u64,
-    /// Heard again without a pause since then.
+    /// Since when the member has sent heartbeats again without a gap.
     back_since_ms: Option<u64>,
-    /// How long it must be heard this time.
+    /// How long the member must send heartbeats before it is marked up this time.
     hold_down_ms: u64,
-    /// When it was taken for up again the last time.
+    /// When the member was last marked up again.
     returned_ms: u64,
 }
 
@@ -139,12 +140,13 @@ impl Reports {
                 unheard = unheard.max(down_ms);
             }
         }
-        // Maintenance excuses who is silent; it does not bring back who was down before.
+        // Maintenance excuses missed heartbeats, but does not mark up a member that was already down.
         let excused_ms = self.excused.get(&member.node_id).copied().unwrap_or(0);
         let silent = unheard.min(now_ms.saturating_sub(excused_ms));
         let committed_down = member.availability == Availability::Down;
         let Some(watched) = self.watched.get_mut(&member.node_id) else {
-            // A new leader takes over what is committed; its own opinion needs a full window.
+            // A new leader inherits the committed availability, and marks others down only after a full
+            // timeout.
             if committed_down || silent >= down_ms {
                 let watched = Watched {
                     down: true,
@@ -182,7 +184,7 @@ impl Reports {
         }
     }
 
-    /// How long a member has said nothing, in the member's life.
+    /// The time since the last message from the member's current incarnation, in ms.
     fn unheard_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
         let office_since_ms = *self.office_since_ms.get_or_insert(now_ms);
         let heard_ms = self
@@ -193,7 +195,7 @@ impl Reports {
         now_ms.saturating_sub(heard_ms)
     }
 
-    /// The leader's word for a member, as of the last look.
+    /// A member's liveness, as of the last refresh.
     #[must_use]
     pub fn word(&self, member: &Member, now_ms: u64) -> Word {
         match self.watched.get(&member.node_id) {
@@ -217,14 +219,14 @@ impl Reports {
         }
     }
 
-    /// How long a member has been down without being heard again, in ms.
+    /// How long a member has been down, in ms; `None` if it is up or sends heartbeats again.
     pub(crate) fn down_ms(&self, node: &NodeId, now_ms: u64) -> Option<u64> {
         let watched = self.watched.get(node)?;
         let down = watched.down && watched.back_since_ms.is_none();
         down.then(|| now_ms.saturating_sub(watched.down_since_ms))
     }
 
-    /// What the snapshot should say of a member.
+    /// The availability that the snapshot should publish for a member.
     pub(crate) fn availability(&self, node: &NodeId) -> Availability {
         if self.watched.get(node).is_some_and(|watched| watched.down) {
             Availability::Down
