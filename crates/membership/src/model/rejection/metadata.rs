@@ -25,6 +25,18 @@ pub mod cause {
 }
 
 impl Rejection {
+    /// The variant's name: stable, for scripts and for `Refused.name` on the wire.
+    #[must_use]
+    pub fn name(&self) -> String {
+        // The `Debug` output of an enum starts with the variant's name.
+        let debug = format!("{self:?}");
+        debug
+            .split([' ', '(', '{'])
+            .next()
+            .unwrap_or_default()
+            .to_owned()
+    }
+
     /// The slots that a forced removal must confirm.
     #[must_use]
     pub fn slots_to_confirm(&self) -> Option<&Spans> {

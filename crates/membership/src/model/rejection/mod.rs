@@ -4,11 +4,12 @@
 
 mod fault;
 mod layout;
+mod message;
 mod metadata;
 
 use annulus_ring::{
-    AssignError, Endpoint, Epoch, FeatureLevel, Generation, Incarnation, NodeId, Replication,
-    ReplicationError, RingName, Slot, Step, TransitionId, Weight, Zone,
+    Endpoint, Epoch, FeatureLevel, Generation, Incarnation, NodeId, Replication, RingName, Slot,
+    Step, TransitionId, Weight, Zone,
 };
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,7 @@ use crate::{ChangeId, PlanId, SAFETY_WINDOW_MS, Spans, WaveId};
 
 pub use fault::{EvidenceFault, PermitFault, TargetFault, WaveFault};
 pub use layout::LayoutFault;
+use message::last_heard;
 pub(crate) use metadata::REPARTITION;
 pub use metadata::cause;
 
@@ -1114,42 +1116,4 @@ pub enum Rejection {
         /// The maximum time, in ms.
         limit_ms: u64,
     },
-}
-
-fn last_heard(silent_ms: Option<u64>) -> String {
-    match silent_ms {
-        Some(ms) => format!("last heartbeat {} s ago", ms / 1000),
-        None => "no heartbeat received by this leader".to_owned(),
-    }
-}
-
-impl From<ReplicationError> for Rejection {
-    fn from(error: ReplicationError) -> Self {
-        Self::Replication(match error {
-            ReplicationError::NoMajority { .. } => format!("without a safety window, {error}"),
-            ReplicationError::OutOfRange { .. } | ReplicationError::ReadMissesWrite { .. } => {
-                error.to_string()
-            }
-        })
-    }
-}
-
-impl From<AssignError> for Rejection {
-    fn from(error: AssignError) -> Self {
-        Self::Assign(error.to_string())
-    }
-}
-
-impl Rejection {
-    /// The variant's name: stable, for scripts and for `Refused.name` on the wire.
-    #[must_use]
-    pub fn name(&self) -> String {
-        // The `Debug` output of an enum starts with the variant's name.
-        let debug = format!("{self:?}");
-        debug
-            .split([' ', '(', '{'])
-            .next()
-            .unwrap_or_default()
-            .to_owned()
-    }
 }

@@ -1,0 +1,77 @@
+//! The settings with which a ring is created.
+
+use annulus_ring::{HashName, Replication, RingKind, Strategy};
+use serde::{Deserialize, Serialize};
+
+use crate::{Liveness, WarmUp};
+
+/// A ring's settings. The kind, cache settings and safety window never change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingConfig {
+    /// The ring has 2^`slot_bits` slots.
+    pub slot_bits: u8,
+    /// The hash function for keys.
+    pub hash: HashName,
+    /// The seed of the hash function.
+    pub seed: u64,
+    /// The replication factor and the write and read quorums.
+    pub replication: Replication,
+    /// How long the old replica sets keep receiving writes after the switch, in ms of ring time. A longer
+    /// soak allows an instant rollback for longer, at the cost of writing to both sets.
+    pub soak_ms: u64,
+    /// How long an outgoing replica retains its data after a transition ends, in ms of ring time.
+    pub grace_ms: u64,
+    /// Whether the ring holds durable data or a cache.
+    #[serde(default, skip_serializing_if = "RingKind::is_durable")]
+    pub kind: RingKind,
+    /// For cache rings: how long incoming replicas are filled before the switch. A longer warm-up means
+    /// fewer misses afterward, but a longer transition.
+    #[serde(default, skip_serializing_if = "WarmUp::is_none")]
+    pub warm_up: WarmUp,
+    /// For cache rings: whether a node keeps serving while it cannot reach the control plane. `false`
+    /// gives up those hits so that the node never serves an entry that was invalidated elsewhere.
+    #[serde(default = "yes", skip_serializing_if = "is_yes")]
+    pub serve_when_isolated: bool,
+    /// For durable rings: how long a member keeps serving without the control plane, in ms, within
+    /// [`crate::SAFETY_WINDOW_MS`]. `None` means indefinitely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub safety_window_ms: Option<u64>,
+    /// How slots are assigned to nodes.
+    #[serde(default, skip_serializing_if = "Strategy::is_slots")]
+    pub strategy: Strategy,
+    /// Failure-detection times.
+    #[serde(default, skip_serializing_if = "Liveness::is_default")]
+    pub liveness: Liveness,
+    /// See [`annulus_ring::Layout::hash_tags`]. Never changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hash_tags: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+fn is_yes(value: &bool) -> bool {
+    *value
+}
+
+impl Default for RingConfig {
+    fn default() -> Self {
+        Self {
+            slot_bits: 14,
+            hash: HashName::Xxh3_64,
+            seed: 0,
+            replication: Replication { rf: 3, w: 2, r: 2 },
+            soak_ms: 10 * 60 * 1000,
+            grace_ms: 24 * 60 * 60 * 1000,
+            kind: RingKind::Durable,
+            warm_up: WarmUp::None,
+            serve_when_isolated: true,
+            safety_window_ms: None,
+            strategy: Strategy::Slots,
+            liveness: Liveness::default(),
+            hash_tags: false,
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Records what arrives on the control streams: handshakes, heartbeats and reports.
+
+use annulus_ring::{Epoch, Incarnation, NodeId};
+
+use super::{Digest, NodeReport, Report, Reports, SlotStanding};
+
+impl Reports {
+    /// Records a new control stream, and drops what the node reported on earlier ones.
+    pub fn hello(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        empty: bool,
+        adopted: Epoch,
+        now_ms: u64,
+    ) {
+        let report = NodeReport {
+            incarnation,
+            empty,
+            linked: true,
+            heard_ms: now_ms,
+            adopted,
+            greeted_at: adopted,
+            ..NodeReport::default()
+        };
+        self.nodes.insert(node, report);
+    }
+
+    /// Records that a control stream closed. The node's reports stay valid, because they were durable.
+    pub fn unlink(&mut self, node: &NodeId) {
+        if let Some(report) = self.nodes.get_mut(node) {
+            report.linked = false;
+        }
+    }
+
+    /// Records a heartbeat from the node.
+    pub fn heard(&mut self, node: &NodeId, now_ms: u64) {
+        if let Some(report) = self.nodes.get_mut(node) {
+            report.heard_ms = now_ms;
+        }
+    }
+
+    /// Merges a report. Late and repeated reports are harmless: the adopted epoch never falls, an older
+    /// copy attempt never replaces a newer one, and an outdated list of retained replicas is ignored.
+    pub fn take(&mut self, node: &NodeId, report: Report, now_ms: u64) {
+        let Some(known) = self.nodes.get_mut(node) else {
+            return;
+        };
+        known.heard_ms = now_ms;
+        if report.adopted < self.converted {
+            // The node reconnects and sends a full report once it has adopted the conversion.
+            return;
+        }
+        let is_late = report.adopted < known.adopted;
+        known.adopted = known.adopted.max(report.adopted);
+        // Date each digest by the epoch of its own report, however late that arrives.
+        let adopted = report.adopted;
+        for slot in report.slots {
+            let digest = slot.digest.map(|(cut, digest, records)| Digest {
+                cut,
+                digest,
+                records,
+                adopted,
+            });
+            if let Some(gainer) = slot.for_gainer {
+                if let Some(digest) = digest {
+                    known
+                        .source_digests
+                        .entry(slot.session)
+                        .or_default()
+                        .insert((slot.slot, gainer), digest);
+                }
+                continue;
+            }
+            let standing = known.slots.entry((slot.session, slot.slot)).or_default();
+            if slot.attempt < standing.attempt {
+                continue;
+            }
+            if slot.attempt > standing.attempt {
+                *standing = SlotStanding {
+                    joint: standing.joint,
+                    ..SlotStanding::default()
+                };
+                standing.attempt = slot.attempt;
+            }
+            standing.staged |= slot.staged;
+            standing.copied = slot.copied.or(standing.copied);
+            standing.watermark = standing.watermark.max(slot.watermark);
+            standing.joint = standing.joint.max(slot.joint);
+            standing.lag = slot.lag;
+            if digest.is_some() {
+                standing.digest = digest;
+            }
+        }
+        known.sealed.extend(report.sealed);
+        known.confirmed.extend(report.confirmed);
+        known.fenced.extend(report.fenced);
+        known.succeeded.extend(report.succeeded);
+        // A late report omits replicas that were retained after it was sent, which would look like
+        // deletions.
+        if !is_late {
+            known.retained = Some(report.retained.into_iter().collect());
+        }
+        known.copied_bytes = report.copied_bytes;
+        known.free_bytes = report.free_bytes;
+        known.held = report.held;
+        known.copy_bytes_per_second = report.copy_bytes_per_second;
+        known.unheld = report.unheld;
+        known.behind = report.behind;
+        known.unreached = report.unreached;
+        known.hits = report.hits;
+        known.untrusted = report.untrusted;
+        known.untrusted_since_ms = (known.unheld > 0 || !known.untrusted.is_empty())
+            .then(|| known.untrusted_since_ms.unwrap_or(now_ms));
+        known
+            .failing
+            .retain(|peer, _| report.failing.contains(peer));
+        for peer in report.failing {
+            known.failing.entry(peer).or_insert(now_ms);
+        }
+        known.stalled_since_ms = report.stalled_ms.map(|age| now_ms.saturating_sub(age));
+        if report.stalled_ms.is_some() {
+            self.last_stall_ms.insert(node.clone(), now_ms);
+        }
+        known.can_repartition = report.can_repartition;
+        known.repartition = report.repartition;
+    }
+}

@@ -1,0 +1,231 @@
+//! The messages that a node reports, and what the leader accumulates from them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use annulus_ring::{Epoch, Incarnation, NodeId, Position, SessionId, Slot};
+
+use crate::{WaveId, repartition::Progress};
+
+/// Everything that one node has reported on its latest control stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeReport {
+    /// The node's incarnation.
+    pub incarnation: Incarnation,
+    /// Whether its directory was empty at the handshake.
+    pub empty: bool,
+    /// Whether the control stream is open.
+    pub linked: bool,
+    /// The time of its last message, in ms of the leader's monotonic clock.
+    pub heard_ms: u64,
+    /// The epoch that it has adopted, with no earlier request still in flight.
+    pub adopted: Epoch,
+    /// The epoch that it had adopted at the handshake. No report on this stream is older.
+    pub greeted_at: Epoch,
+    /// The progress of its replicas, by (session, slot). Session 0 holds the live replicas.
+    pub slots: BTreeMap<(SessionId, Slot), SlotStanding>,
+    /// The digests that it computed as an owner, by session and then by (slot, receiving node).
+    pub source_digests: BTreeMap<SessionId, BTreeMap<(Slot, NodeId), Digest>>,
+    /// The batches that it sealed as the owner, with each slot's final position.
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    /// The batches in which it is the successor and holds the owner's final positions.
+    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
+    /// The failovers for which it has durably sealed the owner's term in all of its slots.
+    pub fenced: BTreeSet<WaveId>,
+    /// The failovers in which it is the successor, with the nodes whose tails it has stored.
+    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    /// Its retained replicas, by session; `None` before its first report.
+    pub retained: Option<BTreeMap<SessionId, Vec<Slot>>>,
+    /// Payload bytes copied in the running session.
+    pub copied_bytes: u64,
+    /// Free bytes on its disk.
+    pub free_bytes: u64,
+    /// The total size of its live replicas; `None` while unknown.
+    pub held: Option<Held>,
+    /// Its limit for copying incoming slots, in bytes per second; 0 means unlimited.
+    pub copy_bytes_per_second: u64,
+    /// The number of slots that are assigned to it but for which it has no data.
+    pub unheld: u32,
+    /// The number of slots in which it lags the owner: it lacks records from before the current term, or
+    /// has a gap.
+    pub behind: u32,
+    /// The owners that it can reach only through other members, each with the error.
+    pub unreached: Vec<(NodeId, String)>,
+    /// As an incoming cache replica, the session and its hits per 1,000 lookups.
+    pub hits: Option<(SessionId, u16)>,
+    /// Its store can change the hash.
+    pub can_repartition: bool,
+    /// Slots whose replica is old or missing, and has not matched an owner's digest since.
+    pub untrusted: BTreeSet<Slot>,
+    /// Since when it has reported untrusted or missing replicas.
+    pub untrusted_since_ms: Option<u64>,
+    /// Peers whose last call failed, and since when they have been failing while connected.
+    pub failing: BTreeMap<NodeId, u64>,
+    /// The peers in `failing` whose calls have failed for at least the down time.
+    pub cut_off: BTreeSet<NodeId>,
+    /// When its oldest unfinished disk write began, if it reports a stall.
+    pub stalled_since_ms: Option<u64>,
+    /// Its progress in the running repartition.
+    pub repartition: Option<Progress>,
+}
+
+/// The total size of a set of replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    /// Bytes of keys and values; tombstones count with their keys.
+    pub bytes: u64,
+    /// Keys that have a value.
+    pub keys: u64,
+}
+
+/// The reported progress of one replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotStanding {
+    /// The number of the current copy attempt within the session.
+    pub attempt: u32,
+    /// Whether the staging replica is durably open.
+    pub staged: bool,
+    /// The cut of the completed copy.
+    pub copied: Option<Position>,
+    /// The position up to which the replica has every write.
+    pub watermark: Option<Position>,
+    /// The replica's latest digest.
+    pub digest: Option<Digest>,
+    /// The owner's last position when it acknowledged the joint step. The protocol calls it J.
+    pub joint: Option<Position>,
+    /// How many records an incoming replica lacks, if new writes keep it from being verified.
+    pub lag: Option<u64>,
+}
+
+/// A digest at a cut.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Digest {
+    /// The position at which the digest was taken.
+    pub cut: Position,
+    /// The SHA-256-based digest of the slot's records, as the agent's store interface defines it.
+    pub digest: [u8; 32],
+    /// The number of records that the digest covers.
+    pub records: u64,
+    /// The epoch the node had adopted when this was reported.
+    pub adopted: Epoch,
+}
+
+/// One decoded report message from a node.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    /// See [`NodeReport::adopted`].
+    pub adopted: Epoch,
+    /// The replicas whose progress has changed.
+    pub slots: Vec<SlotReport>,
+    /// See [`NodeReport::sealed`].
+    pub sealed: BTreeMap<WaveId, Vec<Position>>,
+    /// See [`NodeReport::confirmed`].
+    pub confirmed: BTreeMap<WaveId, Vec<Position>>,
+    /// See [`NodeReport::fenced`].
+    pub fenced: BTreeSet<WaveId>,
+    /// See [`NodeReport::succeeded`].
+    pub succeeded: BTreeMap<WaveId, Vec<NodeId>>,
+    /// See [`NodeReport::retained`]. Every report carries the complete list.
+    pub retained: Vec<(SessionId, Vec<Slot>)>,
+    /// See [`NodeReport::copied_bytes`].
+    pub copied_bytes: u64,
+    /// See [`NodeReport::free_bytes`].
+    pub free_bytes: u64,
+    /// See [`NodeReport::held`].
+    pub held: Option<Held>,
+    /// See [`NodeReport::copy_bytes_per_second`].
+    pub copy_bytes_per_second: u64,
+    /// See [`NodeReport::unheld`].
+    pub unheld: u32,
+    /// See [`NodeReport::behind`].
+    pub behind: u32,
+    /// See [`NodeReport::unreached`].
+    pub unreached: Vec<(NodeId, String)>,
+    /// See [`NodeReport::hits`].
+    pub hits: Option<(SessionId, u16)>,
+    /// See [`NodeReport::can_repartition`].
+    pub can_repartition: bool,
+    /// See [`NodeReport::untrusted`].
+    pub untrusted: BTreeSet<Slot>,
+    /// See [`NodeReport::failing`].
+    pub failing: BTreeSet<NodeId>,
+    /// The age of its oldest unfinished disk write, if that is long.
+    pub stalled_ms: Option<u64>,
+    /// See [`NodeReport::repartition`].
+    pub repartition: Option<Progress>,
+}
+
+/// An update for one replica. Each field that is set updates the leader's [`SlotStanding`].
+#[derive(Clone, Debug, Default)]
+pub struct SlotReport {
+    /// The slot.
+    pub slot: Slot,
+    /// The session; 0 for a live replica.
+    pub session: SessionId,
+    /// See [`SlotStanding::attempt`].
+    pub attempt: u32,
+    /// See [`SlotStanding::staged`].
+    pub staged: bool,
+    /// See [`SlotStanding::copied`].
+    pub copied: Option<Position>,
+    /// See [`SlotStanding::watermark`].
+    pub watermark: Option<Position>,
+    /// The cut, digest and record count. If `for_gainer` is set, this is the owner's digest.
+    pub digest: Option<(Position, [u8; 32], u64)>,
+    /// The receiving node for which the owner computed the digest.
+    pub for_gainer: Option<NodeId>,
+    /// See [`SlotStanding::joint`].
+    pub joint: Option<Position>,
+    /// See [`SlotStanding::lag`]. `None` clears the lag.
+    pub lag: Option<u64>,
+}
+
+impl NodeReport {
+    /// Whether the node's replica of `slot` may fence an owner or take over. Older agents report only how
+    /// many slots they lack, so none of their slots is trusted while any is missing.
+    pub(crate) fn is_trusted(&self, slot: Slot) -> bool {
+        self.unheld as usize <= self.untrusted.len() && !self.untrusted.contains(&slot)
+    }
+
+    /// The sessions for which the node has reported slots. O(sessions x log slots).
+    pub(super) fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        let from = |at| self.slots.range((at, Unbounded)).next();
+        let first = from(Unbounded).map(|((session, _), _)| *session);
+        std::iter::successors(first, move |session| {
+            let last = (*session, Slot(u32::MAX));
+            from(Excluded(last)).map(|((session, _), _)| *session)
+        })
+    }
+
+    /// The digest of `slot` that this node computed as the owner for the receiving node `gainer`.
+    #[must_use]
+    pub fn source_digest(
+        &self,
+        session: SessionId,
+        slot: Slot,
+        gainer: &NodeId,
+    ) -> Option<&Digest> {
+        let all = self.source_digests.get(&session)?;
+        all.get(&(slot, gainer.clone()))
+    }
+
+    /// Drops everything that the node reported about individual slots.
+    pub(super) fn forget_slots(&mut self) {
+        *self = Self {
+            incarnation: self.incarnation,
+            empty: self.empty,
+            linked: self.linked,
+            heard_ms: self.heard_ms,
+            adopted: self.adopted,
+            greeted_at: self.greeted_at,
+            copied_bytes: self.copied_bytes,
+            free_bytes: self.free_bytes,
+            held: self.held,
+            copy_bytes_per_second: self.copy_bytes_per_second,
+            can_repartition: self.can_repartition,
+            ..Self::default()
+        };
+    }
+}
