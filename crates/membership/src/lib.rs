@@ -25,6 +25,15 @@
 //! | `recovery/` | Rebuilding a ring from what its nodes hold ([`recovery`]) |
 //! | `query/` | Snapshots and status ([`view`]) |
 
+// These lints and the lists in `clippy.toml` keep the state machine deterministic.
+#![deny(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::float_arithmetic,
+    clippy::print_stderr,
+    clippy::print_stdout
+)]
+
 pub mod condition;
 mod decide;
 mod evolve;
