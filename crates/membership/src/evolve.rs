@@ -437,7 +437,7 @@ impl RingState {
                 self.last_changes.fill(self.epoch);
                 self.conversion = None;
             }
-            Event::PlanStored { id, plan } => self.keep_plan(*id, plan, wall_ms),
+            Event::PlanStored { id, plan } => self.store_plan(*id, plan, wall_ms),
             Event::PlanCommitted { id, changes } => {
                 if let Some(plan) = self.plans.get_mut(id) {
                     plan.committed.clone_from(changes);
@@ -622,14 +622,14 @@ impl RingState {
                 member.weight = *weight;
             }
             if let Some(known) = self.registered_mut(node) {
-                former(&mut known.former_weights, &mut known.weight, *weight);
+                set_with_history(&mut known.former_weights, &mut known.weight, *weight);
             }
         }
-        self.hold_from_now(transition.afterwards);
+        self.apply_settings(transition.afterwards);
         self.layout_epoch = self.epoch;
     }
 
-    fn hold_from_now(&mut self, afterwards: Afterwards) {
+    fn apply_settings(&mut self, afterwards: Afterwards) {
         let Afterwards {
             zones,
             replication,
@@ -652,7 +652,7 @@ impl RingState {
                 member.zone = zone.clone();
             }
             if let Some(known) = self.registered_mut(&node) {
-                former(&mut known.former_zones, &mut known.zone, zone);
+                set_with_history(&mut known.former_zones, &mut known.zone, zone);
             }
         }
         if let Some(pins) = pins {
@@ -705,7 +705,7 @@ impl RingState {
     }
 
     /// Stores a plan, and evicts the oldest plans beyond the count or size limit.
-    fn keep_plan(&mut self, id: PlanId, plan: &Plan, wall_ms: u64) {
+    fn store_plan(&mut self, id: PlanId, plan: &Plan, wall_ms: u64) {
         let plan = Plan {
             created_at_ms: wall_ms,
             ..plan.clone()
@@ -750,7 +750,7 @@ impl RingState {
 }
 
 /// Sets `value` to `new`, and records its previous value in the bounded history `before`.
-fn former<T: PartialEq>(before: &mut Vec<T>, value: &mut T, new: T) {
+fn set_with_history<T: PartialEq>(before: &mut Vec<T>, value: &mut T, new: T) {
     let old = std::mem::replace(value, new);
     before.retain(|one| *one != old && *one != *value);
     if old != *value {

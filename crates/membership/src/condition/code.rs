@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_found_by_its_own_name() {
+    fn every_condition_code_parses_from_its_name() {
         for code in Code::ALL {
             assert_eq!(Code::from_name(code.as_str()), Some(*code));
         }

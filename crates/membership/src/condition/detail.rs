@@ -92,12 +92,12 @@ pub(super) enum Detail {
         probe: String,
     },
     AwaitingReconnect {
-        heard: Heard,
+        heard: Heartbeat,
     },
     AwaitingEvidence {
         missing: Missing,
-        heard: Heard,
-        unresponsive_sources: Vec<(NodeId, Heard)>,
+        heard: Heartbeat,
+        unresponsive_sources: Vec<(NodeId, Heartbeat)>,
         /// The slot that is furthest behind new writes, and by how many records.
         lag: Option<(Slot, u64)>,
         stopped: bool,
@@ -106,7 +106,7 @@ pub(super) enum Detail {
     AwaitingConnection {
         owner: NodeId,
         successor: NodeId,
-        heard: Heard,
+        heard: Heartbeat,
         stopped: bool,
         change: Option<ChangeId>,
     },
@@ -134,7 +134,7 @@ pub(super) enum Detail {
 
 /// A node's last heartbeat.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Heard {
+pub(super) enum Heartbeat {
     Never,
     Last { ago_ms: u64, connected: bool },
 }

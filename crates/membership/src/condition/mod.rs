@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use annulus_ring::{Availability, Handle, NodeId, Slot, Step};
 
 pub use self::code::Code;
-use self::detail::{Detail, Heard};
+use self::detail::{Detail, Heartbeat};
 use crate::{Reports, RingState, Spans, State, Word, due::current};
 
 /// One fact about a ring that an operator may need to act on or wait for.
@@ -199,10 +199,10 @@ impl Observed<'_> {
         Some(self.reports.word(member, self.now_ms))
     }
 
-    fn heard(self, node: &NodeId) -> Heard {
+    fn heard(self, node: &NodeId) -> Heartbeat {
         match self.reports.node(node) {
-            None => Heard::Never,
-            Some(report) => Heard::Last {
+            None => Heartbeat::Never,
+            Some(report) => Heartbeat::Last {
                 ago_ms: self.now_ms.saturating_sub(report.heard_ms),
                 connected: report.linked,
             },
@@ -212,8 +212,8 @@ impl Observed<'_> {
     /// The last heartbeat of a node that has stopped sending them.
     fn unresponsive_since(self, node: &NodeId) -> Option<Since> {
         match self.heard(node) {
-            Heard::Last { ago_ms, .. } if !self.is_running(node) => Some(Since::AgoMs(ago_ms)),
-            Heard::Last { .. } | Heard::Never => None,
+            Heartbeat::Last { ago_ms, .. } if !self.is_running(node) => Some(Since::AgoMs(ago_ms)),
+            Heartbeat::Last { .. } | Heartbeat::Never => None,
         }
     }
 

@@ -96,7 +96,7 @@ impl Observed<'_> {
         let detail = Detail::SlotsAbandoned {
             stopped,
             running,
-            has_target: !burial::living(ring).is_empty(),
+            has_target: !burial::live_candidates(ring).is_empty(),
         };
         found.push(Condition::new(detail).with_slots(slots));
     }

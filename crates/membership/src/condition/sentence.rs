@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Formatter};
 
 use annulus_ring::NodeId;
 
-use super::{Condition, Detail, Heard, detail::HandoverDelay};
+use super::{Condition, Detail, Heartbeat, detail::HandoverDelay};
 use crate::{CONVERSION_BUDGET_MS, ChangeId, OutageCause, due::Missing, evidence::Proof};
 
 impl Display for Condition {
@@ -206,7 +206,7 @@ impl Display for Condition {
     }
 }
 
-impl Display for Heard {
+impl Display for Heartbeat {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Never => f.write_str("no heartbeat received by this leader"),

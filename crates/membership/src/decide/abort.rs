@@ -12,7 +12,7 @@ pub(super) fn decide(ring: &RingState, id: ChangeId) -> Result<Decision, Rejecti
         .get(&id)
         .ok_or(Rejection::UnknownChange { change: id })?;
     if let Some(undo) = record.undo.as_ref().filter(|_| record.is_chained()) {
-        return walk_back(ring, id, undo);
+        return undo_chained(ring, id, undo);
     }
     match (&record.phase, &ring.transition) {
         (ChangePhase::Queued, _) => Ok(vec![Event::ChangeWithdrawn { id }].into()),
@@ -72,7 +72,7 @@ pub(super) fn requeue(ring: &RingState, id: TransitionId) -> Result<Decision, Re
 }
 
 /// Aborts a change that took effect in an earlier link: stops the running link and queues `undo`.
-fn walk_back(ring: &RingState, id: ChangeId, undo: &Change) -> Result<Decision, Rejection> {
+fn undo_chained(ring: &RingState, id: ChangeId, undo: &Change) -> Result<Decision, Rejection> {
     if let Some(later) = chain::overridden_by(ring, id) {
         return Ok(Decision {
             events: vec![Event::ChangeWithdrawn { id }],

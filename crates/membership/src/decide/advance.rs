@@ -48,9 +48,10 @@ pub(super) fn decide(
         }
     }
     let nodes = evidence.nodes.iter().rev();
-    let said: BTreeMap<&NodeId, Option<u16>> =
-        nodes.map(|said| (&said.node, said.hit_permille)).collect();
-    let hits = |node: &NodeId| said.get(node).copied().flatten();
+    let reported: BTreeMap<&NodeId, Option<u16>> = nodes
+        .map(|reported| (&reported.node, reported.hit_permille))
+        .collect();
+    let hits = |node: &NodeId| reported.get(node).copied().flatten();
     let barrier = cache::barrier(state, ring, transition, hits);
     check(ring, transition.session(), &barrier, evidence)
         .map_err(|reason| Rejection::Evidence { reason })?;
@@ -77,7 +78,7 @@ pub(super) fn decide(
                 || ring.retained.iter().any(|copies| copies.node == *node);
             if !keeps || ring.buried(node) {
                 events.push(Event::MemberRemoved { node: node.clone() });
-                events.extend(overtaken(ring, node));
+                events.extend(superseded_removals(ring, node));
             }
         }
     }
@@ -86,7 +87,7 @@ pub(super) fn decide(
 
 /// Completes the queued forced removals of a member that died during its drain, since the drain removed
 /// it.
-fn overtaken(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
+fn superseded_removals(ring: &RingState, node: &NodeId) -> impl Iterator<Item = Event> {
     let waits = move |record: &ChangeRecord| {
         let buries = record.change.buries().is_some_and(|(dead, _)| dead == node);
         buries && record.phase == ChangePhase::Queued
@@ -174,21 +175,21 @@ fn check(
     let named = evidence
         .copies
         .iter()
-        .map(|said| (&said.gainer, said.ranges));
+        .map(|reported| (&reported.gainer, reported.ranges));
     let wanted = barrier.copies.iter();
     let wanted = wanted.map(|(gainer, sources)| (gainer, evidence::ranges_of(sources)));
     if !named.eq(wanted) {
         return Err(EvidenceFault::Copies);
     }
-    for (said, sources) in evidence.copies.iter().zip(barrier.copies.values()) {
+    for (reported, sources) in evidence.copies.iter().zip(barrier.copies.values()) {
         let agree = match barrier.proof {
             Proof::Nothing => true,
-            Proof::Staged => said.gainer_root == evidence::slots_root(sources),
-            Proof::Copied => said.source_root.is_none(),
-            Proof::Digests | Proof::Joint => said.source_root == Some(said.gainer_root),
+            Proof::Staged => reported.gainer_root == evidence::slots_root(sources),
+            Proof::Copied => reported.source_root.is_none(),
+            Proof::Digests | Proof::Joint => reported.source_root == Some(reported.gainer_root),
         };
         if !agree {
-            return Err(EvidenceFault::Roots(said.gainer.clone()));
+            return Err(EvidenceFault::Roots(reported.gainer.clone()));
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Epoch, Handle, RingName, SlotChange};
 
-use super::{Decision, start, target::Whole};
+use super::{Decision, start, target::SetConstraints};
 use crate::{Event, EvidenceFault, NodeEvidence, Rejection, RingState, burial};
 
 pub(super) fn decide(
@@ -18,13 +18,13 @@ pub(super) fn decide(
     let named = lists.iter().map(|change| change.slot);
     if base_layout_epoch != ring.layout_epoch
         || lists.is_empty()
-        || !named.eq(burial::extinct(ring))
+        || !named.eq(burial::recreatable(ring))
     {
         return Err(Rejection::StaleTarget);
     }
     let acked = acked(ring, evidence)?;
     // Ignore pins: a pinned node is dead or never held the slot. A later transition satisfies them.
-    let whole = Whole::over(&burial::living(ring), ring.config.replication.rf);
+    let whole = SetConstraints::over(&burial::live_candidates(ring), ring.config.replication.rf);
     for SlotChange { slot, to } in lists {
         whole.check(to).map_err(|reason| Rejection::BadTarget {
             slot: *slot,
@@ -54,16 +54,16 @@ fn acked(
     ring: &RingState,
     evidence: &[NodeEvidence],
 ) -> Result<BTreeMap<Handle, Epoch>, Rejection> {
-    let said = evidence
+    let reported = evidence
         .iter()
-        .map(|said| match ring.members.get(&said.node) {
-            Some(member) if member.incarnation == said.incarnation => {
-                Ok((member.handle, said.acked_epoch))
+        .map(|reported| match ring.members.get(&reported.node) {
+            Some(member) if member.incarnation == reported.incarnation => {
+                Ok((member.handle, reported.acked_epoch))
             }
             Some(_) | None => {
-                let reason = EvidenceFault::Incarnation(said.node.clone());
+                let reason = EvidenceFault::Incarnation(reported.node.clone());
                 Err(Rejection::Evidence { reason })
             }
         });
-    said.collect()
+    reported.collect()
 }

@@ -5,7 +5,7 @@ use annulus_ring::{Epoch, NodeId, Weight};
 use super::Decision;
 use crate::{
     Change, ChangeId, Event, MAX_QUEUE, MAX_ROW, Rejection, RingState,
-    burial::{drained, is_true, quotes_no_survivor},
+    burial::{check_given_up_slots, check_removal, drained},
     fold,
 };
 
@@ -29,12 +29,12 @@ pub(crate) fn decide(
     if let Change::Remove { node, burial } = change
         && let Some(member) = drained(ring, node)
     {
-        is_true(ring, member, burial)?;
+        check_removal(ring, member, burial)?;
         return Ok(removed(ring, change, node));
     }
     let before = fold::after_queue(ring);
     fold::preflight(ring, &before, change)?;
-    quotes_no_survivor(ring, change)?;
+    check_given_up_slots(ring, change)?;
     let mut notes = fold::price(ring, &before, change);
     if !ring.founded {
         notes.push(
@@ -86,21 +86,21 @@ pub(super) fn by_steps(
             limit: MAX_ROW,
         });
     }
-    let row = row(ring, change, steps)?;
+    let parts = split_into_steps(ring, change, steps)?;
     let waiting = fold::queued(ring).count();
-    if waiting + row.len() > MAX_QUEUE {
+    if waiting + parts.len() > MAX_QUEUE {
         return Err(Rejection::QueueFull { limit: MAX_QUEUE });
     }
     let mut notes = whole.notes;
-    if row.len() > 1 {
+    if parts.len() > 1 {
         notes.push(format!(
             "split into {} changes, one transition each; aborting one cancels the rest",
-            row.len()
+            parts.len()
         ));
     }
     let mut after = None;
     let mut events = Vec::new();
-    for (id, change) in (ring.next_change.0..).map(ChangeId).zip(row) {
+    for (id, change) in (ring.next_change.0..).map(ChangeId).zip(parts) {
         events.push(Event::ChangeAccepted { id, change, after });
         after = Some(id);
     }
@@ -109,7 +109,11 @@ pub(super) fn by_steps(
 
 /// Splits a change into equal weight steps from the node's projected weight, ending with the change
 /// itself.
-fn row(ring: &RingState, change: &Change, steps: u32) -> Result<Vec<Change>, Rejection> {
+fn split_into_steps(
+    ring: &RingState,
+    change: &Change,
+    steps: u32,
+) -> Result<Vec<Change>, Rejection> {
     let (node, to) = match change {
         Change::Drain { node } => (node, 0),
         Change::Weight { node, weight } => (node, weight.get()),
@@ -122,19 +126,19 @@ fn row(ring: &RingState, change: &Change, steps: u32) -> Result<Vec<Change>, Rej
     let expected = fold::after_queue(ring);
     let from = expected.members.get(node).map_or(0, |one| one.1.get());
     let (from, to, steps) = (i64::from(from), i64::from(to), i64::from(steps));
-    let mut row = Vec::new();
+    let mut parts = Vec::new();
     let mut last = from;
     for step in 1..steps {
         let value = from + (to - from) * step / steps;
         let weight = u32::try_from(value).ok().and_then(Weight::new);
         if let Some(weight) = weight.filter(|_| value != last && value != to) {
-            row.push(Change::Weight {
+            parts.push(Change::Weight {
                 node: node.clone(),
                 weight,
             });
             last = value;
         }
     }
-    row.push(change.clone());
-    Ok(row)
+    parts.push(change.clone());
+    Ok(parts)
 }

@@ -28,7 +28,7 @@ pub(crate) fn needed(ring: &RingState, w: u8, slot: Slot) -> usize {
     };
     let list = ring.slots.list(slot);
     let left = list.iter().filter(up).count().clamp(1, quorum);
-    left.max(quorum.saturating_sub(burial::silent(ring, list)))
+    left.max(quorum.saturating_sub(burial::stopped_count(ring, list)))
 }
 
 /// The replicas that may take over a slot in a failover: the other members of its old replica set. While
@@ -111,9 +111,9 @@ pub(super) fn succeed(
         if member.incarnation != node.incarnation {
             return fault(first, WaveFault::Incarnation);
         }
-        let told = member.handle == successor || read.contains(&node.node);
+        let tail_stored = member.handle == successor || read.contains(&node.node);
         let since = node.acked_epoch >= intent;
-        if since && told {
+        if since && tail_stored {
             counted.push(member.handle);
         }
     }

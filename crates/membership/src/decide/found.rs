@@ -50,15 +50,15 @@ pub(super) fn decide(
             });
         }
     }
-    let weighty: Vec<_> = members
+    let weighted: Vec<_> = members
         .iter()
         .filter(|member| member.weight.get() > 0)
         .collect();
-    if weighty.is_empty() {
+    if weighted.is_empty() {
         return Err(Rejection::NoWeight);
     }
     let rf = ring.config.replication.rf;
-    let zones: BTreeSet<&Zone> = weighty.iter().map(|member| &member.zone).collect();
+    let zones: BTreeSet<&Zone> = weighted.iter().map(|member| &member.zone).collect();
     let config = &ring.config;
     strategy::check(config, members.iter().map(|member| member.weight))?;
     let mut notes = Vec::new();
@@ -66,20 +66,20 @@ pub(super) fn decide(
         notes.extend(strategy::too_few_slots(
             config.strategy,
             config.slot_bits,
-            weighty.len(),
+            weighted.len(),
         ));
     }
-    if weighty.len() < usize::from(rf) {
+    if weighted.len() < usize::from(rf) {
         if !accept {
             return Err(Rejection::TooFewNodes {
-                found: weighty.len(),
+                found: weighted.len(),
                 rf,
             });
         }
         notes.push(format!(
             "bootstrapped with {} node(s) for rf {rf}: every slot is under-replicated until more \
              nodes join",
-            weighty.len()
+            weighted.len()
         ));
     }
     if zones.len() < usize::from(rf) {

@@ -94,11 +94,11 @@ fn step(
             successor_incarnation,
         } => {
             let running = running(ring, *wave)?;
-            let lives = [
+            let incarnations = [
                 (&running.owner, *owner_incarnation),
                 (&running.successor, *successor_incarnation),
             ];
-            commit(ring, running, sealed, confirmed, lives)
+            commit(ring, running, sealed, confirmed, incarnations)
         }
         HandOver::Abort { wave } => {
             running(ring, *wave)?;
@@ -209,7 +209,7 @@ fn commit(
     wave: &Wave,
     sealed: &[Position],
     confirmed: &[Position],
-    lives: [(&NodeId, Incarnation); 2],
+    incarnations: [(&NodeId, Incarnation); 2],
 ) -> Result<Decision, Rejection> {
     let first = wave.slots[0];
     if wave.intent.is_some() {
@@ -218,7 +218,7 @@ fn commit(
             reason: WaveFault::OtherKind,
         });
     }
-    for (node, incarnation) in lives {
+    for (node, incarnation) in incarnations {
         let member = ring
             .members
             .get(node)
@@ -250,9 +250,9 @@ fn commit(
     }
     for (at, slot) in wave.slots.iter().enumerate() {
         // The sealed position must be from the current term. A seal of an older term proves nothing.
-        let of_reign = sealed[at].reign == ring.reigns[slot.index()];
+        let of_term = sealed[at].reign == ring.reigns[slot.index()];
         let held = sealed[at] == confirmed[at];
-        if !of_reign || !held {
+        if !of_term || !held {
             return Err(Rejection::BadWave {
                 slot: *slot,
                 reason: WaveFault::NotHeld,

@@ -29,9 +29,9 @@ pub(crate) use change::decide as change;
 pub(crate) use failover::{needed, successors};
 pub(crate) use found::collected;
 pub(crate) use hand_over::{passes as hand_over_passes, reordered};
-pub(crate) use permit::Room;
-pub(crate) use start::may_be as may_be_target;
-pub(crate) use target::Whole;
+pub(crate) use permit::PossibleSpread;
+pub(crate) use start::check_target;
+pub(crate) use target::SetConstraints;
 
 use annulus_ring::{Checksum, Epoch, RingName};
 
@@ -217,7 +217,7 @@ fn decide_ring(
     {
         return Err(Rejection::Recovering { ring: name.clone() });
     }
-    if ring.conversion.is_some() && names_slots(command) {
+    if ring.conversion.is_some() && uses_slot_numbers(command) {
         return Err(Rejection::Converting);
     }
     match command {
@@ -346,7 +346,7 @@ fn decide_ring(
 }
 
 /// Whether a command uses slot numbers or starts work that does. A conversion blocks such commands.
-fn names_slots(command: &RingCommand) -> bool {
+fn uses_slot_numbers(command: &RingCommand) -> bool {
     match command {
         RingCommand::Change { .. }
         | RingCommand::ChangeBySteps { .. }

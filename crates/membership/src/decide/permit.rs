@@ -73,7 +73,7 @@ pub(super) fn permit(
     {
         return not(first, PermitFault::Unverified);
     }
-    let room = Room::of(ring);
+    let room = PossibleSpread::of(ring);
     for proof in evidence {
         if !known.kept.contains(&proof.slot) {
             return Err(no_such(copies, proof.slot));
@@ -90,7 +90,7 @@ pub(super) fn permit(
 
 fn deletable(
     ring: &RingState,
-    room: &Room,
+    room: &PossibleSpread,
     known: &RetainedCopies,
     proof: &SlotEvidence,
 ) -> Result<(), PermitFault> {
@@ -112,17 +112,17 @@ fn deletable(
     let since = known
         .since_epoch
         .max(ring.unproven_since().unwrap_or_default());
-    for said in &proof.members {
+    for reported in &proof.members {
         let current = ring
             .members
-            .get(&said.node)
+            .get(&reported.node)
             .map(|member| member.incarnation);
-        let young = said.acked_epoch >= since;
-        if current != Some(said.incarnation) || !young {
+        let young = reported.acked_epoch >= since;
+        if current != Some(reported.incarnation) || !young {
             return Err(PermitFault::Unverified);
         }
     }
-    if room.is_used(ring, proof.slot) {
+    if room.is_reached_by(ring, proof.slot) {
         Ok(())
     } else {
         Err(PermitFault::TooFew)
@@ -131,12 +131,12 @@ fn deletable(
 
 /// The replica count and zone spread that a ring's members allow. Computing it is O(members), so callers
 /// reuse it for all slots.
-pub(crate) struct Room {
+pub(crate) struct PossibleSpread {
     members: usize,
     zones: usize,
 }
 
-impl Room {
+impl PossibleSpread {
     pub(crate) fn of(ring: &RingState) -> Self {
         let mut candidates = ring.candidates();
         candidates.retain(|candidate| candidate.weight.get() > 0);
@@ -149,7 +149,7 @@ impl Room {
     }
 
     /// Whether a slot's replica set reaches both the possible size and the possible zone spread. O(rf).
-    pub(crate) fn is_used(&self, ring: &RingState, slot: Slot) -> bool {
+    pub(crate) fn is_reached_by(&self, ring: &RingState, slot: Slot) -> bool {
         let list = ring.slots.list(slot).iter();
         let members: Vec<_> = list.filter_map(|handle| ring.by_handle(*handle)).collect();
         let zones: BTreeSet<&Zone> = members.iter().map(|member| &member.zone).collect();

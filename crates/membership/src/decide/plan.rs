@@ -21,7 +21,7 @@ pub(super) fn store(
         return Err(Rejection::StaleTarget);
     }
     let fold = whole(ring, changes)?;
-    start::may_be(ring, &fold, lists)?;
+    start::check_target(ring, &fold, lists)?;
     let plan = Plan {
         changes: changes.to_vec(),
         base_layout_epoch,

@@ -17,8 +17,8 @@ pub(super) fn register(
             .iter()
             .find(|known| known.birth == registration.birth)
     }) {
-        let living = entry.and_then(|entry| entry.registered.as_ref());
-        return if living.is_some_and(|living| living.birth == registration.birth) {
+        let current = entry.and_then(|entry| entry.registered.as_ref());
+        return if current.is_some_and(|current| current.birth == registration.birth) {
             // The agent is retrying because the response was lost. It keeps its incarnation.
             Ok(Decision::default())
         } else {
@@ -34,7 +34,7 @@ pub(super) fn register(
             endpoint: member.endpoint.clone(),
         });
     }
-    free(ring, node, &registration.endpoint)?;
+    check_endpoint_free(ring, node, &registration.endpoint)?;
     let incarnation = entry
         .map_or(Incarnation(0), |entry| entry.incarnation)
         .max(ring.incarnation_floor)
@@ -48,7 +48,11 @@ pub(super) fn register(
 }
 
 /// Checks that no other member uses this address, since one node would then receive the other's requests.
-fn free(ring: &RingState, node: &NodeId, endpoint: &Endpoint) -> Result<(), Rejection> {
+fn check_endpoint_free(
+    ring: &RingState,
+    node: &NodeId,
+    endpoint: &Endpoint,
+) -> Result<(), Rejection> {
     let taken =
         |member: &&annulus_ring::Member| member.node_id != *node && member.endpoint == *endpoint;
     match ring.members.values().find(taken) {
@@ -103,7 +107,7 @@ pub(super) fn set_endpoint(
     }
     // Members skip this check, so that two of them can swap addresses without a deadlock.
     if !ring.members.contains_key(node) {
-        free(ring, node, endpoint)?;
+        check_endpoint_free(ring, node, endpoint)?;
     }
     let event = Event::EndpointChanged {
         node: node.clone(),

@@ -26,7 +26,7 @@ pub(super) fn decide(
         .ok_or_else(|| Rejection::NotMember {
             node: without.clone(),
         })?;
-    burial::is_down(ring, member)?;
+    burial::check_down(ring, member)?;
     // If the member stays in the ring, the next target would include it again.
     let is_going = transition.joining.contains(without) || ring.buried(without);
     if !is_going || !ring.moves_with(member.handle) {

@@ -22,7 +22,7 @@ pub(super) fn decide(
             let fold = fold::fold_only(ring, &[]);
             // A transition without changes is allowed only to fix replica sets that break the placement
             // rules.
-            if may_be(ring, &fold, &[]).is_ok() {
+            if check_target(ring, &fold, &[]).is_ok() {
                 return Err(Rejection::StaleTarget);
             }
             Some(fold)
@@ -113,7 +113,11 @@ pub(super) fn started(
 }
 
 /// Checks that the proposed replica sets are a valid target for `fold`.
-pub(crate) fn may_be(ring: &RingState, fold: &Fold, lists: &[SlotChange]) -> Result<(), Rejection> {
+pub(crate) fn check_target(
+    ring: &RingState,
+    fold: &Fold,
+    lists: &[SlotChange],
+) -> Result<(), Rejection> {
     checked_link(ring, fold, lists).map(|_| ())
 }
 

@@ -11,26 +11,26 @@ use annulus_ring::{
 use crate::{Rejection, RingState, TargetFault};
 
 /// What every new replica set must meet: eligible nodes, and the size and zone spread that they allow.
-pub(crate) struct Whole {
+pub(crate) struct SetConstraints {
     pub(crate) zones: ZonesOf,
     length: usize,
     pub(crate) spread: usize,
 }
 
-impl Whole {
+impl SetConstraints {
     pub(crate) fn over(candidates: &[Candidate], rf: u8) -> Self {
-        let weighty = || candidates.iter().filter(|one| one.weight.get() > 0);
-        let zones = ZonesOf::members(weighty().map(|one| (one.handle, one.zone.clone())));
+        let weighted = || candidates.iter().filter(|one| one.weight.get() > 0);
+        let zones = ZonesOf::members(weighted().map(|one| (one.handle, one.zone.clone())));
         let rf = usize::from(rf);
         Self {
-            length: rf.min(weighty().count()),
+            length: rf.min(weighted().count()),
             spread: rf.min(zones.count()),
             zones,
         }
     }
 
     /// Whether these pins leave no room for any replica of `old` that is eligible to stay.
-    fn hinder(&self, pins: &[Handle], old: &[Handle]) -> bool {
+    fn pins_exclude_all(&self, pins: &[Handle], old: &[Handle]) -> bool {
         let fits = |holder: &Handle| {
             let mut list = pins.to_vec();
             if !list.contains(holder) {
@@ -79,8 +79,8 @@ pub(super) fn check(
     target: &[SlotChange],
 ) -> Result<(), Rejection> {
     let rf = rules.rf.unwrap_or(ring.config.replication.rf);
-    let whole = Whole::over(candidates, rf);
-    let Whole {
+    let whole = SetConstraints::over(candidates, rf);
+    let SetConstraints {
         zones,
         length,
         spread,
@@ -133,7 +133,9 @@ pub(super) fn check(
             return fault(reason);
         }
         if let Some(missing) = unpinned(slot, new)
-            && !(pins_yield && !ring.may_replace_all(rf) && whole.hinder(&pinned[&slot], old))
+            && !(pins_yield
+                && !ring.may_replace_all(rf)
+                && whole.pins_exclude_all(&pinned[&slot], old))
         {
             return fault(TargetFault::Unpinned(missing.0));
         }

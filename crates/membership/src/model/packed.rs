@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_come_back_as_they_were_and_never_in_part() {
+    fn packed_replica_sets_round_trip_and_truncated_input_is_rejected() {
         // Includes sets that `decide` rejects: unsorted, empty, or with more than seven replicas.
         let lists = [
             list(3, &[1, 65_535, 0]),
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_older_entries_are_read() {
+    fn unpacked_replica_sets_in_older_log_entries_are_readable() {
         let text = r#"[{"slot":3,"to":[1,2]},{"slot":4,"to":[]}]"#;
         let expected = Carries(vec![list(3, &[1, 2]), list(4, &[])]);
         assert_eq!(serde_json::from_str::<Carries>(text).unwrap(), expected);
     }
 
     #[test]
-    fn the_largest_ring_is_founded_by_one_entry() {
+    fn bootstrap_of_the_largest_ring_fits_in_one_log_entry() {
         let slots = 0..1_u32 << SLOT_BITS.end();
         let lists = slots.map(|slot| list(slot, &[60_000; 7])).collect();
         let bytes = serde_json::to_vec(&Carries(lists)).unwrap().len();

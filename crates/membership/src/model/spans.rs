@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_told_as_stretches() {
+    fn slot_sets_are_displayed_as_intervals() {
         let spans = Spans::of([7, 3, 5, 6, 3].map(Slot));
         assert_eq!(spans.to_string(), "3,5-7");
         assert_eq!(spans.count(), 4);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_sorted_apart_and_inside_is_refused() {
+    fn empty_unsorted_touching_or_out_of_range_intervals_are_rejected() {
         let spans = |spans: &[(u32, u32)]| {
             let of = |(first, last): &(u32, u32)| (Slot(*first), Slot(*last));
             Spans(spans.iter().map(of).collect())

@@ -510,9 +510,10 @@ impl RingState {
     /// A member's retained slots by session, with or without a deletion permit. O(retained slots).
     #[must_use]
     pub fn retained_by(&self, node: &NodeId) -> Retained {
-        let life = self.members.get(node).map(|member| member.incarnation);
-        let of_it =
-            |copies: &&RetainedCopies| copies.node == *node && Some(copies.incarnation) == life;
+        let incarnation = self.members.get(node).map(|member| member.incarnation);
+        let of_it = |copies: &&RetainedCopies| {
+            copies.node == *node && Some(copies.incarnation) == incarnation
+        };
         let copies = self.retained.iter().filter(of_it);
         copies
             .map(|copies| (copies.session, &copies.kept | &copies.permitted))
@@ -545,8 +546,8 @@ impl RingState {
     #[must_use]
     pub fn silenced(&self, node: &NodeId) -> bool {
         self.changes.values().any(|record| {
-            let said = record.burial().filter(|(dead, _)| *dead == node);
-            said.is_some_and(|(_, burial)| record.ran_out || burial.stopped.is_some())
+            let confirmed = record.burial().filter(|(dead, _)| *dead == node);
+            confirmed.is_some_and(|(_, burial)| record.ran_out || burial.stopped.is_some())
         })
     }
 
@@ -582,7 +583,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read_as_they_were_written() {
+    fn cached_request_outcomes_survive_serialization() {
         let mut state = State::default();
         for id in [3_u32, 1, 2] {
             let applied = crate::Applied {

@@ -233,7 +233,7 @@ pub(crate) fn whole(ring: &RingState, changes: &[Change]) -> Result<Fold, Reject
             // planned.
             let begins = change
                 .buries()
-                .is_some_and(|(_, said)| !said.empty.is_empty());
+                .is_some_and(|(_, confirmed)| !confirmed.empty.is_empty());
             begins || !fold.accepted.contains(id)
         })
         .map(|(_, change)| change);

@@ -344,7 +344,7 @@ fn pairs(
 
 #[allow(
     clippy::too_many_arguments,
-    reason = "one node's facts, from all that was counted"
+    reason = "combines every tally for one node"
 )]
 fn node(
     handle: Handle,

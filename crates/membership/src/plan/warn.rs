@@ -34,7 +34,7 @@ pub(super) fn warnings(
         ));
     }
     let is_current = plan.base_layout_epoch == ring.layout_epoch && plan.committed.is_empty();
-    let nodes = crate::view::weighty(&plan.candidates());
+    let nodes = crate::view::weighted(&plan.candidates());
     warnings.extend(strategy::too_few_slots(
         plan.strategy(ring.config.strategy),
         base.slots.bits(),

@@ -7,7 +7,7 @@ use annulus_ring::{Epoch, NodeId, SessionId, Slot, TransitionId};
 
 use crate::{
     Reports, RingState, State,
-    decide::Room,
+    decide::PossibleSpread,
     due::{current, differs},
 };
 
@@ -153,7 +153,7 @@ pub fn why_kept(
     slot: Option<Slot>,
 ) -> Vec<Kept> {
     let asked = |one: &Slot| slot.is_none_or(|slot| slot == *one);
-    let room = Room::of(ring);
+    let room = PossibleSpread::of(ring);
     let unproven = cutover_lacks(ring, &room, reports);
     let mut all = Vec::new();
     for copies in &ring.retained {
@@ -207,7 +207,7 @@ pub fn why_kept(
 
 /// What delays the first slot that has not been verified since the last cutover. That slot blocks every
 /// deletion.
-fn cutover_lacks(ring: &RingState, room: &Room, reports: &Reports) -> Vec<Lack> {
+fn cutover_lacks(ring: &RingState, room: &PossibleSpread, reports: &Reports) -> Vec<Lack> {
     let Some(since) = ring.unproven_since() else {
         return Vec::new();
     };
@@ -226,7 +226,7 @@ fn cutover_lacks(ring: &RingState, room: &Room, reports: &Reports) -> Vec<Lack> 
 
 fn lacks(
     ring: &RingState,
-    room: &Room,
+    room: &PossibleSpread,
     reports: &Reports,
     slot: Slot,
     since: Epoch,
@@ -250,7 +250,7 @@ fn lacks(
         let transition = transition.id;
         lacks.push(Lack::Transition { transition });
     }
-    if !room.is_used(ring, slot) {
+    if !room.is_reached_by(ring, slot) {
         lacks.push(Lack::TooFew);
     }
     for handle in ring.slots.list(slot) {

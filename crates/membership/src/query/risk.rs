@@ -14,7 +14,7 @@ pub fn slots_at_risk(ring: &RingState, node: &NodeId) -> Result<(Spans, Spans), 
         .members
         .get(node)
         .ok_or_else(|| Rejection::NotMember { node: node.clone() })?;
-    burial::is_down(ring, member)?;
+    burial::check_down(ring, member)?;
     if ring.config.is_cache() {
         return Ok(Default::default());
     }

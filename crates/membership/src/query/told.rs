@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_gained_lost_and_handed_over_is_counted() {
+    fn gained_lost_and_handed_over_slots_are_counted_per_node() {
         let mut slots = SlotTable::empty(2, 2);
         let [a, b, c] = [0, 1, 2].map(Handle);
         for (slot, list) in [(0, [a, b]), (1, [b, a]), (2, [a, b]), (3, [a, b])] {

@@ -54,9 +54,9 @@ impl State {
 }
 
 /// The number of candidates with a nonzero weight.
-pub(crate) fn weighty(candidates: &[Candidate]) -> usize {
-    let weighty = candidates.iter().filter(|one| one.weight.get() > 0);
-    weighty.count()
+pub(crate) fn weighted(candidates: &[Candidate]) -> usize {
+    let weighted = candidates.iter().filter(|one| one.weight.get() > 0);
+    weighted.count()
 }
 
 /// The configured replication settings, with the quorums capped if there are fewer than w nodes.
@@ -176,7 +176,7 @@ impl RingState {
             return Vec::new();
         }
         let mut warnings = Vec::new();
-        let (config, nodes) = (&self.config, weighty(&self.candidates()));
+        let (config, nodes) = (&self.config, weighted(&self.candidates()));
         warnings.extend(strategy::too_few_slots(
             config.strategy,
             config.slot_bits,
@@ -210,11 +210,11 @@ impl RingState {
             .collect();
         if !down.is_empty() {
             let handles: BTreeSet<Handle> = down.iter().map(|member| member.handle).collect();
-            let lies = |handle: &Handle| handles.contains(handle);
+            let is_down = |handle: &Handle| handles.contains(handle);
             let slots = self.slots.slots();
-            let lame = slots.filter(|slot| self.slots.list(*slot).iter().any(lies));
+            let degraded = slots.filter(|slot| self.slots.list(*slot).iter().any(is_down));
             let names: Vec<_> = down.iter().map(|member| member.node_id.as_str()).collect();
-            let (count, names) = (lame.count(), names.join(", "));
+            let (count, names) = (degraded.count(), names.join(", "));
             if count > 0 {
                 warnings.push(format!(
                     "{count} slot(s) have a replica on a node that is down ({names})"

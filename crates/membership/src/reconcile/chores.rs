@@ -13,7 +13,7 @@ use crate::{RingState, State, due::grace_over};
 /// replicas).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chores {
-    made_of: (Epoch, Vec<Standing>),
+    cache_key: (Epoch, Vec<RetainedCounts>),
     joint: ByMember,
     verify: ByMember,
     permits: BTreeMap<NodeId, Vec<(SessionId, Vec<Slot>)>>,
@@ -21,7 +21,7 @@ pub(crate) struct Chores {
 
 /// For one group of retained replicas: how many await verification, and how many have a deletion permit.
 /// The pair never repeats within an epoch, so it serves as a cache key.
-type Standing = (usize, usize);
+type RetainedCounts = (usize, usize);
 
 /// Slots by member. A vector indexed by handle is fast here, because handles are few and insertions many.
 #[derive(Clone, Debug, Default)]
@@ -48,15 +48,15 @@ impl Chores {
             let due = grace_over(state, ring, copies).then_some(copies.kept.len());
             (due.unwrap_or(0), copies.permitted.len())
         });
-        let made_of = (ring.epoch, standing.collect());
-        if self.made_of != made_of {
-            *self = Self::of(state, ring, made_of);
+        let cache_key = (ring.epoch, standing.collect());
+        if self.cache_key != cache_key {
+            *self = Self::of(state, ring, cache_key);
         }
     }
 
-    fn of(state: &State, ring: &RingState, made_of: (Epoch, Vec<Standing>)) -> Self {
+    fn of(state: &State, ring: &RingState, cache_key: (Epoch, Vec<RetainedCounts>)) -> Self {
         let mut chores = Self {
-            made_of,
+            cache_key,
             ..Self::default()
         };
         for copies in &ring.retained {
@@ -122,7 +122,7 @@ impl Chores {
 
     /// The epoch for which the cache was built.
     pub(crate) fn epoch(&self) -> Epoch {
-        self.made_of.0
+        self.cache_key.0
     }
 
     /// The slots in which this incoming replica must catch up to the owner during the joint step.

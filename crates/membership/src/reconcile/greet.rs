@@ -44,14 +44,16 @@ pub enum Greeting {
 /// outdated.
 #[must_use]
 pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
-    let said = &hello.registration;
-    let node = &said.node;
+    let reported = &hello.registration;
+    let node = &reported.node;
     let entry = ring.roster.get(node);
-    let living = entry.and_then(|entry| entry.registered.as_ref());
+    let current = entry.and_then(|entry| entry.registered.as_ref());
     if ring.buried(node) {
         return Greeting::Refuse(Rejection::TakenForDead { node: node.clone() });
     }
-    if let Some(living) = living.filter(|living| hello.is_from(living.birth, living.incarnation)) {
+    if let Some(current) =
+        current.filter(|current| hello.is_from(current.birth, current.incarnation))
+    {
         let differs = |what: &str, registered: String, found: String| {
             Greeting::Refuse(Rejection::FactsDiffer {
                 node: node.clone(),
@@ -62,38 +64,42 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
         };
         // An agent keeps its configured zone and weight until its file is edited, so accept both the old
         // and the new values after an operator has changed them.
-        let (zones, weights) = known_facts(ring, living, node);
-        if !zones.contains(&&said.zone) {
-            return differs("zone", living.zone.to_string(), said.zone.to_string());
+        let (zones, weights) = accepted_zones_and_weights(ring, current, node);
+        if !zones.contains(&&reported.zone) {
+            return differs("zone", current.zone.to_string(), reported.zone.to_string());
         }
-        if !weights.contains(&said.weight) {
-            return differs("weight", living.weight.to_string(), said.weight.to_string());
+        if !weights.contains(&reported.weight) {
+            return differs(
+                "weight",
+                current.weight.to_string(),
+                reported.weight.to_string(),
+            );
         }
-        let never_told = Incarnation(0);
-        if hello.incarnation != never_told && hello.incarnation != living.incarnation {
+        let unassigned = Incarnation(0);
+        if hello.incarnation != unassigned && hello.incarnation != current.incarnation {
             return Greeting::Refuse(Rejection::WrongIncarnation {
                 node: node.clone(),
-                expected: living.incarnation,
+                expected: current.incarnation,
                 found: hello.incarnation,
             });
         }
         // The directory ID matches but the data is gone, so the node must not count as a replica.
         let holds = ring.founded && ring.members.contains_key(node);
-        if hello.empty && holds && has_data(ring, node) && hello.incarnation == never_told {
+        if hello.empty && holds && has_data(ring, node) && hello.incarnation == unassigned {
             return Greeting::Refuse(Rejection::EmptiedDirectory {
                 node: node.clone(),
-                endpoint: living.endpoint.clone(),
+                endpoint: current.endpoint.clone(),
             });
         }
-        if living.endpoint != said.endpoint {
+        if current.endpoint != reported.endpoint {
             return Greeting::Propose(RingCommand::SetEndpoint {
                 node: node.clone(),
-                incarnation: living.incarnation,
-                endpoint: said.endpoint.clone(),
+                incarnation: current.incarnation,
+                endpoint: reported.endpoint.clone(),
             });
         }
         return Greeting::Welcome {
-            incarnation: living.incarnation,
+            incarnation: current.incarnation,
             discard: false,
         };
     }
@@ -131,20 +137,20 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
             discard: true,
         };
     }
-    Greeting::Propose(RingCommand::Register(said.clone()))
+    Greeting::Propose(RingCommand::Register(reported.clone()))
 }
 
 /// The zones and weights that a member's handshake may report: the current ones, previous ones, and those
 /// that the running transition sets.
-fn known_facts<'a>(
+fn accepted_zones_and_weights<'a>(
     ring: &'a RingState,
-    living: &'a Registered,
+    current: &'a Registered,
     node: &NodeId,
 ) -> (Vec<&'a Zone>, Vec<Weight>) {
-    let mut zones: Vec<_> = living.former_zones.iter().collect();
-    let mut weights = living.former_weights.clone();
-    zones.push(&living.zone);
-    weights.push(living.weight);
+    let mut zones: Vec<_> = current.former_zones.iter().collect();
+    let mut weights = current.former_weights.clone();
+    zones.push(&current.zone);
+    weights.push(current.weight);
     if let Some(transition) = &ring.transition {
         zones.extend(transition.afterwards.zones.get(node));
         weights.extend(transition.weights.get(node));

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use annulus_ring::{Availability, Epoch, Member, MemberState, NodeId, SessionId};
 
-use self::detector::Watched;
+use self::detector::DownRecord;
 pub use self::detector::{DOWN_MS, HOLD_DOWN_MAX_MS, HOLD_DOWN_MS, SUSPECT_MS, Word};
 pub use self::node::{Digest, Held, NodeReport, Report, SlotReport, SlotStanding};
 pub use super::probes::{Address, Probe, ProbeFailure, Probes};
@@ -30,20 +30,20 @@ pub struct Reports {
     liveness: Liveness,
     /// The layout epoch and the unavailable members at which replica sets were last found complete and
     /// owners balanced.
-    tidy_at: Option<(Epoch, Vec<Aside>)>,
+    tidy_at: Option<(Epoch, Vec<Unavailable>)>,
     last_permit_ms: u64,
     /// When this leader first examined the ring. Every member gets a full timeout from then.
-    office_since_ms: Option<u64>,
+    leader_since_ms: Option<u64>,
     pub(crate) stops: super::stops::Stops,
     /// A cutover's epoch, and the first slot that has not been verified since.
     pub(crate) proven_until: (Epoch, u32),
     /// The epoch of the last conversion. Reports from an older epoch use obsolete slot numbers.
     converted: Epoch,
     /// The members that are down or were down recently.
-    watched: BTreeMap<NodeId, Watched>,
+    watched: BTreeMap<NodeId, DownRecord>,
     /// When this leader first saw each change that declares a member dead. The safety window counts from
     /// then.
-    buried_since: BTreeMap<ChangeId, u64>,
+    declared_dead_since: BTreeMap<ChangeId, u64>,
     /// When each member was last seen in maintenance with nothing to hand over. Missed heartbeats count
     /// from then.
     excused: BTreeMap<NodeId, u64>,
@@ -99,11 +99,14 @@ impl Reports {
             .changes
             .iter()
             .filter(|(_, record)| record.burial().is_some());
-        self.buried_since = burials
+        self.declared_dead_since = burials
             .map(|(change, _)| {
                 (
                     *change,
-                    self.buried_since.get(change).copied().unwrap_or(now_ms),
+                    self.declared_dead_since
+                        .get(change)
+                        .copied()
+                        .unwrap_or(now_ms),
                 )
             })
             .collect();
@@ -114,7 +117,7 @@ impl Reports {
         }
         self.schedule_probes(ring, now_ms);
         self.by_slot = state.rules().fails_over_by_slot;
-        self.see_faults(ring, now_ms);
+        self.refresh_faults(ring, now_ms);
         let mut everyone_adopted = ring.epoch;
         for (node, member) in &ring.members {
             self.watch(member, ring, now_ms);
@@ -172,8 +175,12 @@ impl Reports {
     }
 
     /// How long ago this leader first saw that `change` declares a member dead, in ms.
-    pub(crate) fn buried_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
-        let since = self.buried_since.get(&change).copied().unwrap_or(now_ms);
+    pub(crate) fn declared_dead_ms(&self, change: ChangeId, now_ms: u64) -> u64 {
+        let since = self
+            .declared_dead_since
+            .get(&change)
+            .copied()
+            .unwrap_or(now_ms);
         now_ms.saturating_sub(since)
     }
 
@@ -182,11 +189,13 @@ impl Reports {
     #[must_use]
     pub fn is_tidy(&self, ring: &RingState) -> bool {
         let known = self.tidy_at.as_ref();
-        known.is_some_and(|(epoch, aside)| *epoch == ring.layout_epoch && *aside == set_aside(ring))
+        known.is_some_and(|(epoch, aside)| {
+            *epoch == ring.layout_epoch && *aside == unavailable_members(ring)
+        })
     }
 
     pub(crate) fn note_tidy(&mut self, ring: &RingState) {
-        self.tidy_at = Some((ring.layout_epoch, set_aside(ring)));
+        self.tidy_at = Some((ring.layout_epoch, unavailable_members(ring)));
     }
 
     pub(crate) fn permit_waited(&self, now_ms: u64, pause_ms: u64) -> bool {
@@ -223,9 +232,9 @@ impl Reports {
 
 /// A member that is down or in maintenance, and so should own no slots. Its availability tells the two
 /// apart.
-type Aside = (NodeId, Availability);
+type Unavailable = (NodeId, Availability);
 
-fn set_aside(ring: &RingState) -> Vec<Aside> {
+fn unavailable_members(ring: &RingState) -> Vec<Unavailable> {
     let is_aside = |member: &&Member| {
         member.availability == Availability::Down || ring.maintenance.contains_key(&member.node_id)
     };

@@ -110,11 +110,11 @@ fn joint(ring: &RingState, reports: &Reports, gained: &[Slot]) -> Vec<(Slot, Pos
         return Vec::new();
     };
     let session = transition.session();
-    let said = gained.iter().filter_map(|slot| {
+    let reported = gained.iter().filter_map(|slot| {
         let owner = ring.by_handle(*ring.slots.list(*slot).first()?)?;
         let report = current(ring, reports, &owner.node_id)?;
         let joint = report.slots.get(&(session, *slot))?.joint?;
         (joint.reign == ring.reigns[slot.index()]).then_some((*slot, joint))
     });
-    said.collect()
+    reported.collect()
 }

@@ -9,15 +9,15 @@ use crate::{
 };
 
 /// Checks that the node is a member that is not already leaving, and that its forced removal is valid.
-pub(crate) fn lies(
+pub(crate) fn check_staying_member(
     ring: &RingState,
     expected: &Expected,
     node: &NodeId,
     burial: &Burial,
 ) -> Result<(), Rejection> {
     match ring.members.get(node) {
-        Some(member) if expected.members.contains_key(node) => is_true(ring, member, burial),
-        Some(_) | None => fold::stands(ring, expected, node),
+        Some(member) if expected.members.contains_key(node) => check_removal(ring, member, burial),
+        Some(_) | None => fold::check_active(ring, expected, node),
     }
 }
 
@@ -43,7 +43,7 @@ pub(crate) fn drained<'a>(ring: &'a RingState, node: &NodeId) -> Option<&'a Memb
 }
 
 /// Checks that the member is marked down. Missed heartbeats during maintenance do not count.
-pub(crate) fn is_down(ring: &RingState, member: &Member) -> Result<(), Rejection> {
+pub(crate) fn check_down(ring: &RingState, member: &Member) -> Result<(), Rejection> {
     let node = member.node_id.clone();
     if member.availability == Availability::Down {
         Ok(())
@@ -55,11 +55,15 @@ pub(crate) fn is_down(ring: &RingState, member: &Member) -> Result<(), Rejection
 }
 
 /// Checks that the member is marked down, and that the operator has confirmed every risk of removing it.
-pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Result<(), Rejection> {
+pub(crate) fn check_removal(
+    ring: &RingState,
+    member: &Member,
+    burial: &Burial,
+) -> Result<(), Rejection> {
     let node = &member.node_id;
-    is_down(ring, member)?;
-    if let Some(word) = &burial.stopped {
-        checked_reason(word)?;
+    check_down(ring, member)?;
+    if let Some(confirmation) = &burial.stopped {
+        checked_reason(confirmation)?;
     }
     if ring.config.is_cache() {
         // A lost cache entry only causes a miss.
@@ -73,7 +77,7 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
             slots: nobody,
         });
     }
-    if !nobody.is_empty() && living(ring).is_empty() {
+    if !nobody.is_empty() && live_candidates(ring).is_empty() {
         return Err(Rejection::NobodyToBegin { node: node.clone() });
     }
     let ranges = doubt.too_few.len();
@@ -103,7 +107,7 @@ pub(crate) fn is_true(ring: &RingState, member: &Member, burial: &Burial) -> Res
 
 /// Checks that the operator gives up only slots without a live replica. This runs only when the change is
 /// accepted, because replicas may return or slots may be recreated later.
-pub(crate) fn quotes_no_survivor(ring: &RingState, change: &Change) -> Result<(), Rejection> {
+pub(crate) fn check_given_up_slots(ring: &RingState, change: &Change) -> Result<(), Rejection> {
     let Some((node, burial)) = change.buries().filter(|_| !ring.config.is_cache()) else {
         return Ok(());
     };
@@ -144,18 +148,18 @@ pub(crate) fn given_up(ring: &RingState) -> Vec<Slot> {
 
 /// The given-up slots that may be recreated empty: all their replicas were declared dead and have
 /// certainly stopped serving.
-pub(crate) fn extinct(ring: &RingState) -> Vec<Slot> {
+pub(crate) fn recreatable(ring: &RingState) -> Vec<Slot> {
     let mut slots = given_up(ring);
     slots.retain(|slot| {
         let list = ring.slots.list(*slot);
-        silent(ring, list) == list.len()
+        stopped_count(ring, list) == list.len()
     });
     slots
 }
 
 /// The members that may hold a recreated slot: those that are active, up and have a nonzero weight.
 /// Joining nodes do not count, because slots are recreated only between transitions.
-pub(crate) fn living(ring: &RingState) -> Vec<Candidate> {
+pub(crate) fn live_candidates(ring: &RingState) -> Vec<Candidate> {
     let stays = |member: &&Member| {
         member.state == MemberState::Active
             && member.availability == Availability::Up
@@ -203,13 +207,13 @@ fn unsealed(ring: &RingState, doubted: &Spans) -> Vec<Slot> {
         let list = ring.slots.list(*slot);
         let refuse = list.iter().filter(|handle| up(handle)).count();
         list.first().is_some_and(|owner| !up(owner))
-            && refuse + silent(ring, list) < quorum(ring, w, *slot)
+            && refuse + stopped_count(ring, list) < quorum(ring, w, *slot)
     };
     doubted.slots().filter(open).collect()
 }
 
 /// Counts the replicas in `list` that were declared dead and have certainly stopped serving.
-pub(crate) fn silent(ring: &RingState, list: &[Handle]) -> usize {
+pub(crate) fn stopped_count(ring: &RingState, list: &[Handle]) -> usize {
     let silenced = |handle: &&Handle| {
         let member = ring.by_handle(**handle);
         member.is_some_and(|member| ring.silenced(&member.node_id))

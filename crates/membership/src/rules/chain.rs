@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Change, ChangeId, ChangePhase, Rejection, RingState, TargetFault, TransitionState,
-    decide::Whole, fold::Fold,
+    decide::SetConstraints, fold::Fold,
 };
 
 /// The ring's table differs from the one that its strategy prescribes.
@@ -50,7 +50,7 @@ pub(crate) fn next_link(
     if ring.may_replace_all(replication.rf) || !fold.is_prescribed(ring) {
         return Ok((goal.to_vec(), 0));
     }
-    let whole = Whole::over(&fold.candidates, replication.rf);
+    let whole = SetConstraints::over(&fold.candidates, replication.rf);
     let mut chained = ring
         .chain
         .as_ref()
@@ -73,13 +73,13 @@ pub(crate) fn next_link(
     let link = goal.iter().map(|SlotChange { slot, to }| {
         let list = toward(&whole, ring.slots.list(*slot), to);
         left = left.max(to.iter().filter(|one| !list.contains(one)).count() as u8);
-        led_by_holder(ring, *slot, list)
+        with_holder_first(ring, *slot, list)
     });
     Ok((link.collect(), left))
 }
 
 /// `old` with one more replica of `goal`, or several if departures, rf or zone spread require it.
-fn toward(whole: &Whole, old: &[Handle], goal: &[Handle]) -> List {
+fn toward(whole: &SetConstraints, old: &[Handle], goal: &[Handle]) -> List {
     let spread = |list: &[Handle]| whole.zones.over(list).min(whole.spread);
     let except = |list: &[Handle], other: &[Handle]| -> List {
         list.iter()
@@ -131,7 +131,7 @@ fn toward(whole: &Whole, old: &[Handle], goal: &[Handle]) -> List {
 }
 
 /// Puts the owner first if it stays, and otherwise the first replica that stays, preferably a live one.
-pub(crate) fn led_by_holder(ring: &RingState, slot: Slot, mut to: List) -> SlotChange {
+pub(crate) fn with_holder_first(ring: &RingState, slot: Slot, mut to: List) -> SlotChange {
     let old = ring.slots.list(slot);
     let holders = (0..to.len()).filter(|at| old.contains(&to[*at]));
     let availability = |handle| ring.by_handle(handle).map(|member| member.availability);

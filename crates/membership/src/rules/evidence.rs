@@ -72,25 +72,25 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
         };
         // A change of owner invalidates earlier reports from both sides. They must come from the current
         // ownership term, even if the same node owns the slot again.
-        let of_reign = since.max(ring.reigns[slot.index()]);
-        let must_say = |nodes: &mut BTreeMap<Handle, Epoch>, node| {
-            let epoch = nodes.entry(node).or_insert(of_reign);
-            *epoch = of_reign.max(*epoch);
+        let of_term = since.max(ring.reigns[slot.index()]);
+        let require_ack = |nodes: &mut BTreeMap<Handle, Epoch>, node| {
+            let epoch = nodes.entry(node).or_insert(of_term);
+            *epoch = of_term.max(*epoch);
         };
         if transition.requorum.is_some() {
             // The slot may have no incoming replica, but its owner must still adopt the new quorum.
-            must_say(&mut owners, owner);
+            require_ack(&mut owners, owner);
         }
         if joint && sets.stayers_must_prove(quorums) {
             let stays = |handle: &Handle| sets.old[1..].contains(handle);
             for stayer in sets.new.iter().copied().filter(stays) {
-                must_say(&mut owners, stayer);
+                require_ack(&mut owners, stayer);
                 copied.entry((stayer, owner)).or_default().push(*slot);
             }
         }
         for gainer in sets.gainers() {
-            must_say(&mut owners, owner);
-            must_say(&mut gainers, gainer);
+            require_ack(&mut owners, owner);
+            require_ack(&mut gainers, gainer);
             copied.entry((gainer, owner)).or_default().push(*slot);
         }
         losers.extend(sets.losers().map(|loser| (loser, since)));
@@ -145,7 +145,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
                 gainers.extend(holders);
             }
             Barrier {
-                nodes: without_the_dead(ring, transition, named(gainers)),
+                nodes: without_dead_members(ring, transition, named(gainers)),
                 ..Barrier::default()
             }
         }
@@ -154,7 +154,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
             let rolls_back = ring.seals_at_switch() && !ring.is_past_rollback();
             let needed = rolls_back.then(|| named(holders.clone()));
             holders.extend(losers);
-            let mut nodes = without_the_dead(ring, transition, named(holders));
+            let mut nodes = without_dead_members(ring, transition, named(holders));
             nodes.extend(needed.into_iter().flatten());
             Barrier {
                 nodes,
@@ -168,7 +168,7 @@ pub fn barrier(ring: &RingState, transition: &TransitionState) -> Barrier {
 /// holds if the member is confirmed stopped or its safety window expired. It also holds if, in each of
 /// its moving slots, n - r + 1 replicas of the former read set remain in the barrier and so reject such
 /// reads.
-fn without_the_dead(
+fn without_dead_members(
     ring: &RingState,
     transition: &TransitionState,
     mut nodes: BTreeMap<NodeId, Epoch>,
@@ -302,20 +302,20 @@ pub(crate) fn copies<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<CopyEvide
     }
     let mut copies = Vec::new();
     let mut gained: BTreeMap<NodeId, Gained> = BTreeMap::new();
-    for said in Vec::<Said>::deserialize(from)? {
-        let Some(source) = said.source else {
+    for reported in Vec::<Said>::deserialize(from)? {
+        let Some(source) = reported.source else {
             copies.push(CopyEvidence {
-                gainer: said.gainer,
-                ranges: said.ranges,
-                source_root: said.source_root,
-                gainer_root: said.gainer_root,
+                gainer: reported.gainer,
+                ranges: reported.ranges,
+                source_root: reported.source_root,
+                gainer_root: reported.gainer_root,
             });
             continue;
         };
-        let so_far = gained.entry(said.gainer).or_default();
-        so_far.ranges = so_far.ranges.saturating_add(said.ranges);
-        so_far.gainer_root.add_source(&source, said.gainer_root);
-        if let Some(root) = said.source_root {
+        let so_far = gained.entry(reported.gainer).or_default();
+        so_far.ranges = so_far.ranges.saturating_add(reported.ranges);
+        so_far.gainer_root.add_source(&source, reported.gainer_root);
+        if let Some(root) = reported.source_root {
             let roots = so_far.source_root.get_or_insert_default();
             roots.add_source(&source, root);
         }
@@ -342,7 +342,7 @@ mod tests {
 
     /// Older entries list the copies of slots 1 to 3 per pair of owner and receiver.
     #[test]
-    fn older_entries_say_the_same_of_copies() {
+    fn per_pair_copy_evidence_in_older_entries_yields_the_current_hashes() {
         let of_a = "71924aaaa8faeb626269536ab10ce07c71bf91b93db9f522805cd7f1948958be";
         let of_b = "6fe3f52c0f73ab64787367eab5a0716bd36a5b4add4d47c9faf77d50c8a602db";
         let entry = |a: &str, b: &str| {
@@ -355,21 +355,21 @@ mod tests {
         };
         let sources = [(id("a"), vec![Slot(1), Slot(2)]), (id("b"), vec![Slot(3)])];
         let root = slots_root(&sources.into());
-        let said = |source_root| CopyEvidence {
+        let reported = |source_root| CopyEvidence {
             gainer: id("c"),
             ranges: 3,
             source_root,
             gainer_root: root,
         };
-        assert_eq!(entry("null", "null"), [said(None)]);
+        assert_eq!(entry("null", "null"), [reported(None)]);
         let both = entry(&format!("\"{of_a}\""), &format!("\"{of_b}\""));
-        assert_eq!(both, [said(Some(root))]);
+        assert_eq!(both, [reported(Some(root))]);
         let swapped = entry(&format!("\"{of_b}\""), &format!("\"{of_a}\""));
         assert_ne!(swapped[0].source_root, Some(root));
     }
 
     #[test]
-    fn what_the_largest_ring_says_of_a_step_fits_an_entry() {
+    fn step_evidence_of_the_largest_ring_fits_in_one_log_entry() {
         let root = Root([7; 32]);
         let node = |at| id(format!("{at:063}"));
         let members = 0..crate::MAX_MEMBERS;

@@ -23,19 +23,19 @@ pub struct Expected {
 
 impl Expected {
     /// The members of a zone, in node ID order.
-    pub(crate) fn standing_in<'a>(&'a self, zone: &'a Zone) -> impl Iterator<Item = &'a NodeId> {
+    pub(crate) fn members_in<'a>(&'a self, zone: &'a Zone) -> impl Iterator<Item = &'a NodeId> {
         let inside = self.members.iter().filter(move |(_, one)| one.0 == *zone);
         inside.map(|(node, _)| node)
     }
 
     /// The zones that have a member with a nonzero weight.
     pub(crate) fn zones(&self) -> BTreeSet<&Zone> {
-        let weighty = self.members.values().filter(|one| one.1.get() > 0);
-        weighty.map(|one| &one.0).collect()
+        let weighted = self.members.values().filter(|one| one.1.get() > 0);
+        weighted.map(|one| &one.0).collect()
     }
 
     /// The number of members with a nonzero weight.
-    pub(crate) fn weighty(&self) -> usize {
+    pub(crate) fn weighted(&self) -> usize {
         self.members.values().filter(|one| one.1.get() > 0).count()
     }
 
@@ -49,9 +49,9 @@ impl Expected {
         let Some((zone, weight)) = self.members.get(node) else {
             return false;
         };
-        let mut neighbours = self.standing_in(zone).filter(|other| *other != node);
+        let mut neighbours = self.members_in(zone).filter(|other| *other != node);
         let alone = neighbours.all(|other| self.members[other].1.get() == 0);
         let rf = usize::from(rf);
-        weight.get() > 0 && (self.weighty() <= rf || (alone && self.zones().len() <= rf))
+        weight.get() > 0 && (self.weighted() <= rf || (alone && self.zones().len() <= rf))
     }
 }

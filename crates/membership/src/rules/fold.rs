@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_ring::{Availability, Candidate, Handle, Member, MemberState, NodeId, Slot, Weight};
 
 use self::projection::apply;
-pub(crate) use self::{checks::stands, projection::queued};
+pub(crate) use self::{checks::check_active, projection::queued};
 pub use self::{
     checks::{preflight, price},
     projection::{after_queue, current},
@@ -107,7 +107,7 @@ pub(crate) fn fold_of<'a>(
         // One replica of each slot must stay, to take over ownership and serve the copy.
         let dead = buried.iter().copied().filter(|_| change.buries().is_none());
         let all = vacating.iter().chain(&vacated).chain(dead);
-        if !vacated.is_empty() && emptied(ring, all).is_some() {
+        if !vacated.is_empty() && slot_held_only_by(ring, all).is_some() {
             // The change that this one waits for may have been aborted. Reject it then, or it would wait
             // forever.
             let rf = expected.replication.rf;
@@ -189,13 +189,16 @@ pub(crate) fn fold_of<'a>(
 /// The nodes that `change` moves all slots off.
 fn vacated(expected: &Expected, change: &Change) -> Vec<NodeId> {
     match change {
-        Change::DrainZone { zone, .. } => expected.standing_in(zone).cloned().collect(),
+        Change::DrainZone { zone, .. } => expected.members_in(zone).cloned().collect(),
         other => other.vacates().into_iter().cloned().collect(),
     }
 }
 
 /// The first slot whose replicas are all in `leaving`. O(slots x rf).
-fn emptied<'a>(ring: &RingState, leaving: impl Iterator<Item = &'a NodeId>) -> Option<Slot> {
+fn slot_held_only_by<'a>(
+    ring: &RingState,
+    leaving: impl Iterator<Item = &'a NodeId>,
+) -> Option<Slot> {
     if ring.may_replace_all(1) {
         // This ring may move a slot entirely to nodes that never held it.
         return None;

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_allowed_from_its_level_on_and_the_level_never_falls() {
+    fn a_command_needs_its_feature_level_and_the_level_never_decreases() {
         let mut state = State::new();
         let (current, needed) = (FeatureLevel(1), FeatureLevel(2));
         assert_eq!(

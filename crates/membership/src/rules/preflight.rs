@@ -9,7 +9,7 @@ use crate::{
 
 /// Checks that a zone change keeps the zone spread and, unless accepted, does not put every slot on one
 /// node.
-pub(crate) fn rezone(
+pub(crate) fn check_zone_change(
     expected: &Expected,
     node: &NodeId,
     zone: &Zone,
@@ -46,7 +46,7 @@ pub(crate) fn rezone(
 
 /// Rejects a joining node that would hold every slot as the first node of a new zone. With at most rf
 /// nodes, every node holds every slot anyway, so the join is allowed.
-pub(crate) fn opens_a_zone(
+pub(crate) fn check_new_zone(
     expected: &Expected,
     node: &NodeId,
     registered: &Registered,
@@ -57,7 +57,7 @@ pub(crate) fn opens_a_zone(
     let joined = (zone.clone(), registered.weight);
     after.members.insert(node.clone(), joined);
     let is_new = !expected.zones().contains(zone);
-    if is_new && after.weighty() > usize::from(rf) && after.carries_all(node, rf) {
+    if is_new && after.weighted() > usize::from(rf) && after.carries_all(node, rf) {
         return Err(Rejection::CarriesAll {
             node: node.clone(),
             zone: zone.clone(),
@@ -69,7 +69,7 @@ pub(crate) fn opens_a_zone(
 /// Checks that another node will hold a replaced member's slots once all earlier changes are done. A
 /// replica set has min(rf, eligible nodes) members, so this fails only if no other node has a nonzero
 /// weight. A ring with rf 1 needs no other replica.
-pub(crate) fn leaves_a_holder(
+pub(crate) fn check_other_holder(
     ring: &RingState,
     expected: &Expected,
     change: &Change,
@@ -78,7 +78,7 @@ pub(crate) fn leaves_a_holder(
         return Ok(());
     };
     let known = expected.members.get(node);
-    let alone = known.is_some_and(|one| one.1.get() > 0) && expected.weighty() == 1;
+    let alone = known.is_some_and(|one| one.1.get() > 0) && expected.weighted() == 1;
     let single = ring.moves_single_replicas && expected.replication.rf == 1;
     if alone && ring.founded && !ring.config.is_cache() && !single {
         return Err(Rejection::ReplacesOnlyHolder {
@@ -94,7 +94,7 @@ pub(crate) fn drain_zone(expected: &Expected, zone: &Zone, accept: bool) -> Resu
     let rf = expected.replication.rf;
     let mut after = expected.clone();
     after.members.retain(|_, one| one.0 != *zone);
-    let left = after.weighty();
+    let left = after.weighted();
     if left < usize::from(rf) {
         let zone = zone.clone();
         return Err(Rejection::ZoneShortens { zone, left, rf });
@@ -120,7 +120,7 @@ pub(crate) fn replication(
     if to == expected.replication {
         return Err(Rejection::SameReplication { to });
     }
-    let found = expected.weighty();
+    let found = expected.weighted();
     if to.rf > expected.replication.rf && found < usize::from(to.rf) {
         return Err(Rejection::RfNeedsNodes { rf: to.rf, found });
     }
@@ -128,7 +128,7 @@ pub(crate) fn replication(
 }
 
 /// Checks that the slot set is well formed and within the ring.
-pub(crate) fn of_ring(ring: &RingState, slots: &Spans) -> Result<(), Rejection> {
+pub(crate) fn check_slots(ring: &RingState, slots: &Spans) -> Result<(), Rejection> {
     let count = ring.slots.slot_count();
     if slots.check(count) {
         return Ok(());
@@ -148,7 +148,7 @@ pub(crate) fn pin(
     slots: &Spans,
     kind: PinKind,
 ) -> Result<(), Rejection> {
-    of_ring(ring, slots)?;
+    check_slots(ring, slots)?;
     if expected.members[node].1.get() == 0 {
         return Err(Rejection::PinWeight { node: node.clone() });
     }

@@ -160,7 +160,7 @@ pub fn summary(ring: &RingState, running: &Repartition, reports: Option<&Reports
 }
 
 /// The most nodes that [`obstacles`] names.
-const NAMED: usize = 5;
+const MAX_NAMED_NODES: usize = 5;
 
 /// What delays a repartition besides its own work, one sentence each.
 #[must_use]
@@ -191,8 +191,8 @@ pub fn obstacles(ring: &RingState, reports: &Reports, now_ms: u64) -> Vec<String
     // An absent node makes every other node report an error, so show errors only if no node is absent.
     down.append(&mut absent);
     let mut sentences = if down.is_empty() { errors } else { down };
-    if let more @ 1.. = sentences.len().saturating_sub(NAMED) {
-        sentences.truncate(NAMED);
+    if let more @ 1.. = sentences.len().saturating_sub(MAX_NAMED_NODES) {
+        sentences.truncate(MAX_NAMED_NODES);
         sentences.push(format!("{more} more node(s) delay the repartition"));
     }
     let retry_ms = reports.stops.retry_in_ms(now_ms);

@@ -170,7 +170,8 @@ impl Fold {
         let changes = table.slots().filter_map(|slot| {
             let (old, new) = (ring.slots.list(slot), table.list(slot));
             let same = old.len() == new.len() && new.iter().all(|one| old.contains(one));
-            (all_change || !same).then(|| chain::led_by_holder(ring, slot, List::from_slice(new)))
+            (all_change || !same)
+                .then(|| chain::with_holder_first(ring, slot, List::from_slice(new)))
         });
         Ok(changes.collect())
     }

@@ -65,7 +65,7 @@ pub(crate) fn awaited<'a>(
         if ring.silenced(node) {
             return None;
         }
-        let left_ms = run_out_ms.saturating_sub(reports.buried_ms(*change, now_ms));
+        let left_ms = run_out_ms.saturating_sub(reports.declared_dead_ms(*change, now_ms));
         Some((*change, node, left_ms))
     })
 }

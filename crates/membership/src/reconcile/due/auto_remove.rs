@@ -8,9 +8,9 @@ use annulus_ring::{Availability, Zone};
 use crate::{Burial, Change, ChangeRecord, Reports, RingCommand, RingState, decide};
 
 /// Automatic removal is suspended if any zone has more members down than this.
-const DOWN_PER_ZONE: usize = 1;
+const MAX_DOWN_PER_ZONE: usize = 1;
 /// Automatic removal is suspended if several members are down, and they exceed one in this many.
-const DOWN_ONE_IN: usize = 4;
+const MEMBERS_PER_DOWN_NODE: usize = 4;
 
 /// The removal of the member that has been down longest, if its delay has passed and the removal is safe.
 pub(super) fn due(ring: &RingState, reports: &Reports, now_ms: u64) -> Option<RingCommand> {
@@ -50,6 +50,6 @@ pub(crate) fn frozen(ring: &RingState) -> bool {
         *down.entry(&member.zone).or_default() += 1;
     }
     let all: usize = down.values().sum();
-    let zone_is_down = down.values().any(|count| *count > DOWN_PER_ZONE);
-    zone_is_down || all > (ring.members.len() / DOWN_ONE_IN).max(1)
+    let zone_is_down = down.values().any(|count| *count > MAX_DOWN_PER_ZONE);
+    zone_is_down || all > (ring.members.len() / MEMBERS_PER_DOWN_NODE).max(1)
 }

@@ -12,9 +12,9 @@ use crate::{
 /// A permit is proposed once this many retained replicas are verified, or all of them.
 const PERMIT_BATCH: usize = 256;
 /// The most slots in one permit. Each adds evidence to the log entry, up to 1 KiB with seven replicas.
-const MAX_PERMIT: usize = 1_024;
+const MAX_PERMIT_SLOTS: usize = 1_024;
 /// A smaller permit is proposed once this long has passed since the last one, in ms.
-const PERMIT_PAUSE_MS: u64 = 5_000;
+const PERMIT_INTERVAL_MS: u64 = 5_000;
 
 /// The command that records permitted replicas which their node no longer reports holding.
 pub(super) fn released(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
@@ -77,10 +77,10 @@ pub(super) fn permit(
             .kept
             .iter()
             .filter_map(|slot| verified(ring, reports, *slot, since))
-            .take(MAX_PERMIT)
+            .take(MAX_PERMIT_SLOTS)
             .collect();
         let enough = proofs.len() == copies.kept.len() || proofs.len() >= PERMIT_BATCH;
-        if proofs.is_empty() || !(enough || reports.permit_waited(now_ms, PERMIT_PAUSE_MS)) {
+        if proofs.is_empty() || !(enough || reports.permit_waited(now_ms, PERMIT_INTERVAL_MS)) {
             continue;
         }
         reports.note_permit(now_ms);

@@ -70,7 +70,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
         .get(name)
         .filter(|ring| ring.recovery.is_none())?;
     reports.see(state, ring, now_ms);
-    if let ControlFlow::Break(command) = under_way(state, ring, reports, now_ms) {
+    if let ControlFlow::Break(command) = urgent_or_running(state, ring, reports, now_ms) {
         return command.map(Next::Propose);
     }
     if ring.founded {
@@ -104,7 +104,7 @@ pub fn next(state: &State, name: &RingName, reports: &mut Reports, now_ms: u64) 
 }
 
 /// The next command for urgent or already running work. `Break` means that no other work may start yet.
-fn under_way(
+fn urgent_or_running(
     state: &State,
     ring: &RingState,
     reports: &mut Reports,
@@ -131,11 +131,11 @@ fn under_way(
     {
         return ControlFlow::Break(Some(command));
     }
-    let flips_back = ring
+    let rolls_back = ring
         .transition
         .as_ref()
         .is_some_and(|transition| transition.step == Step::FlippingBack);
-    if ring.paused.is_some() && !flips_back {
+    if ring.paused.is_some() && !rolls_back {
         return ControlFlow::Break(delete::released(ring, reports));
     }
     if ring.paused.is_none()

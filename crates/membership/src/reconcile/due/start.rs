@@ -7,12 +7,12 @@ use annulus_ring::{Handle, List, SessionId, SlotChange, place};
 use super::current;
 use crate::{
     Change, ChangeId, NodeEvidence, Reports, RingCommand, RingState, burial, chain,
-    decide::may_be_target, fold,
+    decide::check_target, fold,
 };
 
 /// When changes cannot run together, all subsets of one size are tried only if there are at most this
 /// many.
-const ALL_PIECES: usize = 8;
+const MAX_SUBSETS_PER_SIZE: usize = 8;
 
 /// The queued changes that may start.
 pub(super) fn waiting(ring: &RingState) -> fold::Fold {
@@ -70,11 +70,11 @@ fn start(ring: &RingState, fold: &fold::Fold) -> Option<RingCommand> {
         // Placement cannot fail here, because preflight keeps at least rf nodes with a nonzero weight.
         let target = fold.target(ring).ok()?;
         let (link, _) = chain::next_link(ring, &fold, &target).ok()?;
-        if keeps_the_dead(ring, &link) {
+        if includes_dead_member(ring, &link) {
             continue;
         }
         if (fold.accepted.len() == 1 && ring.chain.is_none())
-            || may_be_target(ring, &fold, &target).is_ok()
+            || check_target(ring, &fold, &target).is_ok()
         {
             return Some(start(&fold.accepted, target));
         }
@@ -113,14 +113,16 @@ fn pieces(changes: &[ChangeId]) -> impl Iterator<Item = &[ChangeId]> {
     let halved = |size: &usize| (*size > 1).then_some(size.div_ceil(2));
     let sizes = std::iter::successors(Some(changes.len().max(1)), halved);
     let of_size = move |size: usize| {
-        let all = changes.len().div_ceil(size) <= ALL_PIECES;
-        changes.chunks(size).take(if all { ALL_PIECES } else { 1 })
+        let all = changes.len().div_ceil(size) <= MAX_SUBSETS_PER_SIZE;
+        changes
+            .chunks(size)
+            .take(if all { MAX_SUBSETS_PER_SIZE } else { 1 })
     };
     sizes.flat_map(of_size).chain([&changes[..0]])
 }
 
 /// Whether a new replica set contains a member that was declared dead, which would force a replan.
-fn keeps_the_dead(ring: &RingState, target: &[SlotChange]) -> bool {
+fn includes_dead_member(ring: &RingState, target: &[SlotChange]) -> bool {
     let dead: BTreeSet<Handle> = ring
         .burials()
         .filter_map(|(node, _)| Some(ring.members.get(node)?.handle))
@@ -131,13 +133,13 @@ fn keeps_the_dead(ring: &RingState, target: &[SlotChange]) -> bool {
 
 /// The command that recreates given-up slots, once their new replicas have acknowledged the last change.
 pub(super) fn begin_empty(ring: &RingState, reports: &Reports) -> Option<RingCommand> {
-    let slots = burial::extinct(ring);
+    let slots = burial::recreatable(ring);
     if slots.is_empty() {
         // Some of the slots' dead replicas may still be serving.
         return None;
     }
     let rules = place::Rules::default();
-    let table = place::assign_with(&ring.slots, &burial::living(ring), &rules);
+    let table = place::assign_with(&ring.slots, &burial::live_candidates(ring), &rules);
     // Placement fails if no node with a nonzero weight is up.
     let table = table.ok()?.table;
     let lists: Vec<SlotChange> = slots

@@ -8,7 +8,7 @@ use annulus_ring::{Availability, Handle, Slot, place};
 use super::{start_batches, wave};
 use crate::{
     HandOver, Reports, RingCommand, RingState, State,
-    decide::{may_be_target, reordered},
+    decide::{check_target, reordered},
     fold,
     strategy::PreferredOwners,
 };
@@ -24,21 +24,21 @@ pub(super) fn tidy(
     if !ring.founded || reports.is_tidy(ring) || !wave::round_is_due(ring, reports, now_ms) {
         return None;
     }
-    match fill_up(ring) {
+    match complete_replica_sets(ring) {
         Some(start) => ring.waves.is_empty().then_some(start),
-        None => start_batches(state, ring, evening(ring, reports, now_ms)),
+        None => start_batches(state, ring, rebalance_owners(ring, reports, now_ms)),
     }
 }
 
 /// Starts a transition that fixes replica sets which break the placement rules, once all target nodes are
 /// up. Such sets arise when a slot was recreated with fewer than rf nodes, or a pin was left unsatisfied.
 /// O(slots x rf) if no set needs fixing.
-fn fill_up(ring: &RingState) -> Option<RingCommand> {
+fn complete_replica_sets(ring: &RingState) -> Option<RingCommand> {
     if ring.config.is_cache() || ring.chain.is_some() {
         return None;
     }
     let fold = fold::fold_only(ring, &[]);
-    if may_be_target(ring, &fold, &[]).is_ok() {
+    if check_target(ring, &fold, &[]).is_ok() {
         return None;
     }
     let target = fold.target(ring).ok()?;
@@ -47,7 +47,7 @@ fn fill_up(ring: &RingState) -> Option<RingCommand> {
         member.is_some_and(|member| member.availability == Availability::Up)
     };
     let all_up = target.iter().all(|change| change.to.iter().all(is_up));
-    let is_good = !target.is_empty() && all_up && may_be_target(ring, &fold, &target).is_ok();
+    let is_good = !target.is_empty() && all_up && check_target(ring, &fold, &target).is_ok();
     is_good.then(|| RingCommand::Start {
         changes: Vec::new(),
         base_layout_epoch: ring.layout_epoch,
@@ -129,7 +129,7 @@ pub(super) fn maintenance_wave(
 }
 
 /// The next batches of primary rebalancing, which changes owners but not replicas.
-fn evening(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
+fn rebalance_owners(ring: &RingState, reports: &mut Reports, now_ms: u64) -> Vec<HandOver> {
     let mut wanted = even_owners(ring, &mut reports.preferred_owners);
     if wanted.is_empty() && ring.waves.is_empty() {
         reports.note_tidy(ring);

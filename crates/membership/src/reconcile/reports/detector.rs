@@ -49,7 +49,7 @@ impl Word {
 
 /// The failure detector's record of a member that is or was down.
 #[derive(Clone, Debug)]
-pub(super) struct Watched {
+pub(super) struct DownRecord {
     down: bool,
     /// When this leader first considered the member down.
     down_since_ms: u64,
@@ -63,7 +63,7 @@ pub(super) struct Watched {
 
 impl Reports {
     /// Ages the reported stalls and failing calls.
-    pub(super) fn see_faults(&mut self, ring: &RingState, now_ms: u64) {
+    pub(super) fn refresh_faults(&mut self, ring: &RingState, now_ms: u64) {
         let down_ms = self.liveness.down_ms;
         self.last_stall_ms
             .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < 2 * down_ms);
@@ -112,7 +112,7 @@ impl Reports {
     /// The leader did not run for `stall_ms`, so that time does not count as missed heartbeats.
     pub fn discount_stall(&mut self, stall_ms: u64, now_ms: u64) {
         let heard = self.nodes.values_mut().map(|report| &mut report.heard_ms);
-        for at_ms in heard.chain(&mut self.office_since_ms) {
+        for at_ms in heard.chain(&mut self.leader_since_ms) {
             *at_ms = (*at_ms + stall_ms).min(now_ms);
         }
     }
@@ -122,7 +122,7 @@ impl Reports {
         let heard = self.nodes.contains_key(&member.node_id);
         // However short the down time, agents need time to find a new leader.
         let down_ms = self.liveness.down_ms.max(if heard { 0 } else { DOWN_MS });
-        let mut unheard = self.unheard_ms(member, now_ms);
+        let mut unheard = self.unresponsive_ms(member, now_ms);
         if self.probes.is_down(&member.node_id) {
             unheard = unheard.max(down_ms);
         }
@@ -148,7 +148,7 @@ impl Reports {
             // A new leader inherits the committed availability, and marks others down only after a full
             // timeout.
             if committed_down || silent >= down_ms {
-                let watched = Watched {
+                let watched = DownRecord {
                     down: true,
                     down_since_ms: now_ms,
                     back_since_ms: (heard && unheard < self.liveness.suspect_ms).then_some(now_ms),
@@ -185,13 +185,13 @@ impl Reports {
     }
 
     /// The time since the last message from the member's current incarnation, in ms.
-    fn unheard_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
-        let office_since_ms = *self.office_since_ms.get_or_insert(now_ms);
+    fn unresponsive_ms(&mut self, member: &Member, now_ms: u64) -> u64 {
+        let leader_since_ms = *self.leader_since_ms.get_or_insert(now_ms);
         let heard_ms = self
             .nodes
             .get(&member.node_id)
             .filter(|report| report.incarnation == member.incarnation)
-            .map_or(office_since_ms, |report| report.heard_ms);
+            .map_or(leader_since_ms, |report| report.heard_ms);
         now_ms.saturating_sub(heard_ms)
     }
 
@@ -206,7 +206,7 @@ impl Reports {
                     .nodes
                     .get(&member.node_id)
                     .map(|report| report.heard_ms)
-                    .or(self.office_since_ms)
+                    .or(self.leader_since_ms)
                     .max(self.excused.get(&member.node_id).copied());
                 let silent = heard_ms.map_or(0, |heard| now_ms.saturating_sub(heard));
                 let store_down_ms = self.store_down_ms(&member.node_id, now_ms).unwrap_or(0);

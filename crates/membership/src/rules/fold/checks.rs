@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use annulus_ring::{Availability, NodeId, Weight, Zone};
 
-use super::{emptied, projection::apply};
+use super::{projection::apply, slot_held_only_by};
 use crate::{
     Change, LayoutFault, MAX_MEMBERS, Registered, Rejection, RingState, burial, expected::Expected,
     preflight as rules, strategy,
@@ -47,7 +47,7 @@ pub fn price(ring: &RingState, expected: &Expected, change: &Change) -> Vec<Stri
         notes.extend(strategy::too_few_slots(
             after.strategy,
             ring.config.slot_bits,
-            after.weighty(),
+            after.weighted(),
         ));
     }
     notes
@@ -87,7 +87,7 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             weight,
             accept,
         } => {
-            let registered = newcomer(ring, expected, node)?;
+            let registered = check_newcomer(ring, expected, node)?;
             if let Some(asked) = zone
                 && *asked != registered.zone
             {
@@ -112,22 +112,22 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             if *accept || !ring.founded {
                 return Ok(());
             }
-            rules::opens_a_zone(expected, node, registered)
+            rules::check_new_zone(expected, node, registered)
         }
         Change::Remove { node, burial } => match burial::leaver(ring, expected, node) {
             // The change that makes the member leave has already checked that the ring can do without it.
-            Some(member) => burial::is_true(ring, member, burial),
+            Some(member) => burial::check_removal(ring, member, burial),
             None => {
-                burial::lies(ring, expected, node, burial)?;
-                vacate(expected, node)
+                burial::check_staying_member(ring, expected, node, burial)?;
+                check_vacate(expected, node)
             }
         },
         Change::Replace { node, by, burial } => {
             match burial {
-                Some(burial) => burial::lies(ring, expected, node, burial)?,
-                None => stands(ring, expected, node)?,
+                Some(burial) => burial::check_staying_member(ring, expected, node, burial)?,
+                None => check_active(ring, expected, node)?,
             }
-            let registered = newcomer(ring, expected, by)?;
+            let registered = check_newcomer(ring, expected, by)?;
             let (zone, weight) = &expected.members[node];
             if registered.zone != *zone {
                 return Err(Rejection::ReplacementZone {
@@ -140,14 +140,14 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
             if registered.weight.get() == 0 && weight.get() > 0 {
                 return Err(Rejection::ReplacementWeight { by: by.clone() });
             }
-            rules::leaves_a_holder(ring, expected, change)
+            rules::check_other_holder(ring, expected, change)
         }
         Change::Drain { node } => {
-            stands(ring, expected, node)?;
-            vacate(expected, node)
+            check_active(ring, expected, node)?;
+            check_vacate(expected, node)
         }
         Change::Weight { node, weight } => {
-            stands(ring, expected, node)?;
+            check_active(ring, expected, node)?;
             if expected.members[node].1 == *weight {
                 return Err(Rejection::SameWeight {
                     node: node.clone(),
@@ -155,39 +155,39 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
                 });
             }
             if weight.get() == 0 {
-                vacate(expected, node)?;
+                check_vacate(expected, node)?;
             }
             Ok(())
         }
         Change::Zone { node, zone, accept } => {
-            stands(ring, expected, node)?;
-            rules::rezone(expected, node, zone, *accept)
+            check_active(ring, expected, node)?;
+            rules::check_zone_change(expected, node, zone, *accept)
         }
         Change::Layout { to } if *to == expected.strategy => Err(Rejection::SameCoordinates),
         Change::Layout { .. } if !ring.founded => Err(LayoutFault::NotBootstrapped.into()),
         Change::Layout { .. } => Ok(()),
         Change::Replication { to, accept } => rules::replication(ring, expected, *to, *accept),
         Change::DrainZone { zone, accept } => {
-            let inside: Vec<&NodeId> = expected.standing_in(zone).collect();
+            let inside: Vec<&NodeId> = expected.members_in(zone).collect();
             if inside.is_empty() {
                 return Err(Rejection::UnknownZone { zone: zone.clone() });
             }
             for node in &inside {
-                stands(ring, expected, node)?;
+                check_active(ring, expected, node)?;
             }
-            if let Some(slot) = emptied(ring, inside.into_iter()) {
+            if let Some(slot) = slot_held_only_by(ring, inside.into_iter()) {
                 let zone = zone.clone();
                 return Err(Rejection::ZoneHoldsAll { slot, zone });
             }
             rules::drain_zone(expected, zone, *accept)
         }
         Change::Pin { node, slots, kind } => {
-            stands(ring, expected, node)?;
+            check_active(ring, expected, node)?;
             rules::pin(ring, expected, node, slots, *kind)
         }
         Change::Unpin { node, slots } => {
             if let Some(slots) = slots {
-                rules::of_ring(ring, slots)?;
+                rules::check_slots(ring, slots)?;
             }
             let mut left = expected.pins.clone();
             if !left.remove(node, slots.as_ref()) {
@@ -200,7 +200,7 @@ fn allowed(ring: &RingState, expected: &Expected, change: &Change) -> Result<(),
 
 /// Checks that the node is registered, has an unused address, and is neither a current nor a pending
 /// member.
-fn newcomer<'a>(
+fn check_newcomer<'a>(
     ring: &'a RingState,
     expected: &Expected,
     node: &NodeId,
@@ -229,7 +229,7 @@ fn newcomer<'a>(
 }
 
 /// Checks that the node is a current or pending member that is neither leaving nor down.
-pub(crate) fn stands(
+pub(crate) fn check_active(
     ring: &RingState,
     expected: &Expected,
     node: &NodeId,
@@ -253,15 +253,15 @@ pub(crate) fn stands(
 }
 
 /// Checks that moving all slots off `node` neither shrinks replica sets nor reduces their zone spread.
-fn vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
+fn check_vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     let members = &expected.members;
     let (zone, weight) = &members[node];
     if weight.get() == 0 {
         return Ok(());
     }
     let rf = expected.replication.rf;
-    let weighty = |other: &&(Zone, Weight)| other.1.get() > 0;
-    let now = members.values().filter(weighty).count();
+    let weighted = |other: &&(Zone, Weight)| other.1.get() > 0;
+    let now = members.values().filter(weighted).count();
     // A replica set has min(rf, eligible nodes) members, so it shrinks only if fewer than rf nodes
     // remain.
     if now - 1 < usize::from(rf) {
@@ -273,7 +273,7 @@ fn vacate(expected: &Expected, node: &NodeId) -> Result<(), Rejection> {
     }
     let zones: BTreeSet<&Zone> = members
         .values()
-        .filter(weighty)
+        .filter(weighted)
         .map(|other| &other.0)
         .collect();
     let alone = !members

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The running transition if it is rolling back, in which case none of its changes will take effect.
-fn undone(ring: &RingState) -> Option<&TransitionState> {
+fn rolling_back(ring: &RingState) -> Option<&TransitionState> {
     let transition = ring.transition.as_ref();
     transition.filter(|one| one.step == Step::FlippingBack)
 }
@@ -18,8 +18,8 @@ fn undone(ring: &RingState) -> Option<&TransitionState> {
 /// The projected ring after the running transition completes or finishes rolling back.
 #[must_use]
 pub fn current(ring: &RingState) -> Expected {
-    let undone = undone(ring);
-    let stays = |member: &&Member| match undone {
+    let rolling_back = rolling_back(ring);
+    let stays = |member: &&Member| match rolling_back {
         Some(back) if back.joining.contains(&member.node_id) => false,
         Some(back) if back.draining.contains(&member.node_id) => true,
         Some(_) | None => member.state != MemberState::Draining,
@@ -33,7 +33,7 @@ pub fn current(ring: &RingState) -> Expected {
     let mut replication = ring.config.replication;
     let mut pins = &ring.pins;
     let (mut strategy, mut buckets) = (ring.config.strategy, &ring.buckets);
-    if let Some(transition) = ring.transition.as_ref().filter(|_| undone.is_none()) {
+    if let Some(transition) = ring.transition.as_ref().filter(|_| rolling_back.is_none()) {
         for (node, weight) in &transition.weights {
             if let Some(known) = members.get_mut(node) {
                 known.1 = *weight;
@@ -68,11 +68,11 @@ pub fn current(ring: &RingState) -> Expected {
 
 /// The queued changes, including those that the running rollback will requeue.
 pub(crate) fn queued(ring: &RingState) -> impl Iterator<Item = &ChangeRecord> {
-    let undone = undone(ring);
+    let rolling_back = rolling_back(ring);
     let queued = move |(id, record): &(&ChangeId, &ChangeRecord)| match record.phase {
         ChangePhase::Queued => true,
         ChangePhase::Running(_) if record.is_chained() => false,
-        ChangePhase::Running(_) => undone.is_some_and(|back| back.withdrawn != Some(**id)),
+        ChangePhase::Running(_) => rolling_back.is_some_and(|back| back.withdrawn != Some(**id)),
         ChangePhase::Done | ChangePhase::Aborted | ChangePhase::Refused(_) => false,
     };
     ring.changes.iter().filter(queued).map(|(_, record)| record)

@@ -24,13 +24,13 @@ impl Fold {
         let rules = self.rules(ring);
         let assign = |base: &SlotTable| place::assign_with(base, &self.candidates, &rules);
         let mut table = assign(&self.base(ring))?.table;
-        if !self.lead_by_holders(ring, &rules, &mut table) {
+        if !self.put_holders_first(ring, &rules, &mut table) {
             // Other changes left a replacement's slot with no current replica, so treat it as a join and
             // a drain.
             table = assign(&ring.slots)?.table;
-            let all = self.lead_by_holders(ring, &rules, &mut table);
+            let all = self.put_holders_first(ring, &rules, &mut table);
             if !all && self.pins_yield() {
-                self.lead_by_holders(ring, &Rules::default(), &mut table);
+                self.put_holders_first(ring, &Rules::default(), &mut table);
             }
         }
         Ok(self.changes(ring, &table))
@@ -39,19 +39,19 @@ impl Fold {
     /// Puts a current replica first in every new set, preferring the owner. Placement may not have done
     /// so: it mistakes a replacement for a current replica, and may move a small set entirely. Returns
     /// whether this succeeded for every slot.
-    fn lead_by_holders(&self, ring: &RingState, rules: &Rules, table: &mut SlotTable) -> bool {
+    fn put_holders_first(&self, ring: &RingState, rules: &Rules, table: &mut SlotTable) -> bool {
         let mut all = true;
         let may_replace_all = ring.may_replace_all(table.rf());
         for slot in ring.slots.slots() {
             let old = ring.slots.list(slot);
             let mut list = List::from_slice(table.list(slot));
-            let is_led_by_a_holder = match (old.first(), list.first()) {
+            let holder_is_first = match (old.first(), list.first()) {
                 _ if may_replace_all && !old.iter().any(|held| list.contains(held)) => true,
                 (Some(owner), Some(first)) if list.contains(owner) => first == owner,
                 (Some(_), Some(first)) => old.contains(first),
                 _ => true,
             };
-            if is_led_by_a_holder {
+            if holder_is_first {
                 continue;
             }
             let place = |list: &List| {
@@ -59,7 +59,7 @@ impl Fold {
                 old.iter().find_map(place)
             };
             let holder = place(&list).or_else(|| {
-                list = self.with_a_holder(old, &list, rules, slot)?;
+                list = self.with_current_replica(old, &list, rules, slot)?;
                 place(&list)
             });
             match holder {
@@ -75,7 +75,7 @@ impl Fold {
 
     /// `list` with one member swapped for a replica from `old`, keeping its zone spread at the cost of
     /// balance. `None` if pins or zones allow no swap.
-    fn with_a_holder(
+    fn with_current_replica(
         &self,
         old: &[Handle],
         list: &List,
@@ -134,7 +134,7 @@ impl Fold {
             .replication
             .unwrap_or(ring.config.replication);
         let from = ring.replication();
-        let to = view::with_nodes(configured, view::weighty(&self.candidates));
+        let to = view::with_nodes(configured, view::weighted(&self.candidates));
         (from != to).then_some(Requorum { from, to })
     }
 
