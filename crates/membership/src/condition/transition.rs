@@ -168,7 +168,7 @@ impl Observed<'_> {
     }
 }
 
-/// The copy that new writes keep furthest from being verified, and its lag in records.
+/// The slot whose copy lags new writes the most, and its lag in records.
 fn worst_lag(report: &NodeReport, session: SessionId) -> Option<(Slot, u64)> {
     let copies = report
         .slots

@@ -134,7 +134,7 @@ impl Command {
 pub enum RingCommand {
     /// Creates the ring and publishes epoch 1, without members.
     Create {
-        /// Its settings.
+        /// The ring's settings.
         config: RingConfig,
         /// Accept quorums that break `w + r > rf` or `w > rf/2`.
         accept: bool,
@@ -164,7 +164,7 @@ pub enum RingCommand {
     SetService {
         /// The node.
         node: NodeId,
-        /// Its incarnation.
+        /// The node's incarnation.
         incarnation: Incarnation,
         /// The new address, if any.
         service: Option<Endpoint>,
@@ -213,7 +213,7 @@ pub enum RingCommand {
         hash: Option<HashName>,
         /// `None` keeps the seed.
         seed: Option<u64>,
-        /// The members whose agents declared support, sorted.
+        /// The members whose agents support repartitioning, sorted.
         capable: Vec<NodeId>,
     },
     /// Stops the ring for a repartition's cutover. `FinishConversion` or `AbortConversion` follows.
@@ -223,7 +223,8 @@ pub enum RingCommand {
     },
     /// Cancels the running repartition.
     AbortRepartition,
-    /// Returns from a joint step that has sealed slots to the step before it.
+    /// Returns a single-replica transition from the joint step to the verified step, which unseals its
+    /// slots.
     Unseal {
         /// The epoch that entered the joint step.
         entered: Epoch,
@@ -435,9 +436,9 @@ pub struct Registration {
     pub birth: Birth,
     /// The node's advertised address.
     pub endpoint: Endpoint,
-    /// Its zone, as configured at the agent.
+    /// The zone that the agent is configured with.
     pub zone: Zone,
-    /// Its weight, as configured at the agent.
+    /// The weight that the agent is configured with.
     pub weight: Weight,
 }
 

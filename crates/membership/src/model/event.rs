@@ -34,7 +34,7 @@ pub enum Event {
     },
     /// A ring was created.
     RingCreated {
-        /// Its settings.
+        /// The ring's settings.
         config: RingConfig,
     },
     /// A data directory was registered and given an incarnation.
@@ -270,7 +270,7 @@ pub enum Event {
     IdentityRevoked {
         /// `ROLE/NAME`.
         identity: String,
-        /// Its time, caller and reason.
+        /// The time, caller and reason of the revocation.
         revocation: Revocation,
     },
     /// A revocation ended.

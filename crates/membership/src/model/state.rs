@@ -287,13 +287,13 @@ pub struct ChangeRecord {
     /// Whether the safety window of the member that this change declares dead has expired.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ran_out: bool,
-    /// The inverse change, set if this one took effect in a link of a chain.
+    /// The inverse change. It is set once this change has taken effect in a chain that is still running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<Change>,
 }
 
 impl ChangeRecord {
-    /// Whether it has taken effect and waits for the end of a chain.
+    /// Whether the change has taken effect and waits for the end of a chain.
     #[must_use]
     pub fn is_chained(&self) -> bool {
         self.undo.is_some() && !self.phase.ended()

@@ -131,7 +131,7 @@ pub fn greet(ring: &RingState, hello: &Hello) -> Greeting {
         return Greeting::Refuse(Rejection::ForeignData { node: node.clone() });
     }
     if !hello.incarnation.is_zero() && hello.incarnation <= ring.incarnation_floor {
-        // Its registration was forgotten or lost. It holds nothing, so it can start over.
+        // The node's registration was forgotten or lost. It holds no data, so it can register again.
         return Greeting::Welcome {
             incarnation: hello.incarnation,
             discard: true,

@@ -11,7 +11,7 @@ const RETRY_MS: (u64, u64) = (10_000, 600_000);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stops {
     of: TransitionId,
-    /// The epoch that began the running stop, and when this leader first saw it.
+    /// The epoch that began the current write stop, and when this leader first saw it.
     running: Option<(Epoch, u64)>,
     pause_ms: u64,
     retry_at_ms: u64,

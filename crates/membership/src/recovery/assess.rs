@@ -20,9 +20,10 @@ const MAX_ANCESTORS: usize = 64;
 /// What a node reports during recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeState {
-    /// Its handshake.
+    /// The node's handshake.
     pub hello: Hello,
-    /// Its newest persisted view. The node must not obey a newer one of the lost history afterwards.
+    /// The node's newest persisted view. After reporting it, the node must not adopt a newer view of the
+    /// lost history.
     pub mark: Mark,
     /// See [`State::standing`].
     pub published: Option<Checksum>,
@@ -43,7 +44,7 @@ pub struct Assessment {
     pub newest: Mark,
     /// Members of that state that have reported.
     pub reported: Vec<NodeId>,
-    /// Its other members, except those declared dead.
+    /// The members of that state that have not reported, except those declared dead.
     pub absent: Vec<NodeId>,
     /// Members that the servers' state lacks.
     pub added: Vec<NodeId>,
@@ -65,7 +66,8 @@ pub struct Assessment {
 
 /// The node whose view [`assess`] needs; `None` if the servers' state is the newest.
 ///
-/// If the histories have forked, the nodes' wins even with a lower epoch, because the data follows it.
+/// If the histories have forked, the nodes' history wins even with a lower epoch, because the data
+/// follows it.
 #[must_use]
 pub fn newest<'a>(state: &State, name: &RingName, nodes: &'a [NodeState]) -> Option<&'a NodeState> {
     let is_ahead = |node: &&NodeState| {

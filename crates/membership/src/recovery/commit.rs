@@ -10,7 +10,8 @@ use crate::{
     decide::Decision,
 };
 
-/// Escaping at most doubles a part, which keeps its entry below the log's limit of 8 MiB.
+/// The most bytes of state per log entry. JSON escaping at most doubles them, which stays below the limit
+/// of 8 MiB.
 const PART_BYTES: usize = 3 << 20;
 
 /// A piece of the rebuilt ring's JSON.

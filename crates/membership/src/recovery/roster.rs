@@ -112,7 +112,8 @@ impl RingState {
                 }
             }
         }
-        // A join that returned to the queue leaves staging replicas on its node.
+        // A node whose join is queued may hold staging replicas from an earlier attempt, so it need not
+        // be empty.
         if incarnation > last
             && !self.members.contains_key(node)
             && (hello.empty || self.joins(node))

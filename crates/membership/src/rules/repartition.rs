@@ -29,7 +29,8 @@ pub struct Repartition {
     pub begun: Epoch,
 }
 
-/// The end of a repartition. Nodes that were away learn from it what to promote.
+/// A completed repartition. Nodes that missed its epoch learn from this which staging replicas to
+/// promote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cutover {
     /// The repartition's session.

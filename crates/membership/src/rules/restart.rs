@@ -59,8 +59,8 @@ fn needs(ring: &RingState, up: &BTreeSet<Handle>) -> Vec<Need> {
     needs
 }
 
-/// Whether a member can stand in for a peer now: it is connected, responsive and not in maintenance,
-/// and none of its replicas is old or missing.
+/// Whether a member counts toward quorums while a peer is stopped: it is connected, responsive and not in
+/// maintenance, and none of its replicas is old or missing.
 pub fn up<'a>(
     ring: &'a RingState,
     reports: &'a Reports,

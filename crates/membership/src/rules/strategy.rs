@@ -112,7 +112,7 @@ pub(crate) fn renumber(ring: &RingState, expected: &mut Expected, change: &Chang
 /// A warning, if 2^`bits` slots are too few to balance this many nodes.
 pub(crate) fn too_few_slots(strategy: Strategy, bits: u8, nodes: usize) -> Option<String> {
     let slots = 1_usize << bits;
-    // The slots strategy balances to within one slot, so it needs far fewer.
+    // The slots layout balances to within one slot, so one slot per node is enough.
     let wanted = nodes
         * if strategy.is_slots() {
             1
@@ -139,7 +139,8 @@ impl Fold {
         self.afterwards.strategy.unwrap_or(ring.config.strategy)
     }
 
-    /// Whether the final table is fixed regardless of the current one, so that it may take a chain.
+    /// Whether the layout fixes the final table regardless of the current one. Reaching it may need a
+    /// chain.
     pub(crate) fn is_prescribed(&self, ring: &RingState) -> bool {
         !self.strategy(ring).is_slots() || chain::origin(ring).is_some()
     }
@@ -222,7 +223,8 @@ impl RingState {
             return placement;
         }
         for (node, member) in &self.members {
-            // The limits were checked for a joining node under the strategy that it joins.
+            // Give a joining node the tokens of the new layout, since the limits were checked against
+            // that one.
             let joins = self
                 .transition
                 .as_ref()

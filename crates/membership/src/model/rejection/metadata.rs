@@ -67,7 +67,8 @@ impl Rejection {
         }
     }
 
-    /// The stored form has only the rendered error, so this finds the setting that renders to it.
+    /// Recovers the typed error. Only its message is stored, so this searches for settings that produce
+    /// that message.
     fn replication_error(&self) -> Option<ReplicationError> {
         let quorums =
             |rf| (1..=rf).flat_map(move |w| (1..=rf).map(move |r| Replication { rf, w, r }));

@@ -234,7 +234,7 @@ pub(crate) fn tails(ring: &RingState, reports: &Reports, wave: &Wave) -> Option<
     ready.then(|| others.filter(|node| *node != wave.successor).collect())
 }
 
-/// The nodes whose tails the successor has stored, once it has.
+/// The nodes whose tails the successor has stored; `None` until it has stored them all.
 pub(super) fn stored<'a>(
     ring: &RingState,
     wave: &Wave,

@@ -68,7 +68,8 @@ impl Reports {
         self.last_stall_ms
             .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < 2 * down_ms);
         self.damped.retain(|_, until_ms| now_ms < *until_ms);
-        // A fault that only writes reveal would recur as soon as the owner had its slots back.
+        // Keep slots away from a cut-off owner for a while: the fault shows only under writes and would
+        // recur.
         for wave in ring.waves.values().filter(|wave| wave.intent.is_some()) {
             let owner = ring.members.get(&wave.owner);
             let cut_off = (self.nodes.get(&wave.owner)).is_some_and(|one| !one.cut_off.is_empty());

@@ -55,7 +55,7 @@ pub struct NodeReport {
     pub unreached: Vec<(NodeId, String)>,
     /// As an incoming cache replica, the session and its hits per 1,000 lookups.
     pub hits: Option<(SessionId, u16)>,
-    /// Its store can change the hash.
+    /// Whether its store supports repartitioning.
     pub can_repartition: bool,
     /// Slots whose replica is old or missing, and has not matched an owner's digest since.
     pub untrusted: BTreeSet<Slot>,
@@ -151,7 +151,7 @@ pub struct Report {
     pub untrusted: BTreeSet<Slot>,
     /// See [`NodeReport::failing`].
     pub failing: BTreeSet<NodeId>,
-    /// The age of its oldest unfinished disk write, if that is long.
+    /// The age of the node's oldest unfinished disk write in ms, if that write has stalled.
     pub stalled_ms: Option<u64>,
     /// See [`NodeReport::repartition`].
     pub repartition: Option<Progress>,
