@@ -49,6 +49,7 @@ mod control;
 pub mod guard;
 pub mod identity;
 pub mod peer;
+mod server;
 pub mod store;
 mod transfer;
 mod types;
@@ -62,6 +63,7 @@ pub use guard::{
 pub use identity::IdentityError;
 pub use metrics::Metrics;
 pub use peer::{PeerService, detour::PeerServer, shadow::Shadow};
+pub use server::{BindError, NodeServer, Services};
 #[cfg(feature = "conformance")]
 pub use store::conformance;
 pub use store::{

@@ -4,73 +4,90 @@ mod membership;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use annulus_ring::{Endpoint, NodeId, RingName, Zone};
+use annulus_ring::Endpoint;
 use annulus_security::Tls;
 use annulus_sidecar::{AgentConfig, Check, Remote, Sidecar};
 use clap::Args;
+use serde::{Deserialize, Deserializer};
 use tokio::net::TcpListener;
 
 use self::membership::{Membership, MembershipArgs};
-use super::{advertise, cannot_start, closing::Closing, config};
+use super::{
+    advertise, cannot_start,
+    closing::Closing,
+    config::{self, GLOBAL_KEYS, Keys, required},
+    flags::{DAEMON_KEYS, Daemon, DaemonArgs, NODE_KEYS, Node, NodeArgs},
+};
 use crate::{
     exit::{Failure, Result},
     input::{
         Global,
-        tls::ModeArgs,
-        values::{self, parse_address, parse_duration},
+        values::{self, parse_duration},
     },
+};
+
+const OWN_KEYS: &[&str] = &["service", "health", "hooks", "hook_timeout"];
+pub(super) static KEYS: Keys = Keys {
+    command: "annulus agent",
+    known: &[
+        NODE_KEYS,
+        DAEMON_KEYS,
+        GLOBAL_KEYS,
+        OWN_KEYS,
+        membership::KEYS,
+    ],
+    other: &super::serve::KEYS,
 };
 
 /// `annulus agent`.
 #[derive(Clone, Debug, Args)]
+#[command(
+    mut_arg("ring", |arg| arg.help("Name of a ring created with `--kind cache`")),
+    mut_arg("listen", |arg| arg.help("Address to listen on for other agents [default: a free port on the service's host]")),
+    mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
+    mut_arg("data_dir", |arg| arg.help("Directory for the node's identity [default: annulus-agent/RING/NODE]"))
+)]
 pub struct AgentArgs {
-    /// Name of a ring created with `--kind cache`
-    #[arg(long)]
-    pub ring: RingName,
-    /// Node name
-    #[arg(long)]
-    pub node: NodeId,
-    /// Failure domain; a slot's replicas are spread across zones
-    #[arg(long)]
-    pub zone: Zone,
-    /// Weight relative to other nodes
-    #[arg(long, default_value_t = config::DEFAULT_WEIGHT)]
-    pub weight: u32,
-    /// Address at which callers reach the service
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
-    pub service: Endpoint,
-    /// Health check: tcp, grpc, grpc:SERVICE, or an HTTP path or URL
-    #[arg(long, value_name = "CHECK", default_value = "tcp")]
-    pub health: Check,
-    /// POST to prepare, gained and lost under this HTTP path or URL [default: no hooks]
-    #[arg(long, value_name = "URL")]
-    pub hooks: Option<String>,
-    /// Time limit of one hook call
-    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration, requires = "hooks")]
-    pub hook_timeout: Duration,
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    service: ServiceArgs,
     #[command(flatten)]
     membership: MembershipArgs,
-    /// Address to listen on for other agents [default: a free port on the service's host]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub listen: Option<SocketAddr>,
-    /// Address that other agents connect to [default: the listen address]
-    #[arg(long, value_name = "HOST:PORT", requires = "listen")]
-    pub advertise: Option<String>,
-    /// Directory for the node's identity [default: annulus-agent/RING/NODE]
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub metrics: Option<SocketAddr>,
-    /// The stage of a migration to TLS.
     #[command(flatten)]
-    pub mode: ModeArgs,
-    /// Allow unauthenticated plaintext on non-loopback addresses
-    #[arg(long)]
-    pub insecure: bool,
-    /// Exit when standard input closes (for child processes)
-    #[arg(long, hide = true)]
-    pub until_stdin_closes: bool,
+    daemon: DaemonArgs,
+}
+
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
+struct ServiceArgs {
+    /// Address at which callers reach the service
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
+    #[serde(deserialize_with = "service")]
+    service: Option<Endpoint>,
+    /// Health check: tcp, grpc, grpc:SERVICE, or an HTTP path or URL [default: tcp]
+    #[arg(long, value_name = "CHECK")]
+    #[serde(deserialize_with = "check")]
+    health: Option<Check>,
+    /// POST to prepare, gained and lost under this HTTP path or URL [default: no hooks]
+    #[arg(long, value_name = "URL")]
+    hooks: Option<String>,
+    /// Time limit of one hook call [default: 1m]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[serde(deserialize_with = "duration")]
+    hook_timeout: Option<Duration>,
+}
+
+fn service<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Endpoint>, D::Error> {
+    config::as_flag(from, parse_service)
+}
+
+fn check<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Check>, D::Error> {
+    config::as_flag(from, str::parse::<Check>)
+}
+
+fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    config::as_flag(from, parse_duration)
 }
 
 fn parse_service(text: &str) -> Result<Endpoint, String> {
@@ -81,7 +98,40 @@ fn parse_service(text: &str) -> Result<Endpoint, String> {
     }
 }
 
-impl AgentArgs {
+/// [`AgentArgs`], merged with the configuration file.
+struct Settings {
+    daemon: Daemon,
+    node: Node,
+    membership: MembershipArgs,
+    service: Endpoint,
+    health: Check,
+    hooks: Option<String>,
+    hook_timeout: Duration,
+}
+
+impl Settings {
+    fn load(global: &Global, args: &AgentArgs) -> Result<Self> {
+        let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+        let node = args.node.merge(&daemon.file)?;
+        let (mut own, file) = (args.service.clone(), daemon.file.parse::<ServiceArgs>()?);
+        fill!(own, file; service, health, hooks, hook_timeout);
+        if own.hook_timeout.is_some() {
+            required(own.hooks.as_ref(), "--hooks", "hooks")?;
+        }
+        if node.advertise.is_some() {
+            required(daemon.listen, "--listen", "listen")?;
+        }
+        Ok(Self {
+            membership: args.membership.merge(&daemon.file)?,
+            daemon,
+            node,
+            service: required(own.service, "--service", "service")?,
+            health: own.health.unwrap_or(Check::Tcp),
+            hooks: own.hooks,
+            hook_timeout: own.hook_timeout.unwrap_or(Duration::from_secs(60)),
+        })
+    }
+
     fn remote(&self) -> Result<Remote> {
         let remote = Remote::new(self.service.clone(), self.health.clone())
             .map_err(|error| Failure::usage(format!("--health: {error}"), "correct --health"))?;
@@ -100,12 +150,10 @@ impl AgentArgs {
     }
 
     fn identity_dir(&self) -> PathBuf {
-        let default =
-            || PathBuf::from_iter(["annulus-agent", self.ring.as_str(), self.node.as_str()]);
-        self.data_dir
-            .clone()
-            .unwrap_or_else(default)
-            .join("sidecar-identity")
+        let Node { ring, id, .. } = &self.node;
+        let default = || PathBuf::from_iter(["annulus-agent", ring.as_str(), id.as_str()]);
+        let dir = self.node.data_dir.clone().unwrap_or_else(default);
+        dir.join("sidecar-identity")
     }
 
     async fn bind(
@@ -114,7 +162,7 @@ impl AgentArgs {
         flag: &str,
         address: SocketAddr,
     ) -> Result<TcpListener> {
-        config::loopback_unless(self.insecure, tls, flag, address)?;
+        config::loopback_unless(self.daemon.insecure, tls, flag, address)?;
         TcpListener::bind(address).await.map_err(|error| {
             Failure::failed(
                 format!("cannot listen on {address}: {error}"),
@@ -125,7 +173,7 @@ impl AgentArgs {
 
     /// The listener for other agents, and the address to advertise for it.
     async fn bind_peers(&self, tls: Option<&Tls>) -> Result<(TcpListener, Endpoint)> {
-        let address = match self.listen {
+        let address = match self.daemon.listen {
             Some(address) => address,
             None => {
                 let service = super::resolve(&self.service).await.map_err(cannot_start)?;
@@ -134,32 +182,34 @@ impl AgentArgs {
         };
         let listener = self.bind(tls, "--listen", address).await?;
         let bound = listener.local_addr()?;
-        let advertised = match (&self.advertise, self.service.as_str().rsplit_once(':')) {
-            (Some(address), _) => address.clone(),
+        let advertised = match (&self.node.advertise, self.service.as_str().rsplit_once(':')) {
+            (Some(address), _) => address.to_string(),
             // Certificates usually list the host's name rather than its IP address.
-            (None, Some((host, _))) if self.listen.is_none() => format!("{host}:{}", bound.port()),
+            (None, Some((host, _))) if self.daemon.listen.is_none() => {
+                format!("{host}:{}", bound.port())
+            }
             (None, _) => bound.to_string(),
         };
         Ok((listener, advertise::parse(&advertised)?))
     }
 
-    async fn start(&self, global: &Global) -> Result<Sidecar> {
+    async fn start(&self) -> Result<Sidecar> {
         let remote = self.remote()?;
-        let tls = global.tls.load(self.mode.or(None)?)?;
+        let tls = self.daemon.global.tls.load(self.daemon.mode)?;
         let (listener, endpoint) = self.bind_peers(tls.as_ref()).await?;
         let address = listener.local_addr()?;
-        let metrics = match self.metrics {
+        let metrics = match self.daemon.metrics {
             Some(address) => Some(self.bind(tls.as_ref(), "--metrics", address).await?),
             None => None,
         };
         let mut config = AgentConfig::new(
             self.identity_dir(),
-            self.ring.clone(),
-            self.node.clone(),
+            self.node.ring.clone(),
+            self.node.id.clone(),
             endpoint,
-            self.zone.clone(),
-            config::weight(self.weight)?,
-            values::endpoints(&global.endpoints, "--endpoints")?,
+            self.node.zone.clone(),
+            self.node.weight,
+            values::endpoints(&self.daemon.global.endpoints, "--endpoints")?,
         );
         config.dial = tls.into();
         let sidecar = Sidecar::start(config, listener, remote).map_err(cannot_start)?;
@@ -173,9 +223,10 @@ impl AgentArgs {
 
 /// Runs `annulus agent` until a signal comes.
 pub async fn run(global: &Global, args: &AgentArgs) -> Result {
-    let membership = Membership::new(global, args)?;
+    let args = &Settings::load(global, args)?;
+    let membership = Membership::new(args)?;
     let closing = Closing::listen()?;
-    let sidecar = args.start(global).await?;
+    let sidecar = args.start().await?;
     let left = tokio::select! {
         left = serve(args, &sidecar, &membership, closing) => left,
         reason = sidecar.ended() => Err(Failure::failed(reason, "fix the cause and restart the process")),
@@ -199,7 +250,7 @@ pub async fn run(global: &Global, args: &AgentArgs) -> Result {
 
 /// Returns whether the node has left the ring.
 async fn serve(
-    args: &AgentArgs,
+    args: &Settings,
     sidecar: &Sidecar,
     membership: &Membership<'_>,
     mut closing: Closing,
@@ -209,7 +260,7 @@ async fn serve(
         membership.join().await
     };
     let why = tokio::select! {
-        why = closing.wait(args.until_stdin_closes) => why,
+        why = closing.wait(args.daemon.until_stdin_closes) => why,
         Err(failure) = join, if args.membership.join => return Err(failure),
     };
     if !args.membership.drain_on_exit {
@@ -233,4 +284,47 @@ async fn serve(
         _ = closing.wait(false) => {}
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::parse;
+
+    fn settings(flags: &str, text: &str) -> Result<Settings> {
+        let text = format!("ring = 'r'\nnode = 'n'\nzone = 'z'\n{text}");
+        let (global, args, _file) = parse::<AgentArgs>(flags, &text);
+        Settings::load(&global, &args)
+    }
+
+    #[test]
+    fn flags_override_the_file_and_fill_its_gaps() {
+        let text = "service = 'file:1'\nhealth = '/up'\nhook_timeout = '30s'\njoin = true";
+        let found =
+            settings("--service flag:1 --hooks /h --drain-on-exit", text).expect("complete");
+        assert_eq!(found.service.as_str(), "flag:1");
+        assert_eq!(found.health, Check::Http("/up".to_owned()));
+        assert_eq!(found.hook_timeout, Duration::from_secs(30));
+        assert!(found.membership.join && found.membership.drain_on_exit);
+    }
+
+    #[test]
+    fn incomplete_or_invalid_settings_are_usage_errors() {
+        for (flags, text, expected) in [
+            ("", "", "--service is missing"),
+            ("", "service = '0.0.0.0:1'", "line 4"),
+            ("--service a:1", "health = 'ping'", "expected tcp"),
+            ("--service a:1 --hook-timeout 1s", "", "--hooks is missing"),
+            ("--service a:1", "advertise = 'a:2'", "--listen is missing"),
+            (
+                "--service a:1",
+                "operator_key = 'k'",
+                "--operator-cert is missing",
+            ),
+        ] {
+            let failure = settings(flags, text).err().expect(expected);
+            assert_eq!(failure.kind(), crate::exit::Kind::Usage);
+            assert!(failure.to_string().contains(expected), "{failure}");
+        }
+    }
 }

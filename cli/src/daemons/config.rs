@@ -1,63 +1,125 @@
-//! Configuration files: TOML with known keys only, and what flags override.
-//!
-//! A key that is not known is an error that names the nearest one that is: a setting that is
-//! silently ignored is worse than one that is refused.
+//! The TOML loader of every daemon. An unknown key is an error that names the nearest known key.
 
-use std::path::Path;
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+};
 
 use annulus_security::{Mode, Tls};
-use serde::de::DeserializeOwned;
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeOwned, Error},
+};
 
-use crate::exit::{Failure, Result};
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, values},
+};
 
-/// The weight of a node that says none.
+/// The weight of a node that sets none.
 pub const DEFAULT_WEIGHT: u32 = 100;
 
-/// Keys of one command's file, dotted for those in tables (`"log.keep_entries"`).
-#[derive(Clone, Copy, Debug)]
+/// The keys of one command's file. Keys in tables are dotted, as in `"log.keep_entries"`.
+#[derive(Clone, Copy)]
 pub struct Keys {
-    /// Whose they are.
+    /// The command, for messages.
     pub command: &'static str,
-    /// All of them.
-    pub known: &'static [&'static str],
-    /// The other command that reads a file, and its keys.
-    pub other: (&'static str, &'static [&'static str]),
+    /// Groups of keys.
+    pub known: &'static [&'static [&'static str]],
+    /// The command whose file is most likely to be passed by mistake.
+    pub other: &'static Keys,
+}
+
+/// The keys that [`File::global`] reads.
+pub const GLOBAL_KEYS: &[&str] = &["control", "tls_ca", "tls_cert", "tls_key"];
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GlobalKeys {
+    #[serde(deserialize_with = "list")]
+    control: Option<Vec<String>>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
 }
 
 /// How alike two keys must be for one to be taken for a misspelling of the other, 0 to 1.
 const NEAR: f64 = 0.6;
-/// What to do about most errors.
-const NEXT: &str = "correct the file; the configuration reference lists every key";
 
-/// Reads `path` as TOML into `T`. Keys are judged first: a misspelt key that is required must be
-/// told by its name, not as missing.
-///
-/// # Errors
-/// [`crate::exit::Kind::Usage`]: the file cannot be read, is no TOML, has an unknown key, or a
-/// value of the wrong kind.
-pub fn load<T: DeserializeOwned>(path: &Path, keys: Keys) -> Result<T> {
-    let shown = path.display();
-    let text = annulus_util::read_toml_text(path).map_err(|error| {
-        Failure::usage(
-            format!("configuration {shown}: {error}"),
-            "pass a readable file to --config, or pass the settings as flags",
-        )
-    })?;
-    parse(&text, keys)
-        .map_err(|message| Failure::usage(format!("configuration {shown}: {message}"), NEXT))
+/// A configuration file whose keys are all known. The default is an empty file.
+#[derive(Default)]
+pub struct File {
+    /// The start of error messages, which names the file.
+    pub prefix: String,
+    text: String,
 }
 
-/// [`load`] from text.
-fn parse<T: DeserializeOwned>(text: &str, keys: Keys) -> Result<T, String> {
-    // A syntax error would quote a line of the key.
-    if text.contains("PRIVATE KEY-----") {
-        return Err("it contains a private key; tls_key takes the path of a file".to_owned());
+impl File {
+    /// Reads `path`, if given. Keys are checked before values, so that a misspelled required key is
+    /// reported as misspelled rather than missing.
+    pub fn load(path: Option<&Path>, keys: Keys) -> Result<Self> {
+        let Some(path) = path else {
+            return Ok(Self::default());
+        };
+        let prefix = format!("configuration {}: ", path.display());
+        let text = annulus_util::read_toml_text(path).map_err(|error| {
+            Failure::usage(
+                format!("{prefix}{error}"),
+                "pass a readable file to --config, or pass the settings as flags",
+            )
+        })?;
+        let file = Self { prefix, text };
+        // A syntax error would quote a line of the key.
+        if file.text.contains("PRIVATE KEY-----") {
+            return Err(file.invalid("it contains a private key; tls_key takes the path of a file"));
+        }
+        check_keys(&file.parse()?, "", keys).map_err(|message| file.invalid(&message))?;
+        Ok(file)
     }
-    let table: toml::Table = text
-        .parse()
-        .map_err(|error: toml::de::Error| for_people(&error))?;
-    check_keys(&table, "", keys)?;
-    toml::from_str(text).map_err(|error| for_people(&error))
+
+    /// Reads the keys that `T` has, and ignores the others.
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T> {
+        toml::from_str(&self.text).map_err(|error| self.invalid(&for_people(&error)))
+    }
+
+    /// `flags`, with the file's endpoints and TLS files where no flag or variable sets them.
+    pub fn global(&self, flags: &Global) -> Result<Global> {
+        let (file, mut global) = (self.parse::<GlobalKeys>()?, flags.clone());
+        global.tls = flags.tls.or(file.tls_ca, file.tls_cert, file.tls_key);
+        if let Some(control) = file.control.filter(|_| !flags.endpoints_given) {
+            values::endpoints(&control, "control")?;
+            global.endpoints = values::items(&control).map(str::to_owned).collect();
+        }
+        Ok(global)
+    }
+
+    fn invalid(&self, message: &str) -> Failure {
+        Failure::usage(
+            format!("{}{message}", self.prefix),
+            "correct the file; the configuration reference lists every key",
+        )
+    }
+}
+
+/// Reads an array of strings, or one string in the form that the flag takes.
+pub fn list<'de, D: Deserializer<'de>, T: From<Vec<String>>>(from: D) -> Result<T, D::Error> {
+    let items: Vec<String> = match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => vec![text],
+        other => other.try_into().map_err(D::Error::custom)?,
+    };
+    Ok(items.into())
+}
+
+/// Reads a string or a number with the parser of its flag.
+pub fn as_flag<'de, D: Deserializer<'de>, T, E: Display>(
+    from: D,
+    parse: fn(&str) -> Result<T, E>,
+) -> Result<Option<T>, D::Error> {
+    let text = match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => text,
+        other => other.to_string(),
+    };
+    parse(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// The parser's message, without the words of the language it is written in.
@@ -72,7 +134,7 @@ fn for_people(error: &toml::de::Error) -> String {
 }
 
 fn check_keys(table: &toml::Table, prefix: &str, keys: Keys) -> Result<(), String> {
-    let known = keys.known;
+    let known = keys.known.concat();
     for (key, value) in table {
         let full = format!("{prefix}{key}");
         let inner = format!("{full}.");
@@ -94,16 +156,16 @@ fn check_keys(table: &toml::Table, prefix: &str, keys: Keys) -> Result<(), Strin
 }
 
 fn unknown(found: &str, keys: Keys) -> String {
-    let (other, others) = keys.other;
-    if others.contains(&found) {
-        let command = keys.command;
+    if keys.other.known.concat().contains(&found) {
+        let (other, command) = (keys.other.command, keys.command);
         return format!("`{found}` is a key of `{other}`, not of `{command}`");
     }
-    match annulus_util::nearest_key(found, keys.known).filter(|(_, score)| *score >= NEAR) {
+    let known = keys.known.concat();
+    match annulus_util::nearest_key(found, &known).filter(|(_, score)| *score >= NEAR) {
         Some((nearest, _)) => format!("unknown key `{found}`; did you mean `{nearest}`?"),
         None => format!(
             "unknown key `{found}`; expected one of {}",
-            keys.known.join(", ")
+            known.join(", ")
         ),
     }
 }
@@ -145,23 +207,19 @@ pub fn required<T>(value: Option<T>, flag: &str, key: &str) -> Result<T> {
     })
 }
 
-/// A node's share.
-///
-/// # Errors
-/// [`crate::exit::Kind::Usage`] beyond the largest.
-pub fn weight(weight: u32) -> Result<annulus_ring::Weight> {
-    annulus_ring::Weight::new(weight).ok_or_else(|| {
-        Failure::usage(
-            format!("weight {weight} is too large"),
-            "weights are relative: use smaller ones",
-        )
-    })
+/// Both values or neither, for a certificate and its key. The flags are `--NAME-cert` and `--NAME-key`.
+pub fn pair<T>(name: &str, cert: Option<T>, key: Option<T>) -> Result<Option<(T, T)>> {
+    if cert.is_none() && key.is_none() {
+        return Ok(None);
+    }
+    Ok(Some((
+        required(cert, &format!("--{name}-cert"), &format!("{name}_cert"))?,
+        required(key, &format!("--{name}-key"), &format!("{name}_key"))?,
+    )))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-
     use super::*;
 
     #[derive(Debug, Deserialize)]
@@ -174,29 +232,35 @@ mod tests {
     struct Limits {
         soak_ms: Option<u64>,
     }
-    const KEYS: Keys = Keys {
+    static KEYS: Keys = Keys {
         command: "annulus serve",
-        known: &["listen", "limits", "limits.soak_ms"],
-        other: ("annulus kv serve", &["listen", "node"]),
+        known: &[&["listen", "limits", "limits.soak_ms"]],
+        other: &crate::daemons::kv_node::KEYS,
     };
 
+    fn parse(text: &str) -> Result<Example> {
+        let file = crate::daemons::tests::file(text);
+        File::load(Some(file.path()), KEYS)?.parse()
+    }
+
     fn refused(text: &str) -> String {
-        parse::<Example>(text, KEYS).expect_err(text)
+        parse(text).expect_err(text).to_string()
     }
 
     #[test]
     fn known_keys_are_read() {
         let text = "listen = \"127.0.0.1:1\"\n[limits]\nsoak_ms = 5\n";
-        let example: Example = parse(text, KEYS).expect("all known");
+        let example: Example = parse(text).expect("all known");
         assert_eq!(example.listen.as_deref(), Some("127.0.0.1:1"));
         assert_eq!(example.limits.soak_ms, Some(5));
     }
 
     #[test]
     fn an_unknown_key_names_the_nearest_known_one_if_any_is_near() {
-        assert_eq!(
-            refused("lisen = 1\n"),
-            "unknown key `lisen`; did you mean `listen`?"
+        let told = refused("lisen = 1\n");
+        assert!(
+            told.contains("unknown key `lisen`; did you mean `listen`?"),
+            "{told}"
         );
         let told = refused("[limits]\nsoak = 1\n");
         assert!(told.contains("did you mean `limits.soak_ms`"), "{told}");
@@ -206,10 +270,9 @@ mod tests {
 
     #[test]
     fn a_key_of_the_other_command_is_told_as_such() {
-        assert_eq!(
-            refused("node = \"n1\"\n"),
-            "`node` is a key of `annulus kv serve`, not of `annulus serve`"
-        );
+        let told = refused("node = \"n1\"\n");
+        let expected = "`node` is a key of `annulus kv serve`, not of `annulus serve`";
+        assert!(told.contains(expected), "{told}");
     }
 
     #[test]

@@ -1,45 +1,78 @@
-//! Flags that hold copies back, for every kind of data node.
+//! Flags and file keys that limit a data node's slot transfers.
 
 use std::num::{NonZeroU64, NonZeroUsize};
 
 use annulus_kv::CopyLimits;
 use clap::Args;
+use serde::{Deserialize, Deserializer};
 
-use crate::input::values::parse_rate;
+use super::config::{self, File};
+use crate::{exit::Result, input::values::parse_rate};
 
-/// Limits on copies; 0 is none.
-#[derive(Clone, Debug, Default, Args)]
+pub(super) const KEYS: &[&str] = &[
+    "copy_bytes_per_second",
+    "serve_bytes_per_second",
+    "zone_bytes_per_second",
+    "copy_streams",
+    "serve_streams",
+];
+
+/// Transfer limits. 0 means unlimited.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
 pub struct CopyingArgs {
     /// Limit incoming transfers, in bytes per second, such as 50MB [default: unlimited]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    #[serde(rename = "copy_bytes_per_second", deserialize_with = "rate")]
     pub throttle: Option<u64>,
     /// Limit outgoing transfers, in bytes per second [default: unlimited]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    #[serde(rename = "serve_bytes_per_second", deserialize_with = "rate")]
     pub throttle_out: Option<u64>,
     /// Limit incoming transfers from each other zone, in bytes per second [default: unlimited]
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    #[serde(rename = "zone_bytes_per_second", deserialize_with = "rate")]
     pub throttle_zone: Option<u64>,
     /// Maximum concurrent incoming slot transfers [default: 4 per source node]
     #[arg(long, value_name = "N")]
+    #[serde(rename = "copy_streams")]
     pub streams: Option<usize>,
     /// Maximum concurrent outgoing slot transfers [default: unlimited]
     #[arg(long, value_name = "N")]
+    #[serde(rename = "serve_streams")]
     pub streams_out: Option<usize>,
 }
 
+fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    config::as_flag(from, parse_rate)
+}
+
 impl CopyingArgs {
-    /// What is said here, and `otherwise` where nothing is.
-    #[must_use]
-    pub fn or(&self, otherwise: CopyLimits) -> CopyLimits {
-        let bytes = |said: Option<u64>, other| said.map_or(other, NonZeroU64::new);
-        let streams = |said: Option<usize>, other| said.map_or(other, NonZeroUsize::new);
-        CopyLimits {
-            bytes_in: bytes(self.throttle, otherwise.bytes_in),
-            bytes_out: bytes(self.throttle_out, otherwise.bytes_out),
-            bytes_between_zones: bytes(self.throttle_zone, otherwise.bytes_between_zones),
-            streams_in: streams(self.streams, otherwise.streams_in),
-            streams_out: streams(self.streams_out, otherwise.streams_out),
-            ..otherwise
-        }
+    pub(super) fn merge(&self, file: &File) -> Result<CopyLimits> {
+        let (mut args, file) = (self.clone(), file.parse::<Self>()?);
+        fill!(args, file; throttle, throttle_out, throttle_zone, streams, streams_out);
+        Ok(CopyLimits {
+            bytes_in: args.throttle.and_then(NonZeroU64::new),
+            bytes_out: args.throttle_out.and_then(NonZeroU64::new),
+            bytes_between_zones: args.throttle_zone.and_then(NonZeroU64::new),
+            streams_in: args.streams.and_then(NonZeroUsize::new),
+            streams_out: args.streams_out.and_then(NonZeroUsize::new),
+            ..CopyLimits::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_in_the_file_are_integers_or_sizes() {
+        let text = "copy_bytes_per_second = 1_000\nserve_bytes_per_second = '50MB'";
+        let file: CopyingArgs = toml::from_str(text).expect("valid");
+        assert_eq!(file.throttle, Some(1_000));
+        assert_eq!(file.throttle_out, Some(50_000_000));
+        assert_eq!(file.throttle_zone, None);
+        assert!(toml::from_str::<CopyingArgs>("copy_bytes_per_second = -1").is_err());
     }
 }

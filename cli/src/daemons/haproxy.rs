@@ -15,12 +15,16 @@ use annulus_client::Client;
 use annulus_daemon::Health;
 use annulus_ring::RingName;
 use clap::{Args, Subcommand};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tracing::{info, warn};
 
 use self::{files::Files, routes::Routes, runtime::Runtime};
-use super::{cannot_start, closing::Closing};
+use super::{
+    cannot_start,
+    closing::Closing,
+    config::{File, GLOBAL_KEYS, Keys, required},
+};
 use crate::{
     admin::first_snapshot,
     exit::{Failure, Kind, Result},
@@ -30,6 +34,12 @@ use crate::{
 
 /// How often names are resolved again and HAProxy is checked for a restart.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) static KEYS: Keys = Keys {
+    command: "annulus haproxy sync",
+    known: &[&["ring", "dir", "socket", "probes"], GLOBAL_KEYS],
+    other: &super::serve::KEYS,
+};
 
 /// `annulus haproxy ..`.
 #[derive(Debug, Subcommand)]
@@ -68,15 +78,25 @@ pub struct ConfigArgs {
 }
 
 /// `annulus haproxy sync`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args, Deserialize)]
 pub struct SyncArgs {
-    #[command(flatten)]
-    target: Target,
+    /// Ring name
+    ring: Option<RingName>,
+    /// Directory for the ring's backend and map files, as HAProxy sees it
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// HAProxy's admin socket [default: DIR/admin.sock]
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Configuration file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// Serve `/livez` and `/readyz` on this address [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     probes: Option<SocketAddr>,
     /// Exit when standard input closes (for child processes)
     #[arg(long, hide = true)]
+    #[serde(skip)]
     until_stdin_closes: bool,
 }
 
@@ -139,8 +159,20 @@ async fn config(global: &Global, args: &ConfigArgs) -> Result {
 }
 
 async fn sync(global: &Global, args: &SyncArgs) -> Result {
-    let files = Files::new(&args.target)?;
-    let client = connect(global, &args.target.ring)?;
+    let file = File::load(args.config.as_deref(), KEYS)?;
+    let (global, mut args, file) = (
+        &file.global(global)?,
+        args.clone(),
+        file.parse::<SyncArgs>()?,
+    );
+    fill!(args, file; ring, dir, socket, probes);
+    let target = Target {
+        ring: required(args.ring, "the ring's name", "ring")?,
+        dir: required(args.dir, "--dir", "dir")?,
+        socket: args.socket,
+    };
+    let files = Files::new(&target)?;
+    let client = connect(global, &target.ring)?;
     let health = Health::new(Default::default());
     if let Some(address) = args.probes {
         let listener = TcpListener::bind(address)

@@ -1,16 +1,26 @@
 //! Long-running commands, with their configuration and shutdown.
 
+/// Fills each listed `Option` field of `$flags` that is unset from the same field of `$file`.
+macro_rules! fill {
+    ($flags:expr, $file:expr; $($field:ident),+) => {
+        $($flags.$field = $flags.$field.or($file.$field);)+
+    };
+}
+
 mod advertise;
 pub mod agent;
 pub mod closing;
 pub mod config;
 pub mod copying;
+mod flags;
 pub mod haproxy;
 pub mod host;
 pub mod kv_node;
 pub mod redis;
 pub mod relay;
 pub mod serve;
+#[cfg(test)]
+mod tests;
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,24 +1,34 @@
 //! `annulus redis serve`: the agent beside one Redis-protocol server.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::path::PathBuf;
 
-use annulus_redis_cache::{CopyLimits, RedisNode, RedisNodeConfig, RedisNodeOptions};
-use annulus_ring::{NodeId, RingName, Zone};
+use annulus_redis_cache::{RedisNode, RedisNodeConfig, RedisNodeOptions};
 use clap::{Args, Subcommand};
+use serde::Deserialize;
 use tokio::net::TcpListener;
 
+use super::{
+    cannot_start,
+    config::{self, GLOBAL_KEYS, Keys, required},
+    copying::{self, CopyingArgs},
+    flags::{DAEMON_KEYS, Daemon, DaemonArgs, NODE_KEYS, NodeArgs},
+};
 use crate::{
-    daemons::{
-        closing::Closing,
-        config::{self, DEFAULT_WEIGHT},
-        copying::CopyingArgs,
-    },
     exit::{Failure, Result},
-    input::{
-        Global,
-        tls::ModeArgs,
-        values::{self, parse_address},
-    },
+    input::{Global, values},
+};
+
+const OWN_KEYS: &[&str] = &[
+    "server",
+    "server_ca",
+    "server_cert",
+    "server_key",
+    "service",
+];
+pub(super) static KEYS: Keys = Keys {
+    command: "annulus redis serve",
+    known: &[NODE_KEYS, DAEMON_KEYS, GLOBAL_KEYS, copying::KEYS, OWN_KEYS],
+    other: &super::serve::KEYS,
 };
 
 /// `annulus redis ..`.
@@ -33,66 +43,43 @@ pub enum RedisCommand {
 
 /// `annulus redis serve`.
 #[derive(Clone, Debug, Args)]
+#[command(
+    mut_arg("ring", |arg| arg.help("Name of a ring created with `--kind cache`")),
+    mut_arg("listen", |arg| arg.help("Address to listen on for transfers between agents; clients connect to Redis directly")),
+    mut_arg("advertise", |arg| arg.help("Address that other agents connect to [default: the listen address]")),
+    mut_arg("data_dir", |arg| arg.help("Dedicated directory for the agent's state"))
+)]
 pub struct RedisServeArgs {
-    /// Name of a ring created with `--kind cache`
-    #[arg(long)]
-    pub ring: RingName,
-    /// Node name
-    #[arg(long)]
-    pub node: NodeId,
-    /// Failure domain; a slot's replicas are spread across zones
-    #[arg(long)]
-    pub zone: Zone,
-    /// Weight relative to other nodes
-    #[arg(long, default_value_t = DEFAULT_WEIGHT)]
-    pub weight: u32,
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    daemon: DaemonArgs,
+    #[command(flatten)]
+    redis: ServerArgs,
+    #[command(flatten)]
+    copying: CopyingArgs,
+}
+
+#[derive(Clone, Debug, Args, Deserialize)]
+struct ServerArgs {
     /// Redis server as HOST:PORT or a redis:// or rediss:// URL. Pass a password through the
-    /// environment, because other users can see the command line
-    #[arg(
-        long,
-        env = "ANNULUS_REDIS_SERVER",
-        hide_env_values = true,
-        value_name = "ADDRESS",
-        default_value = "127.0.0.1:6379"
-    )]
-    pub server: String,
+    /// environment, because other users can see the command line [default: 127.0.0.1:6379]
+    #[arg(long, value_name = "ADDRESS")]
+    #[arg(env = "ANNULUS_REDIS_SERVER", hide_env_values = true)]
+    server: Option<String>,
     /// CA certificates for a rediss:// server [default: the system's]
     #[arg(long, value_name = "FILE")]
-    pub server_ca: Option<PathBuf>,
+    server_ca: Option<PathBuf>,
     /// Client certificate for a rediss:// server
-    #[arg(long, value_name = "FILE", requires = "server_key")]
-    pub server_cert: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    server_cert: Option<PathBuf>,
     /// Private key of --server-cert
-    #[arg(long, value_name = "FILE", requires = "server_cert")]
-    pub server_key: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    server_key: Option<PathBuf>,
     /// Redis address published to clients [default: that of --server, with the advertised host in
     /// place of a loopback host]
     #[arg(long, value_name = "HOST:PORT")]
-    pub service: Option<String>,
-    /// Address to listen on for transfers between agents; clients connect to Redis directly
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub listen: SocketAddr,
-    /// Address that other agents connect to [default: the listen address]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
-    /// Dedicated directory for the agent's state
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: PathBuf,
-    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub metrics: Option<SocketAddr>,
-    /// How fast entries move through it.
-    #[command(flatten)]
-    pub copying: CopyingArgs,
-    /// The stage of a migration to TLS.
-    #[command(flatten)]
-    pub mode: ModeArgs,
-    /// Allow unauthenticated plaintext on non-loopback addresses
-    #[arg(long)]
-    pub insecure: bool,
-    /// Exit when standard input closes (for child processes)
-    #[arg(long, hide = true)]
-    pub until_stdin_closes: bool,
+    service: Option<String>,
 }
 
 /// Runs `annulus redis ..`.
@@ -102,53 +89,88 @@ pub async fn run(global: &Global, command: RedisCommand) -> Result {
     }
 }
 
-/// Runs until a signal comes.
+/// Runs until a signal arrives.
 async fn serve(global: &Global, args: RedisServeArgs) -> Result {
-    let tls = global.tls.load(args.mode.or(None)?)?;
-    config::loopback_unless(args.insecure, tls.as_ref(), "--listen", args.listen)?;
-    let metrics = match args.metrics {
+    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+    let (config, options) = settings(&daemon, args)?;
+    let metrics = match daemon.metrics {
         Some(address) => {
-            config::loopback_unless(args.insecure, tls.as_ref(), "--metrics", address)?;
-            let failure =
-                |error| super::cannot_start(format!("cannot listen on {address}: {error}"));
+            config::loopback_unless(daemon.insecure, options.tls.as_ref(), "--metrics", address)?;
+            let failure = |error| cannot_start(format!("cannot listen on {address}: {error}"));
             Some(TcpListener::bind(address).await.map_err(failure)?)
         }
         None => None,
     };
-    let advertise = args.advertise.as_deref();
-    let config = RedisNodeConfig {
-        dir: args.data_dir,
-        ring: args.ring,
-        node_id: args.node,
-        zone: args.zone,
-        weight: config::weight(args.weight)?,
-        listen: args.listen,
-        advertise: advertise.map(super::advertise::parse).transpose()?,
-        server: args.server,
-        control: values::endpoints(&global.endpoints, "--endpoints")?,
-        copy_limits: args.copying.or(CopyLimits::default()),
-    };
-    let mut options = RedisNodeOptions::default();
-    options.tls = tls;
-    options.server_tls.ca = args.server_ca;
-    options.server_tls.identity = args.server_cert.zip(args.server_key);
-    options.service = args
-        .service
-        .map(|text| values::endpoint(&text, "--service"))
-        .transpose()?;
-    let node = RedisNode::start_with(config, options)
-        .await
-        .map_err(super::cannot_start)?;
+    let started = RedisNode::start_with(config, options).await;
+    let node = started.map_err(cannot_start)?;
     if let Some(listener) = metrics {
         node.serve_metrics(listener);
     }
-    let mut closing = Closing::listen()?;
-    eprintln!("listening on {}", node.local_addr());
-    let why = tokio::select! {
-        why = closing.wait(args.until_stdin_closes) => why,
-        reason = node.ended() => return Err(Failure::failed(reason, "restart the process")),
-    };
-    eprintln!("{why}: stopping");
+    let failure = async { Failure::failed(node.ended().await, "restart the process") };
+    daemon.wait(node.local_addr(), failure).await?;
     node.shutdown().await;
     Ok(())
+}
+
+fn settings(daemon: &Daemon, args: RedisServeArgs) -> Result<(RedisNodeConfig, RedisNodeOptions)> {
+    let (mut redis, file) = (args.redis, daemon.file.parse::<ServerArgs>()?);
+    fill!(redis, file; server, server_ca, server_cert, server_key, service);
+    let node = args.node.merge(&daemon.file)?;
+    let (listen, tls) = daemon.listener()?;
+    let config = RedisNodeConfig {
+        dir: required(node.data_dir, "--data-dir", "data_dir")?,
+        ring: node.ring,
+        node_id: node.id,
+        zone: node.zone,
+        weight: node.weight,
+        listen,
+        advertise: node.advertise,
+        server: redis.server.unwrap_or_else(|| "127.0.0.1:6379".to_owned()),
+        control: values::endpoints(&daemon.global.endpoints, "--endpoints")?,
+        copy_limits: args.copying.merge(&daemon.file)?,
+    };
+    let mut options = RedisNodeOptions::default();
+    options.tls = tls;
+    options.server_tls.ca = redis.server_ca;
+    options.server_tls.identity = config::pair("server", redis.server_cert, redis.server_key)?;
+    let service = redis
+        .service
+        .map(|text| values::endpoint(&text, "--service"));
+    options.service = service.transpose()?;
+    Ok((config, options))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::parse;
+
+    const FILE: &str = "ring = 'r'\nnode = 'n'\nzone = 'z'\nlisten = '127.0.0.1:1'\ndata_dir = 'd'\n\
+                        service = 'file:1'\nserver_cert = 'c'\ncopy_bytes_per_second = '1MB'";
+
+    fn settings(flags: &str, text: &str) -> Result<(RedisNodeConfig, RedisNodeOptions)> {
+        let (global, args, _file) = parse::<RedisServeArgs>(flags, text);
+        super::settings(&Daemon::load(&global, &args.daemon, KEYS)?, args)
+    }
+
+    #[test]
+    fn flags_override_the_file_and_fill_its_gaps() {
+        let (config, options) =
+            settings("--service flag:1 --server-key k", FILE).expect("complete");
+        assert_eq!(config.copy_limits.bytes_in.map(u64::from), Some(1_000_000));
+        assert_eq!(options.service.expect("set").as_str(), "flag:1");
+        assert_eq!(options.server_tls.identity, Some(("c".into(), "k".into())));
+    }
+
+    #[test]
+    fn a_client_certificate_needs_its_key() {
+        let failure = settings("", FILE).expect_err("no key").to_string();
+        assert!(failure.contains("--server-key is missing"), "{failure}");
+    }
+
+    #[test]
+    fn a_syntax_error_does_not_print_the_redis_password() {
+        let failure = settings("", "server = redis://user:secret@host").expect_err("no quotes");
+        assert!(!failure.to_string().contains("secret"), "{failure}");
+    }
 }

@@ -1,55 +1,53 @@
 //! `annulus relay`: serves the control plane's watch streams again.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::path::PathBuf;
 
 use annulus_relay::{Config, Relay};
 use annulus_ring::RingName;
 use annulus_security::Limits;
 use clap::Args;
+use serde::Deserialize;
 
+use super::{
+    config::{self, GLOBAL_KEYS, Keys},
+    flags::{DAEMON_KEYS, Daemon, DaemonArgs},
+};
 use crate::{
-    daemons::closing::Closing,
     exit::{Failure, Result},
-    input::{
-        Global,
-        tls::ModeArgs,
-        values::{self, parse_address},
-    },
+    input::{Global, values},
+};
+
+const OWN_KEYS: &[&str] = &["upstream", "rings", "cache_dir"];
+const LIMIT_KEYS: &[&str] = &["watch_streams", "watch_streams_per_address"];
+pub(super) static KEYS: Keys = Keys {
+    command: "annulus relay",
+    known: &[DAEMON_KEYS, GLOBAL_KEYS, OWN_KEYS, LIMIT_KEYS],
+    other: &super::serve::KEYS,
 };
 
 /// `annulus relay`.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
 pub struct RelayArgs {
     /// Servers or other relays to watch [default: the endpoints]
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
-    pub upstream: Vec<String>,
-    /// Address to listen on
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub listen: SocketAddr,
+    #[serde(deserialize_with = "config::list")]
+    pub upstream: Option<Vec<String>>,
     /// Rings to watch from startup; others are added on demand
     #[arg(long = "ring", value_name = "RING,..", value_delimiter = ',', value_parser = values::trimmed::<RingName>)]
-    pub rings: Vec<RingName>,
+    pub rings: Option<Vec<RingName>>,
     /// Cache snapshots in this directory and load them at startup
     #[arg(long, value_name = "DIR")]
     pub cache_dir: Option<PathBuf>,
-    /// Maximum number of concurrent watch streams
-    #[arg(long, value_name = "N", default_value_t = annulus_relay::STREAMS)]
-    pub watch_streams: u32,
+    /// Maximum number of concurrent watch streams [default: 100000]
+    #[arg(long, value_name = "N")]
+    pub watch_streams: Option<u32>,
     /// Maximum number of watch streams per client address [default: no separate limit]
-    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
-    pub watch_streams_per_address: u32,
-    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub metrics: Option<SocketAddr>,
-    /// The stage of a migration to TLS.
+    #[arg(long, value_name = "N")]
+    pub watch_streams_per_address: Option<u32>,
     #[command(flatten)]
-    pub mode: ModeArgs,
-    /// Allow unauthenticated plaintext on non-loopback addresses
-    #[arg(long)]
-    pub insecure: bool,
-    /// Exit when standard input closes (for child processes)
-    #[arg(long, hide = true)]
-    pub until_stdin_closes: bool,
+    #[serde(skip)]
+    daemon: DaemonArgs,
 }
 
 /// The default limits, raised where they would undercut `--watch-streams`.
@@ -65,35 +63,69 @@ fn limits(watch_streams: u32) -> Limits {
     }
 }
 
-/// Runs `annulus relay` until a signal comes.
+/// Runs `annulus relay` until a signal arrives.
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
-    let tls = global.tls.load(args.mode.or(None)?)?;
-    super::config::loopback_unless(args.insecure, tls.as_ref(), "--listen", args.listen)?;
-    let upstream = if args.upstream.is_empty() {
-        values::endpoints(&global.endpoints, "--endpoints")?
-    } else {
-        values::endpoints(&args.upstream, "--upstream")?
-    };
-    let mut config = Config::new(upstream, args.listen);
-    config.rings = args.rings;
-    config.cache_dir = args.cache_dir;
-    config.metrics_listen = args.metrics;
-    config.streams.streams = args.watch_streams;
-    config.streams.streams_per_address = args.watch_streams_per_address;
+    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+    let (listen, tls) = daemon.listener()?;
+    let config = settings(&daemon, args, listen)?;
+    let limits = limits(config.streams.streams);
     let started = match tls {
-        Some(tls) => Relay::start_secure(config, tls, limits(args.watch_streams)).await,
+        Some(tls) => Relay::start_secure(config, tls, limits).await,
         None => Relay::start(config).await,
     };
     let mut relay = started.map_err(super::cannot_start)?;
-    let mut closing = Closing::listen()?;
-    eprintln!("listening on {}", relay.local_addr());
-    let why = tokio::select! {
-        why = closing.wait(args.until_stdin_closes) => why,
-        () = relay.ended() => {
-            return Err(Failure::failed("the relay stopped unexpectedly", "restart the relay; no data is lost"));
-        }
+    let address = relay.local_addr();
+    let failure = async {
+        relay.ended().await;
+        Failure::failed(
+            "the relay stopped unexpectedly",
+            "restart the relay; no data is lost",
+        )
     };
-    eprintln!("{why}: stopping");
+    daemon.wait(address, failure).await?;
     relay.shutdown().await;
     Ok(())
+}
+
+fn settings(daemon: &Daemon, mut args: RelayArgs, listen: std::net::SocketAddr) -> Result<Config> {
+    let file: RelayArgs = daemon.file.parse()?;
+    fill!(args, file; upstream, rings, cache_dir, watch_streams, watch_streams_per_address);
+    let upstream = match &args.upstream {
+        Some(upstream) => values::endpoints(upstream, "--upstream")?,
+        None => values::endpoints(&daemon.global.endpoints, "--endpoints")?,
+    };
+    let mut config = Config::new(upstream, listen);
+    config.rings = args.rings.unwrap_or_default();
+    config.cache_dir = args.cache_dir;
+    config.metrics_listen = daemon.metrics;
+    config.streams.streams = args.watch_streams.unwrap_or(annulus_relay::STREAMS);
+    config.streams.streams_per_address = args.watch_streams_per_address.unwrap_or(0);
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::parse;
+
+    #[test]
+    fn flags_override_the_file_and_fill_its_gaps() {
+        let text =
+            "listen = '127.0.0.1:1'\nupstream = 'a:1, b:1'\nrings = ['file']\nwatch_streams = 5";
+        let (global, args, _file) = parse::<RelayArgs>("--ring flag", text);
+        let daemon = Daemon::load(&global, &args.daemon, KEYS).expect("known keys");
+        let config = settings(&daemon, args, daemon.listen.expect("set")).expect("complete");
+        assert_eq!(config.upstream.len(), 2);
+        assert_eq!(config.rings, [RingName::new("flag").expect("a name")]);
+        assert_eq!(config.streams.streams, 5);
+    }
+
+    #[test]
+    fn the_help_states_the_default_stream_limit() {
+        let help = RelayArgs::augment_args(clap::Command::new("relay"))
+            .term_width(0)
+            .render_help();
+        let default = format!("[default: {}]", annulus_relay::STREAMS);
+        assert!(help.to_string().contains(&default), "{help}");
+    }
 }

@@ -1,7 +1,6 @@
 //! `annulus serve`: one control-plane server.
 
 use std::{
-    net::SocketAddr,
     num::NonZeroU64,
     path::{Path, PathBuf},
 };
@@ -13,32 +12,27 @@ use annulus_control_plane::{
 use clap::Args;
 use serde::Deserialize;
 
+use super::{
+    config::{Keys, required},
+    flags::{Daemon, DaemonArgs},
+};
 use crate::{
-    daemons::{
-        closing::Closing,
-        config::{self, required},
-        kv_node,
-    },
     exit::{Failure, Result},
-    input::{
-        Global,
-        tls::{ModeArgs, TlsArgs},
-        values::{from_one, parse_address},
-    },
+    input::{Global, values::from_one},
+};
+
+pub(super) static KEYS: Keys = Keys {
+    command: "annulus serve",
+    known: &[annulus_control_plane::config::KEYS],
+    other: &super::kv_node::KEYS,
 };
 
 /// `annulus serve`.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ServeArgs {
-    /// Configuration file (TOML); flags override it
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
     /// Unique server ID, from 1; never reuse one
     #[arg(long, value_name = "N", value_parser = from_one::<u64>)]
     pub id: Option<u64>,
-    /// Address to listen on
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub listen: Option<SocketAddr>,
     /// Address that peers and clients connect to [default: the listen address]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
@@ -48,23 +42,14 @@ pub struct ServeArgs {
     /// Initialize a cluster of these servers once all are running and empty; safe to leave set
     #[arg(long, value_name = "ID=HOST:PORT,..")]
     pub initial_cluster: Option<InitialCluster>,
-    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
-    pub metrics: Option<SocketAddr>,
-    /// The stage of a migration to TLS.
     #[command(flatten)]
-    pub mode: ModeArgs,
-    /// Allow unauthenticated plaintext on non-loopback addresses
-    #[arg(long)]
-    pub insecure: bool,
-    /// Exit when standard input closes (for child processes)
-    #[arg(long, hide = true)]
-    pub until_stdin_closes: bool,
+    daemon: DaemonArgs,
 }
 
 /// Runs `annulus serve` until a signal comes.
 pub async fn run(global: &Global, args: &ServeArgs) -> Result {
-    let config = settings(&global.tls, args)?;
+    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+    let config = settings(&daemon, args)?;
     make_parent(&config.data_dir).map_err(|error| {
         let shown = config.data_dir.display();
         Failure::failed(
@@ -73,20 +58,17 @@ pub async fn run(global: &Global, args: &ServeArgs) -> Result {
         )
     })?;
     let server = Server::start(config).await.map_err(super::cannot_start)?;
-    let mut closing = Closing::listen()?;
-    eprintln!("listening on {}", server.local_addr());
-    let why = tokio::select! {
-        why = closing.wait(args.until_stdin_closes) => why,
-        // What raft cannot go on from ends the process: a supervisor starts it again.
-        ended = server.ended() => {
-            let reason = match ended {
-                Ended::Stopped => "the server stopped".to_owned(),
-                Ended::Failed(reason) => reason,
-            };
-            return Err(Failure::failed(reason, "restart the process; it recovers from its data directory"));
-        }
+    let failure = async {
+        let reason = match server.ended().await {
+            Ended::Stopped => "the server stopped".to_owned(),
+            Ended::Failed(reason) => reason,
+        };
+        Failure::failed(
+            reason,
+            "restart the process; it recovers from its data directory",
+        )
     };
-    eprintln!("{why}: stopping");
+    daemon.wait(server.local_addr(), failure).await?;
     server.shutdown().await;
     Ok(())
 }
@@ -110,55 +92,33 @@ fn make_parent(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The file as it is written: what flags may give is optional here.
-#[derive(Debug, Default, Deserialize)]
+/// The file keys that only a server has.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct File {
     server_id: Option<NonZeroU64>,
-    listen: Option<SocketAddr>,
     advertise: Option<String>,
     data_dir: Option<PathBuf>,
     initial_cluster: Option<InitialCluster>,
-    insecure: Option<bool>,
-    tls_ca: Option<PathBuf>,
-    tls_cert: Option<PathBuf>,
-    tls_key: Option<PathBuf>,
-    tls_mode: Option<String>,
-    metrics_listen: Option<SocketAddr>,
-    #[serde(default)]
     log: LogConfig,
-    #[serde(default)]
     raft: RaftConfig,
-    #[serde(default)]
     watch: WatchConfig,
-    #[serde(default)]
     link: LinkConfig,
-    #[serde(default)]
     limits: LimitConfig,
 }
 
-/// The file's settings, flags put over them.
-fn settings(tls: &TlsArgs, args: &ServeArgs) -> Result<Config> {
-    let file = match &args.config {
-        Some(path) => {
-            let keys = config::Keys {
-                command: "annulus serve",
-                known: annulus_control_plane::config::KEYS,
-                other: ("annulus kv serve", kv_node::KEYS),
-            };
-            config::load(path, keys)?
-        }
-        None => File::default(),
-    };
+fn settings(daemon: &Daemon, args: &ServeArgs) -> Result<Config> {
+    let file: File = daemon.file.parse()?;
     let id = args.id.and_then(NonZeroU64::new).or(file.server_id);
     let advertise = args.advertise.clone().or(file.advertise);
     let data_dir = args.data_dir.clone().or(file.data_dir);
     let mut settings = Config {
-        tls_mode: args.mode.or(file.tls_mode)?,
+        tls_mode: daemon.mode,
         advertise: advertise
             .map(|text| super::advertise::parse(&text))
             .transpose()?,
-        insecure: args.insecure || file.insecure.unwrap_or(false),
-        metrics_listen: args.metrics.or(file.metrics_listen),
+        insecure: daemon.insecure,
+        metrics_listen: daemon.metrics,
         initial_cluster: args.initial_cluster.clone().or(file.initial_cluster),
         log: file.log,
         raft: file.raft,
@@ -167,24 +127,17 @@ fn settings(tls: &TlsArgs, args: &ServeArgs) -> Result<Config> {
         limits: file.limits,
         ..Config::new(
             required(id, "--id", "server_id")?,
-            required(args.listen.or(file.listen), "--listen", "listen")?,
+            required(daemon.listen, "--listen", "listen")?,
             required(data_dir, "--data-dir", "data_dir")?,
         )
     };
     // Loading the files here gives a bad one the same message and exit code as in other commands.
-    if let Some(tls) = tls
-        .or(file.tls_ca, file.tls_cert, file.tls_key)
-        .load(settings.tls_mode)?
-    {
+    if let Some(tls) = daemon.global.tls.load(daemon.mode)? {
         settings.set_tls(tls.files().clone());
     }
-    let whence = match &args.config {
-        Some(path) => format!("configuration {}: ", path.display()),
-        None => String::new(),
-    };
     settings.validate().map_err(|error| {
         Failure::usage(
-            format!("{whence}{error}"),
+            format!("{}{error}", daemon.file.prefix),
             "correct the flag or the file; the configuration reference lists every key",
         )
     })?;
@@ -193,38 +146,18 @@ fn settings(tls: &TlsArgs, args: &ServeArgs) -> Result<Config> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
-    use crate::exit::Kind;
+    use crate::{daemons::tests::parse, exit::Kind};
 
-    fn settings(args: &ServeArgs) -> Result<Config> {
-        super::settings(&TlsArgs::default(), args)
-    }
-
-    fn file(text: &str) -> tempfile::NamedTempFile {
-        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
-        file.write_all(text.as_bytes()).expect("written");
-        file
-    }
-
-    fn with(file: &tempfile::NamedTempFile) -> ServeArgs {
-        ServeArgs {
-            config: Some(file.path().to_owned()),
-            ..ServeArgs::default()
-        }
+    fn settings(flags: &str, text: &str) -> Result<Config> {
+        let (global, args, _file) = parse::<ServeArgs>(flags, text);
+        super::settings(&Daemon::load(&global, &args.daemon, KEYS)?, &args)
     }
 
     #[test]
     fn flags_override_the_file_and_fill_its_gaps() {
-        let file = file("listen = '127.0.0.1:7001'\ndata_dir = 'a'\n");
-        let listen = Some("127.0.0.1:7009".parse().expect("an address"));
-        let args = ServeArgs {
-            id: Some(2),
-            listen,
-            ..with(&file)
-        };
-        let config = settings(&args).expect("complete");
+        let text = "listen = '127.0.0.1:7001'\ndata_dir = 'a'\n";
+        let config = settings("--id 2 --listen 127.0.0.1:7009", text).expect("complete");
         assert_eq!(config.server_id.get(), 2);
         assert_eq!(config.listen.port(), 7009);
         assert_eq!(config.data_dir, Path::new("a"));
@@ -232,8 +165,8 @@ mod tests {
 
     #[test]
     fn an_unknown_key_names_the_nearest_known_one() {
-        let file = file("server_id = 1\nlisten = '127.0.0.1:1'\ndata_dirr = 'a'\ndata_dir = 'b'\n");
-        let failure = settings(&with(&file)).expect_err("misspelt");
+        let text = "server_id = 1\nlisten = '127.0.0.1:1'\ndata_dirr = 'a'\ndata_dir = 'b'\n";
+        let failure = settings("", text).expect_err("misspelt");
         assert_eq!(failure.kind(), Kind::Usage);
         assert!(
             failure
@@ -260,8 +193,8 @@ mod tests {
 
     #[test]
     fn a_misspelt_key_is_told_before_the_one_that_it_should_be_is_missed() {
-        let file = file("server_idd = 1\nlisten = '127.0.0.1:1'\ndata_dir = 'b'\n");
-        let failure = settings(&with(&file)).expect_err("misspelt").to_string();
+        let text = "server_idd = 1\nlisten = '127.0.0.1:1'\ndata_dir = 'b'\n";
+        let failure = settings("", text).expect_err("misspelt").to_string();
         assert!(failure.contains("did you mean `server_id`"), "{failure}");
     }
 
@@ -269,8 +202,7 @@ mod tests {
     fn errors_name_the_line_of_the_file_as_it_is_written() {
         let text = "# a comment\nserver_id = 1\nlisten = '127.0.0.1:1'\ndata_dir = 'b'\n\n\
                     [watch]\nprogress_ms = 0\n";
-        let file = file(text);
-        let failure = settings(&with(&file)).expect_err("0").to_string();
+        let failure = settings("", text).expect_err("0").to_string();
         assert!(failure.contains("line 7"), "{failure}");
         assert!(failure.contains("a number from 1"), "{failure}");
         assert_eq!(failure.matches(": configuration").count(), 1, "{failure}");
@@ -278,24 +210,15 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_named_with_flag_and_key() {
-        let failure = settings(&ServeArgs::default()).expect_err("nothing given");
+        let failure = settings("", "").expect_err("nothing given");
         assert!(failure.to_string().contains("--id"), "{failure}");
     }
 
     #[test]
     fn other_addresses_than_loopback_need_insecure() {
-        let args = |insecure| ServeArgs {
-            id: Some(1),
-            listen: Some("0.0.0.0:7001".parse().expect("an address")),
-            advertise: Some("10.0.0.1:7001".to_owned()),
-            data_dir: Some("a".into()),
-            insecure,
-            ..ServeArgs::default()
-        };
-        assert_eq!(
-            settings(&args(false)).expect_err("open").kind(),
-            Kind::Usage
-        );
-        assert!(settings(&args(true)).is_ok());
+        let flags = "--id 1 --listen 0.0.0.0:7001 --advertise 10.0.0.1:7001 --data-dir a";
+        assert_eq!(settings(flags, "").expect_err("open").kind(), Kind::Usage);
+        assert!(settings(&format!("{flags} --insecure"), "").is_ok());
+        assert!(settings(flags, "insecure = true").is_ok());
     }
 }

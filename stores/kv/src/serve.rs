@@ -1,31 +1,19 @@
 //! A data node as a server: one port for clients, replication and the movement of ranges.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{future::ready, io, net::SocketAddr, sync::Arc};
 
-use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard, grpc::Addressed};
-use annulus_daemon::HEALTH_SERVICE;
+use annulus_agent::{
+    AgentConfig, AgentError, AgentStatus, BindError, EpochGuard, NodeServer, Services,
+    grpc::Addressed,
+};
 use annulus_ring::{Endpoint, NameError};
 use annulus_security::{Gate, Limits};
-use futures::{FutureExt, Stream, future::BoxFuture, stream::BoxStream};
-use prometheus_client::registry::Registry;
+use futures::{FutureExt, Stream, future::BoxFuture};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpListener, TcpStream},
-    task::JoinHandle,
+    net::TcpListener,
 };
-use tokio_util::sync::CancellationToken;
-use tonic::{
-    service::RoutesBuilder,
-    transport::{
-        self,
-        server::{Connected, TcpIncoming},
-    },
-};
+use tonic::{service::RoutesBuilder, transport::server::Connected};
 
 use crate::{
     config::KvConfig,
@@ -36,12 +24,6 @@ use crate::{
     service::KvService,
     store::{OpenError, Store, StoreFault},
 };
-
-/// Streams of one connection: a client that opens more waits.
-const MAX_STREAMS: u32 = 1_024;
-
-/// How long a stopping node waits for requests under way: they were told to end.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Why a data node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -90,10 +72,7 @@ pub enum StartError {
 pub struct Server {
     address: SocketAddr,
     node: Arc<Node>,
-    agent: Arc<Agent>,
-    registry: Arc<Mutex<Registry>>,
-    stop: CancellationToken,
-    serving: Vec<JoinHandle<()>>,
+    server: NodeServer,
 }
 
 impl std::fmt::Debug for Server {
@@ -127,32 +106,28 @@ impl Server {
     }
 
     async fn listen(config: KvConfig, limits: Limits) -> Result<Self, StartError> {
-        let listen = |address| async move {
-            let listening = TcpListener::bind(address).await;
-            let listening = listening.and_then(|listener| Ok((listener.local_addr()?, listener)));
-            listening.map_err(|source| StartError::Listen { address, source })
-        };
-        let (address, listener) = listen(config.listen).await?;
-        let endpoint = match &config.advertise {
-            Some(endpoint) => endpoint.clone(),
-            None if address.ip().is_unspecified() => {
-                return Err(StartError::Unspecified { address });
-            }
-            None => Endpoint::new(address.to_string())
-                .map_err(|source| StartError::Advertise { address, source })?,
-        };
+        let bound = NodeServer::bind(config.listen, config.advertise.clone()).await;
+        let (listener, address, endpoint) = bound.map_err(|error| match error {
+            BindError::Listen(address, source) => StartError::Listen { address, source },
+            BindError::Unspecified(address) => StartError::Unspecified { address },
+            BindError::Advertise(address, source) => StartError::Advertise { address, source },
+        })?;
         let metrics_listener = match config.metrics_listen {
-            Some(address) => Some(listen(address).await?.1),
+            Some(address) => {
+                let bound = TcpListener::bind(address).await;
+                Some(bound.map_err(|source| StartError::Listen { address, source })?)
+            }
             None => None,
         };
         let gate = agent_config(&config, endpoint.clone()).gate(limits)?;
         let store = Store::open(&config.dir)?;
-        let incoming = gate.incoming(nodelay(listener));
-        let mut server = Self::assemble(&config, &gate, endpoint, store, incoming, address)?;
+        let started = Self::assemble(&config, gate, endpoint, store, address)?;
+        let Self { node, server, .. } = &started;
+        server.serve(listener, services(routes(node)), || ready(Ok(())));
         if let Some(listener) = metrics_listener {
             server.serve_metrics(listener);
         }
-        Ok(server)
+        Ok(started)
     }
 
     /// Starts a node on an opened store and on connections that come from elsewhere, such as a
@@ -173,29 +148,25 @@ impl Server {
         if config.dial.credentials().is_some() {
             return Err(StartError::TlsWithoutListener);
         }
-        Self::assemble(config, &Gate::default(), endpoint, store, incoming, address)
+        let started = Self::assemble(config, Gate::default(), endpoint, store, address)?;
+        let Self { node, server, .. } = &started;
+        server.serve_incoming(incoming, services(routes(node)), || ready(Ok(())));
+        Ok(started)
     }
 
-    fn assemble<IO>(
+    fn assemble(
         config: &KvConfig,
-        gate: &Gate,
+        gate: Gate,
         endpoint: Endpoint,
         store: Store,
-        incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
         address: SocketAddr,
-    ) -> Result<Self, StartError>
-    where
-        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    {
+    ) -> Result<Self, StartError> {
         if !config.replicate_delay().is_zero() {
             store.take_repairs_late(config.replicate_delay());
         }
         let agent = agent_config(config, endpoint.clone());
-        let agent = Arc::new(Agent::start_with_gate(
-            agent,
-            Arc::new(store.clone()),
-            gate.clone(),
-        )?);
+        let mut server = NodeServer::start(agent, gate, Arc::new(store.clone()))?;
+        let agent = server.agent();
         let (repairer, alarm, calls) = (agent.repairer(), agent.repairer(), agent.repairer());
         let settings = Settings {
             dial: config.dial.for_nodes(&config.ring),
@@ -210,48 +181,18 @@ impl Server {
             })),
         };
         let node = Node::start(agent.guard(), store, settings);
-        let mut registry = Registry::default();
-        agent.register_metrics(&mut registry);
-        node.metrics.register(&node.store, &mut registry);
-        gate.register(registry.sub_registry_with_prefix("annulus"));
-        let registry = Arc::new(Mutex::new(registry));
-
-        let stop = CancellationToken::new();
-        let mut routes = routes(&node);
-        routes.add_service(agent.peer_service());
-        let listener = serve(routes, gate, incoming, stop.clone());
-        let health = &node.health;
-        let weak = Arc::downgrade(&agent);
-        let is_ready = move || weak.upgrade().is_some_and(|agent| agent.is_ready());
-        let readiness = move || {
-            is_ready()
-                .then_some(())
-                .ok_or("the agent is not ready; see its log")
-        };
-        let serving = vec![
-            health.spawn("gRPC listener", listener.map(drop)),
-            health.fail_on(agent.failed()),
-            health.poll_ready(move || std::future::ready(readiness())),
-        ];
+        let (measured, health) = (node.clone(), node.health.clone());
+        server.add_metrics(
+            |registry| node.metrics.register(&node.store, registry),
+            move || measured.measure(),
+        );
+        server.fail_on(async move { health.failed().await });
         tracing::info!(node = %config.node_id, ring = %config.ring, %address, "data node started");
         Ok(Self {
             address,
             node,
-            agent,
-            registry,
-            stop,
-            serving,
+            server,
         })
-    }
-
-    fn serve_metrics(&mut self, listener: TcpListener) {
-        let (node, registry) = (self.node.clone(), self.registry.clone());
-        let metrics = move || encode(&node, &registry);
-        self.serving.push(annulus_daemon::http::serve(
-            listener,
-            &self.node.health,
-            metrics,
-        ));
     }
 
     /// The address listened on.
@@ -263,7 +204,7 @@ impl Server {
     /// What judges requests here, and its view.
     #[must_use]
     pub fn guard(&self) -> EpochGuard {
-        self.agent.guard()
+        self.server.agent().guard()
     }
 
     /// The node's store, to look into.
@@ -275,19 +216,19 @@ impl Server {
     /// How the agent stands.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
-        self.agent.status()
+        self.server.agent().status()
     }
 
     /// How the agent stands, with changes.
     #[must_use]
     pub fn watch_status(&self) -> tokio::sync::watch::Receiver<AgentStatus> {
-        self.agent.watch_status()
+        self.server.agent().watch_status()
     }
 
     /// All counters of this node, in the text format that `/metrics` serves.
     #[must_use]
     pub fn metrics_text(&self) -> String {
-        encode(&self.node, &self.registry)
+        self.server.metrics_text()
     }
 
     /// Done when the storage engine failed: the process should end with this as its last word,
@@ -302,7 +243,7 @@ impl Server {
         tokio::select! {
             biased;
             fault = self.failed() => fault.to_string(),
-            reason = self.node.health.failed() => reason,
+            reason = self.server.ended() => reason,
         }
     }
 
@@ -313,13 +254,7 @@ impl Server {
 
     async fn end(self) {
         self.node.begin_stop();
-        self.stop.cancel();
-        for task in self.serving {
-            // A handler that panicked was reported by the runtime.
-            drop(task.await);
-        }
-        let agent = Arc::into_inner(self.agent).expect("the readiness task has ended");
-        agent.shutdown().await;
+        self.server.shutdown().await;
         self.node.stop().await;
     }
 }
@@ -344,7 +279,6 @@ fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
 pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
     let mut routes = RoutesBuilder::default();
     routes
-        .add_service(node.health.service())
         .add_service(Addressed::new(
             KvServer::new(KvService(node.clone()))
                 .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -359,60 +293,33 @@ pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
     routes
 }
 
-/// What a listener takes in.
-pub(crate) fn nodelay(listener: TcpListener) -> BoxStream<'static, io::Result<TcpStream>> {
-    // An answer is several small packets: with Nagle's algorithm each would wait for an ack.
-    annulus_daemon::with_backoff(TcpIncoming::from(listener).with_nodelay(Some(true)))
+fn services(routes: RoutesBuilder) -> Services {
+    let mut services = Services::default();
+    services.routes = routes;
+    services.reflected = vec![
+        pb::kv_server::SERVICE_NAME,
+        pb::replica_server::SERVICE_NAME,
+    ];
+    services.descriptors = vec![include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"))];
+    services
 }
 
-/// Serves until `stop`; then takes no more, and gives what is under way a moment to end.
+/// The connections of a test's listener.
+#[cfg(test)]
+pub(crate) fn nodelay(listener: TcpListener) -> tonic::transport::server::TcpIncoming {
+    tonic::transport::server::TcpIncoming::from(listener).with_nodelay(Some(true))
+}
+
+/// Serves `routes` without an agent until `stop`.
+#[cfg(test)]
 pub(crate) fn serve<IO>(
     routes: RoutesBuilder,
     gate: &Gate,
     incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
-    stop: CancellationToken,
-) -> JoinHandle<()>
+    stop: tokio_util::sync::CancellationToken,
+) -> tokio::task::JoinHandle<()>
 where
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let services = [
-        HEALTH_SERVICE,
-        pb::kv_server::SERVICE_NAME,
-        pb::replica_server::SERVICE_NAME,
-        annulus_proto::v1::peer_server::SERVICE_NAME,
-    ];
-    let descriptors = include_bytes!(concat!(env!("OUT_DIR"), "/kv.descriptors"));
-    let routes = annulus_proto::grpc::standard(routes.routes(), &services, &[descriptors]);
-    let server = transport::Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .add_routes(gate.routes(routes));
-    tokio::spawn(async move {
-        let serving = server.serve_with_incoming_shutdown(incoming, stop.cancelled());
-        let patience = async {
-            stop.cancelled().await;
-            tokio::time::sleep(STOP_PATIENCE).await;
-        };
-        tokio::select! {
-            biased;
-            served = serving => {
-                if let Err(error) = served {
-                    tracing::error!(%error, "server stopped");
-                }
-            }
-            () = patience => tracing::warn!("requests were still in flight at shutdown"),
-        }
-    })
-}
-
-fn encode(node: &Node, registry: &Mutex<Registry>) -> String {
-    node.measure();
-    let mut text = String::new();
-    let registry = registry.lock().unwrap_or_else(PoisonError::into_inner);
-    prometheus_client::encoding::text::encode(&mut text, &registry)
-        .expect("writing to a string cannot fail");
-    text
+    services(routes).serve(gate, incoming, stop)
 }

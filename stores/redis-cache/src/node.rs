@@ -6,33 +6,20 @@ use std::{
     path::PathBuf,
     pin::Pin,
     sync::Arc,
-    time::Duration,
 };
 
-use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, CopyLimits};
-use annulus_daemon::{HEALTH_SERVICE, Health, Readiness};
-use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
-use annulus_security::{Gate, Limits, Tls};
-use prometheus_client::{encoding::text, registry::Registry};
-use tokio::{net::TcpListener, task::JoinHandle};
-use tokio_util::sync::CancellationToken;
-use tonic::{
-    service::Routes,
-    transport::{self, server::TcpIncoming},
+use annulus_agent::{
+    AgentConfig, AgentError, AgentStatus, BindError, CopyLimits, NodeServer, Services,
 };
+use annulus_ring::{Endpoint, NameError, NodeId, RingName, Weight, Zone};
+use annulus_security::{Limits, Tls};
+use tokio::net::TcpListener;
 
 use crate::{
     server::{Server, redact},
     store::{OpenError, RedisStore},
     tls::RedisTls,
 };
-
-/// How long open calls may delay a shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Concurrent calls on one connection.
-const MAX_STREAMS: u32 = 1_024;
-/// The interval and timeout of HTTP/2 pings.
-const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Settings of one node.
 #[derive(Clone)]
@@ -136,12 +123,7 @@ pub enum StartError {
 #[derive(Debug)]
 pub struct RedisNode {
     address: SocketAddr,
-    agent: Arc<Agent>,
-    gate: Gate,
-    health: Health,
-    stop: CancellationToken,
-    polling: JoinHandle<()>,
-    serving: JoinHandle<()>,
+    server: NodeServer,
 }
 
 impl RedisNode {
@@ -195,21 +177,12 @@ impl RedisNode {
         config: RedisNodeConfig,
         options: RedisNodeOptions,
     ) -> Result<Self, StartError> {
-        let listen = |source| StartError::Listen {
-            address: config.listen,
-            source,
-        };
-        let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
-        let address = listener.local_addr().map_err(listen)?;
-        let endpoint = match config.advertise {
-            Some(endpoint) => endpoint,
-            // It would be registered, and others would look for the node on their own machines.
-            None if address.ip().is_unspecified() => {
-                return Err(StartError::Unspecified { address });
-            }
-            None => Endpoint::new(address.to_string())
-                .map_err(|source| StartError::Address { address, source })?,
-        };
+        let bound = NodeServer::bind(config.listen, config.advertise).await;
+        let (listener, address, endpoint) = bound.map_err(|error| match error {
+            BindError::Listen(address, source) => StartError::Listen { address, source },
+            BindError::Unspecified(address) => StartError::Unspecified { address },
+            BindError::Advertise(address, source) => StartError::Address { address, source },
+        })?;
         let redis = Server::new(&config.server, &options.server_tls).map_err(OpenError::from)?;
         let service = options
             .service
@@ -231,44 +204,12 @@ impl RedisNode {
         let asked = store.clone();
         let answered = tokio::task::spawn_blocking(move || asked.preflight()).await;
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
-        let agent = Arc::new(Agent::start_with_gate(
-            agent,
-            Arc::new(store.clone()),
-            gate.clone(),
-        )?);
-        store.follow(agent.guard());
-        let stop = CancellationToken::new();
-        let health = Health::new(stop.clone());
-        health.fail_on(agent.failed());
-        let weak = Arc::downgrade(&agent);
-        let is_ready = move || weak.upgrade().is_some_and(|agent| agent.is_ready());
-        let polling = health.poll_ready(move || readiness(is_ready(), store.clone()));
-        let routes = Routes::new(health.service()).add_service(agent.peer_service());
-        let services = [HEALTH_SERVICE, annulus_proto::v1::peer_server::SERVICE_NAME];
-        let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-        let server = transport::Server::builder()
-            .max_concurrent_streams(MAX_STREAMS)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .add_routes(gate.routes(routes));
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let incoming = gate.incoming(annulus_daemon::with_backoff(incoming));
-        let stopped = stop.clone();
-        let serving = health.spawn("gRPC listener", async move {
-            let serving = server.serve_with_incoming_shutdown(incoming, stopped.cancelled());
-            if let Err(error) = serving.await {
-                tracing::error!(%error, "server stopped");
-            }
+        let server = NodeServer::start(agent, gate, Arc::new(store.clone()))?;
+        store.follow(server.agent().guard());
+        server.serve(listener, Services::default(), move || {
+            readiness(store.clone())
         });
-        Ok(Self {
-            address,
-            agent,
-            gate,
-            health,
-            stop,
-            polling,
-            serving,
-        })
+        Ok(Self { address, server })
     }
 
     /// The address on which other nodes reach the agent.
@@ -280,41 +221,22 @@ impl RedisNode {
     /// How the agent stands.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
-        self.agent.status()
+        self.server.agent().status()
     }
 
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
     pub fn serve_metrics(&self, listener: TcpListener) {
-        let mut registry = Registry::default();
-        self.agent.register_metrics(&mut registry);
-        self.gate
-            .register(registry.sub_registry_with_prefix("annulus"));
-        let registry = Arc::new(registry);
-        annulus_daemon::http::serve(listener, &self.health, move || {
-            let mut page = String::new();
-            text::encode(&mut page, &registry).expect("writing to a string cannot fail");
-            page
-        });
+        self.server.serve_metrics(listener);
     }
 
     /// Waits until a core task has failed, and returns the reason. The process should then exit.
     pub async fn ended(&self) -> String {
-        self.health.failed().await
+        self.server.ended().await
     }
 
     /// Stops serving copies, then the agent; the server beside it goes on serving clients.
-    pub async fn shutdown(mut self) {
-        self.health.begin_stop();
-        self.stop.cancel();
-        if tokio::time::timeout(STOP_TIMEOUT, &mut self.serving)
-            .await
-            .is_err()
-        {
-            self.serving.abort();
-        }
-        drop(self.polling.await);
-        let agent = Arc::into_inner(self.agent).expect("the readiness task has ended");
-        agent.shutdown().await;
+    pub async fn shutdown(self) {
+        self.server.shutdown().await;
     }
 }
 
@@ -335,13 +257,11 @@ fn default_service(server: &Server, agent: &Endpoint) -> Option<Endpoint> {
     Endpoint::new(address).ok()
 }
 
-async fn readiness(agent_is_ready: bool, store: RedisStore) -> Readiness {
-    if let Ok(Err(_)) = tokio::task::spawn_blocking(move || store.check()).await {
-        return Err("the Redis server is unavailable; see the agent's log");
+async fn readiness(store: RedisStore) -> Result<(), &'static str> {
+    match tokio::task::spawn_blocking(move || store.check()).await {
+        Ok(Err(_)) => Err("the Redis server is unavailable; see the agent's log"),
+        _ => Ok(()),
     }
-    agent_is_ready
-        .then_some(())
-        .ok_or("the agent is not ready; see its log")
 }
 
 #[cfg(test)]

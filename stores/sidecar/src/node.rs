@@ -1,26 +1,14 @@
 //! Starts and supervises the agent, its listener, the health monitor and the hooks.
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{future::ready, sync::Arc};
 
-use annulus_agent::{Agent, AgentConfig, AgentError, AgentStatus, EpochGuard};
-use annulus_daemon::{HEALTH_SERVICE, Health};
+use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services};
 use annulus_ring::Endpoint;
-use annulus_security::{Gate, Limits};
-use futures::{FutureExt, future::BoxFuture};
-use prometheus_client::{encoding::text, registry::Registry};
+use annulus_security::Limits;
+use futures::FutureExt;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
-use tonic::{
-    service::Routes,
-    transport::{Server, server::TcpIncoming},
-};
 
 use crate::{Service, hooks::Hooks, monitor, shared::Shared, store::Store};
-
-/// Concurrent calls on one connection.
-const MAX_STREAMS: u32 = 1_024;
-/// The interval and timeout of HTTP/2 pings.
-const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -37,11 +25,8 @@ pub enum StartError {
 /// A running node. It stops when dropped, but stays a member of the ring.
 #[derive(Debug)]
 pub struct Sidecar {
-    agent: Arc<Agent>,
+    server: NodeServer,
     shared: Arc<Shared>,
-    gate: Gate,
-    health: Health,
-    stop: CancellationToken,
 }
 
 impl Sidecar {
@@ -55,79 +40,43 @@ impl Sidecar {
         listener: TcpListener,
         service: impl Service,
     ) -> Result<Self, StartError> {
-        let sidecar = Self::start_agent(config, service.address())?;
-        sidecar.serve_peers(listener);
-        let (service, shared) = (Arc::new(service), sidecar.shared.clone());
-        sidecar.spawn(
-            "health check",
-            monitor::run(service.clone(), shared.clone()).boxed(),
-        );
-        sidecar.spawn("hook", Hooks::new(service, shared).run().boxed());
+        let sidecar = Self::start_agent(config, listener, service.address())?;
+        let (service, Self { server, shared }) = (Arc::new(service), &sidecar);
+        let checks = monitor::run(service.clone(), shared.clone());
+        server.spawn("health check", checks.boxed());
+        server.spawn("hook", Hooks::new(service, shared.clone()).run().boxed());
         Ok(sidecar)
     }
 
-    fn start_agent(config: AgentConfig, address: Endpoint) -> Result<Self, StartError> {
+    fn start_agent(
+        config: AgentConfig,
+        listener: TcpListener,
+        address: Endpoint,
+    ) -> Result<Self, StartError> {
         let gate = config.gate(Limits::default())?;
         let shared = Arc::new(Shared::default());
         let store = Arc::new(Store::new(address, shared.clone()));
-        let agent = Arc::new(Agent::start_with_gate(config, store.clone(), gate.clone())?);
-        store.guard.get_or_init(|| agent.guard());
-        let stop = CancellationToken::new();
-        let health = Health::new(stop.clone());
-        health.fail_on(agent.failed());
-        health.fail_on(reject_durable_ring(agent.guard()));
-        let (polled, input) = (agent.clone(), shared.input.subscribe());
-        health.poll_ready(move || {
-            ready(if !input.borrow().healthy {
-                Err("the service fails its health check")
-            } else if !polled.is_ready() {
-                Err("the agent is not ready; see its log")
-            } else {
-                Ok(())
-            })
+        let server = NodeServer::start(config, gate, store.clone())?;
+        store.guard.get_or_init(|| server.agent().guard());
+        server.fail_on(reject_durable_ring(server.agent().guard()));
+        let input = shared.input.subscribe();
+        server.serve(listener, Services::default(), move || {
+            let healthy = input.borrow().healthy.then_some(());
+            ready(healthy.ok_or("the service fails its health check"))
         });
-        Ok(Self {
-            agent,
-            shared,
-            gate,
-            health,
-            stop,
-        })
-    }
-
-    fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        let task = self.stop.clone().run_until_cancelled_owned(task);
-        self.health.spawn(name, task.map(drop));
-    }
-
-    fn serve_peers(&self, listener: TcpListener) {
-        let routes = Routes::new(self.health.service()).add_service(self.agent.peer_service());
-        let services = [HEALTH_SERVICE, annulus_proto::v1::peer_server::SERVICE_NAME];
-        let routes = annulus_proto::grpc::standard(routes, &services, &[]);
-        let server = Server::builder()
-            .max_concurrent_streams(MAX_STREAMS)
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .add_routes(self.gate.routes(routes));
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let incoming = self.gate.incoming(annulus_daemon::with_backoff(incoming));
-        let stopped = self.stop.clone().cancelled_owned();
-        self.health.spawn("gRPC listener", async move {
-            if let Err(error) = server.serve_with_incoming_shutdown(incoming, stopped).await {
-                tracing::error!(%error, "server stopped");
-            }
-        });
+        Ok(Self { server, shared })
     }
 
     /// The agent's status.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
-        self.agent.status()
+        self.server.agent().status()
     }
 
     /// Waits until the node is registered and its service is healthy, so that it can join.
     pub async fn ready(&self) {
-        let (mut status, mut input) = (self.agent.watch_status(), self.shared.input.subscribe());
+        let mut status = self.server.agent().watch_status();
+        let mut input = self.shared.input.subscribe();
         drop(status.wait_for(|status| status.linked_to.is_some()).await);
         drop(input.wait_for(|input| input.healthy).await);
     }
@@ -142,35 +91,17 @@ impl Sidecar {
 
     /// Serves `/metrics`, `/livez` and `/readyz` on `listener` until the node stops.
     pub fn serve_metrics(&self, listener: TcpListener) {
-        let mut registry = Registry::default();
-        self.agent.register_metrics(&mut registry);
-        self.gate
-            .register(registry.sub_registry_with_prefix("annulus"));
-        let registry = Arc::new(registry);
-        annulus_daemon::http::serve(listener, &self.health, move || {
-            let mut page = String::new();
-            text::encode(&mut page, &registry).expect("writing to a string cannot fail");
-            page
-        });
+        self.server.serve_metrics(listener);
     }
 
     /// Waits for a fatal error, such as a hook that panicked. The process should then exit.
     pub async fn ended(&self) -> String {
-        self.health.failed().await
+        self.server.ended().await
     }
 
     /// Stops the node and waits until its directory is unlocked.
     pub async fn shutdown(self) {
-        let agent = self.agent.clone();
-        drop(self);
-        agent.shutdown().await;
-    }
-}
-
-impl Drop for Sidecar {
-    fn drop(&mut self) {
-        self.health.begin_stop();
-        self.stop.cancel();
+        self.server.shutdown().await;
     }
 }
 

@@ -9,15 +9,19 @@ use annulus_security::policy;
 use annulus_sidecar::Sidecar;
 use annulus_util::Backoff;
 use clap::Args;
+use serde::Deserialize;
 use tracing::{info, warn};
 
-use super::AgentArgs;
+use super::Settings;
 use crate::{
+    daemons::config::{self, File},
     exit::{Failure, Kind, Result},
-    input::Global,
 };
 
-#[derive(Clone, Debug, Args)]
+pub(super) const KEYS: &[&str] = &["join", "drain_on_exit", "operator_cert", "operator_key"];
+
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
 pub(super) struct MembershipArgs {
     /// Join the ring once the service is healthy, unless the node is already a member
     #[arg(long)]
@@ -26,11 +30,23 @@ pub(super) struct MembershipArgs {
     #[arg(long)]
     pub drain_on_exit: bool,
     /// Operator certificate for --join and --drain-on-exit under TLS (PEM)
-    #[arg(long, value_name = "FILE", requires = "operator_key")]
+    #[arg(long, value_name = "FILE")]
     operator_cert: Option<PathBuf>,
     /// The operator certificate's private key (PEM)
-    #[arg(long, value_name = "FILE", requires = "operator_cert")]
+    #[arg(long, value_name = "FILE")]
     operator_key: Option<PathBuf>,
+}
+
+impl MembershipArgs {
+    pub fn merge(&self, file: &File) -> Result<Self> {
+        let (mut args, file) = (self.clone(), file.parse::<Self>()?);
+        fill!(args, file; operator_cert, operator_key);
+        args.join |= file.join;
+        args.drain_on_exit |= file.drain_on_exit;
+        let (cert, key) = (args.operator_cert.as_ref(), args.operator_key.as_ref());
+        config::pair("operator", cert, key)?;
+        Ok(args)
+    }
 }
 
 pub(super) struct Membership<'a> {
@@ -40,8 +56,9 @@ pub(super) struct Membership<'a> {
 }
 
 impl<'a> Membership<'a> {
-    pub fn new(global: &Global, args: &'a AgentArgs) -> Result<Self> {
-        let (flags, mut global) = (&args.membership, global.clone());
+    pub fn new(args: &'a Settings) -> Result<Self> {
+        let (flags, mut global) = (&args.membership, args.daemon.global.clone());
+        let (ring, node) = (&args.node.ring, &args.node.id);
         if flags.operator_cert.is_some() {
             global.tls.tls_cert.clone_from(&flags.operator_cert);
             global.tls.tls_key.clone_from(&flags.operator_key);
@@ -49,21 +66,21 @@ impl<'a> Membership<'a> {
         if (flags.join || flags.drain_on_exit)
             && let Some(tls) = global.tls.load(None)?
             && let Some(policy) = policy::lookup("/annulus.v1.Admin/JoinNode")
-            && !(policy.allows(tls.identity().role()) && tls.identity().covers(args.ring.as_str()))
+            && !(policy.allows(tls.identity().role()) && tls.identity().covers(ring.as_str()))
         {
             return Err(Failure::usage(
                 format!(
                     "{} may not join or drain nodes of ring {}",
                     tls.identity(),
-                    args.ring
+                    ring
                 ),
                 "pass --operator-cert and --operator-key with an operator's certificate for this ring",
             ));
         }
         Ok(Self {
             admin: global.admin()?,
-            ring: &args.ring,
-            node: &args.node,
+            ring,
+            node,
         })
     }
 

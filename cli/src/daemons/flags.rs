@@ -1,0 +1,156 @@
+//! Flags that several daemons share. The same structs are read from the configuration file.
+
+use std::{net::SocketAddr, path::PathBuf};
+
+use annulus_ring::{Endpoint, NodeId, RingName, Weight, Zone};
+use annulus_security::{Mode, Tls};
+use clap::Args;
+use serde::Deserialize;
+
+use super::{
+    closing::Closing,
+    config::{self, DEFAULT_WEIGHT, File, Keys, required},
+};
+use crate::{
+    exit::{Failure, Result},
+    input::{Global, tls::ModeArgs, values::parse_address},
+};
+
+/// The file keys of [`DaemonArgs`].
+pub const DAEMON_KEYS: &[&str] = &["listen", "metrics_listen", "insecure", "tls_mode"];
+/// The file keys of [`NodeArgs`].
+pub const NODE_KEYS: &[&str] = &["ring", "node", "zone", "weight", "advertise", "data_dir"];
+
+/// Flags of every daemon that serves gRPC.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default)]
+pub struct DaemonArgs {
+    /// Configuration file (TOML); flags override it
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Address to listen on
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    listen: Option<SocketAddr>,
+    /// Serve `/metrics`, `/livez` and `/readyz` on this address [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[serde(rename = "metrics_listen")]
+    metrics: Option<SocketAddr>,
+    #[command(flatten)]
+    #[serde(skip)]
+    mode: ModeArgs,
+    #[arg(skip)]
+    #[serde(rename = "tls_mode")]
+    file_mode: Option<String>,
+    /// Allow unauthenticated plaintext on non-loopback addresses
+    #[arg(long)]
+    insecure: bool,
+    /// Exit when standard input closes (for child processes)
+    #[arg(long, hide = true)]
+    until_stdin_closes: bool,
+}
+
+/// [`DaemonArgs`] and the global options, merged with the configuration file.
+pub struct Daemon {
+    pub file: File,
+    pub global: Global,
+    pub listen: Option<SocketAddr>,
+    pub metrics: Option<SocketAddr>,
+    pub mode: Option<Mode>,
+    pub insecure: bool,
+    pub until_stdin_closes: bool,
+}
+
+impl Daemon {
+    pub fn load(global: &Global, args: &DaemonArgs, keys: Keys) -> Result<Self> {
+        let file = File::load(args.config.as_deref(), keys)?;
+        let stored: DaemonArgs = file.parse()?;
+        Ok(Self {
+            global: file.global(global)?,
+            file,
+            listen: args.listen.or(stored.listen),
+            metrics: args.metrics.or(stored.metrics),
+            mode: args.mode.or(stored.file_mode)?,
+            insecure: args.insecure || stored.insecure,
+            until_stdin_closes: args.until_stdin_closes,
+        })
+    }
+
+    /// The required listen address and the credentials. Refuses to expose plaintext unless `insecure`.
+    pub fn listener(&self) -> Result<(SocketAddr, Option<Tls>)> {
+        let listen = required(self.listen, "--listen", "listen")?;
+        let tls = self.global.tls.load(self.mode)?;
+        config::loopback_unless(self.insecure, tls.as_ref(), "--listen", listen)?;
+        Ok((listen, tls))
+    }
+
+    /// Prints the address, then waits for a signal. Fails if `failure` resolves first.
+    pub async fn wait(
+        &self,
+        address: SocketAddr,
+        failure: impl Future<Output = Failure>,
+    ) -> Result {
+        let mut closing = Closing::listen()?;
+        eprintln!("listening on {address}");
+        let why = tokio::select! {
+            why = closing.wait(self.until_stdin_closes) => why,
+            failure = failure => return Err(failure),
+        };
+        eprintln!("{why}: stopping");
+        Ok(())
+    }
+}
+
+/// Flags of every data node.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+pub struct NodeArgs {
+    /// Ring name
+    #[arg(long)]
+    ring: Option<RingName>,
+    /// Node name
+    #[arg(long)]
+    node: Option<NodeId>,
+    /// Failure domain; a slot's replicas are spread across zones
+    #[arg(long)]
+    zone: Option<Zone>,
+    /// Weight relative to other nodes [default: 100]
+    #[arg(long)]
+    weight: Option<u32>,
+    /// Address that peers and clients connect to [default: the listen address]
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// Data directory
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+/// [`NodeArgs`], merged with the configuration file.
+pub struct Node {
+    pub ring: RingName,
+    pub id: NodeId,
+    pub zone: Zone,
+    pub weight: Weight,
+    pub advertise: Option<Endpoint>,
+    pub data_dir: Option<PathBuf>,
+}
+
+impl NodeArgs {
+    pub fn merge(&self, file: &File) -> Result<Node> {
+        let (mut args, file) = (self.clone(), file.parse::<Self>()?);
+        fill!(args, file; ring, node, zone, weight, advertise, data_dir);
+        let weight = args.weight.unwrap_or(DEFAULT_WEIGHT);
+        let advertise = args.advertise.as_deref();
+        Ok(Node {
+            weight: Weight::new(weight).ok_or_else(|| {
+                Failure::usage(
+                    format!("weight {weight} is too large"),
+                    "weights are relative: use smaller ones",
+                )
+            })?,
+            ring: required(args.ring, "--ring", "ring")?,
+            id: required(args.node, "--node", "node")?,
+            zone: required(args.zone, "--zone", "zone")?,
+            advertise: advertise.map(super::advertise::parse).transpose()?,
+            data_dir: args.data_dir,
+        })
+    }
+}

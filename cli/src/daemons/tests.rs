@@ -1,0 +1,76 @@
+//! Configuration rules that hold for every daemon, and helpers for each daemon's own tests.
+
+use std::io::Write;
+
+use clap::{Args, FromArgMatches};
+use tempfile::NamedTempFile;
+
+use super::{
+    config::{File, Keys},
+    *,
+};
+use crate::{exit::Kind, input::Global};
+
+static DAEMONS: [&Keys; 6] = [
+    &serve::KEYS,
+    &kv_node::KEYS,
+    &redis::KEYS,
+    &agent::KEYS,
+    &relay::KEYS,
+    &haproxy::KEYS,
+];
+
+pub(super) fn file(text: &str) -> NamedTempFile {
+    let mut file = NamedTempFile::new().expect("a temporary file");
+    file.write_all(text.as_bytes()).expect("written");
+    file
+}
+
+/// Parses `flags` plus a `--config` file that contains `text`. Ignores the environment.
+pub(super) fn parse<A: Args>(flags: &str, text: &str) -> (Global, A, NamedTempFile) {
+    let file = file(text);
+    let config = format!("--config={}", file.path().display());
+    let words = ["daemon", config.as_str()].into_iter();
+    let matches = A::augment_args(Global::augment_args(clap::Command::new("daemon")))
+        .mut_args(|arg| arg.env(None::<&str>))
+        .try_get_matches_from(words.chain(flags.split_whitespace()))
+        .expect(flags);
+    let mut global = Global::from_arg_matches(&matches).expect(flags);
+    global.normalize(&matches);
+    (global, A::from_arg_matches(&matches).expect(flags), file)
+}
+
+#[test]
+fn every_daemon_takes_a_file_and_rejects_an_unknown_key() {
+    let file = file("tls_crt = 'a'");
+    for keys in DAEMONS {
+        let words = keys.command.split(' ').chain(["--config", "a.toml"]);
+        let parsed = crate::command().try_get_matches_from(words);
+        parsed.expect(keys.command);
+        let loaded = File::load(Some(file.path()), *keys);
+        let failure = loaded.err().expect(keys.command);
+        assert_eq!(failure.kind(), Kind::Usage);
+        let expected = "unknown key `tls_crt`; did you mean `tls_cert`?";
+        assert!(failure.to_string().contains(expected), "{failure}");
+    }
+}
+
+#[test]
+fn the_configuration_reference_lists_every_node_and_relay_key() {
+    let page = "/../docs/reference/configuration.md";
+    let page = std::fs::read_to_string(env!("CARGO_MANIFEST_DIR").to_owned() + page).expect(page);
+    for key in DAEMONS[1..].iter().flat_map(|keys| keys.known.concat()) {
+        let is_hidden = key == "replicate_delay_ms";
+        assert!(is_hidden || page.contains(&format!("`{key}`")), "{key}");
+    }
+}
+
+#[test]
+fn the_endpoints_flag_overrides_the_file_but_its_default_does_not() {
+    for (flags, expected) in [("", "a:1 b:1"), ("--endpoints c:1", "c:1")] {
+        let (global, _, file) = parse::<relay::RelayArgs>(flags, "control = 'a:1, b:1'");
+        let file = File::load(Some(file.path()), relay::KEYS).expect("known keys");
+        let global = file.global(&global).expect("valid");
+        assert_eq!(global.endpoints.join(" "), expected);
+    }
+}
