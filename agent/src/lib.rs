@@ -44,6 +44,7 @@
 //! | `control` | control stream, epoch adoption |
 
 mod agent;
+pub mod cache;
 mod context;
 mod control;
 pub mod guard;

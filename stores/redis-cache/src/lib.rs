@@ -24,7 +24,6 @@ pub mod client;
 pub mod node;
 pub mod store;
 
-mod copies;
 mod entry;
 mod fence;
 mod problems;

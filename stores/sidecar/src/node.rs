@@ -57,7 +57,7 @@ impl Sidecar {
         let shared = Arc::new(Shared::default());
         let store = Arc::new(Store::new(address, shared.clone()));
         let server = NodeServer::start(config, gate, store.clone())?;
-        store.guard.get_or_init(|| server.agent().guard());
+        store.follow(server.agent().guard());
         server.fail_on(reject_durable_ring(server.agent().guard()));
         let input = shared.input.subscribe();
         server.serve(listener, Services::default(), move || {

@@ -2,15 +2,16 @@
 //! cache ring, the agent recreates them from the view after a restart.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
 };
 
 use annulus_agent::{
-    Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
-    StoreError, Stray, Usage, Versions, WarmUp, Watermark,
+    EpochGuard, Health, NodeView, StoreError, Usage, WarmUp,
+    cache::{CacheStore, Catalog, Entries},
 };
-use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot};
+use annulus_ring::{Endpoint, SessionId, Slot};
+use bytes::Bytes;
 
 use crate::shared::Shared;
 
@@ -19,10 +20,9 @@ type Result<T = ()> = std::result::Result<T, StoreError>;
 pub(crate) struct Store {
     address: Endpoint,
     shared: Arc<Shared>,
-    /// Each replica's attempt number.
-    replicas: Mutex<BTreeMap<(Slot, Copy), u32>>,
-    /// Set right after the agent has started.
-    pub guard: OnceLock<EpochGuard>,
+    catalog: Catalog,
+    /// Set right after the agent has started. `commit_epoch` waits for it.
+    guard: OnceLock<EpochGuard>,
 }
 
 impl Store {
@@ -30,29 +30,14 @@ impl Store {
         Self {
             address,
             shared,
-            replicas: Mutex::default(),
+            catalog: Catalog::default(),
             guard: OnceLock::new(),
         }
     }
 
-    fn replicas(&self) -> MutexGuard<'_, BTreeMap<(Slot, Copy), u32>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn open(&self, slots: &[Slot], copy: Copy, attempt: u32) -> Result {
-        self.replicas()
-            .extend(slots.iter().map(|slot| ((*slot, copy), attempt)));
-        Ok(())
-    }
-
-    fn rename(&self, slots: &[Slot], from: Copy, to: Copy) -> Result {
-        let mut replicas = self.replicas();
-        for slot in slots {
-            if let Some(attempt) = replicas.remove(&(*slot, from)) {
-                replicas.insert((*slot, to), attempt);
-            }
-        }
-        Ok(())
+    pub fn follow(&self, guard: EpochGuard) {
+        self.catalog
+            .follow(self.guard.get_or_init(|| guard).clone());
     }
 }
 
@@ -63,7 +48,26 @@ fn no_records<T>() -> Result<T> {
     })
 }
 
-impl RangeStore for Store {
+impl CacheStore for Store {
+    const WARMS_ITSELF: bool = true;
+
+    fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    fn scan(&self, _: &NodeView, _: Slot) -> Result<Entries> {
+        no_records()
+    }
+
+    fn restore(&self, _: &NodeView, _: Slot, _: Vec<(Bytes, Bytes)>) -> Result {
+        no_records()
+    }
+
+    /// The service deletes its state in the `lost` hook, which the view triggers.
+    fn purge(&self, _: &NodeView, _: &BTreeSet<Slot>) -> Result {
+        Ok(())
+    }
+
     fn service(&self) -> Option<Endpoint> {
         Some(self.address.clone())
     }
@@ -100,101 +104,5 @@ impl RangeStore for Store {
                     .await,
             );
         }))
-    }
-
-    fn holdings(&self) -> Result<Vec<Holding>> {
-        let replicas = self.replicas();
-        let holdings = replicas.iter().map(|(&(slot, copy), &attempt)| Holding {
-            slot,
-            copy,
-            attempt,
-            watermark: None,
-            // `warm_up` knows which staging replicas are complete.
-            complete: !matches!(copy, Copy::Staging(_)),
-        });
-        Ok(holdings.collect())
-    }
-
-    fn open_live(&self, slots: &[Slot]) -> Result {
-        self.open(slots, Copy::Live, 0)
-    }
-
-    fn open_staging(&self, session: SessionId, attempt: u32, slots: &[Slot]) -> Result {
-        self.open(slots, Copy::Staging(session), attempt)
-    }
-
-    fn promote(&self, session: SessionId, slots: &[Slot]) -> Result {
-        self.rename(slots, Copy::Staging(session), Copy::Live)
-    }
-
-    fn demote(&self, session: SessionId, slots: &[Slot]) -> Result {
-        self.rename(slots, Copy::Live, Copy::Staging(session))
-    }
-
-    fn retain(&self, session: SessionId, slots: &[Slot]) -> Result {
-        self.rename(slots, Copy::Live, Copy::Retained(session))
-    }
-
-    fn drop_staging(&self, session: SessionId) -> Result {
-        self.replicas()
-            .retain(|(_, copy), _| *copy != Copy::Staging(session));
-        Ok(())
-    }
-
-    fn drop_retained(&self, session: SessionId, slots: &[Slot]) -> Result {
-        let mut replicas = self.replicas();
-        for slot in slots {
-            replicas.remove(&(*slot, Copy::Retained(session)));
-        }
-        Ok(())
-    }
-
-    fn split(&self, _: u8, _: SlotOf) -> Result {
-        self.replicas().clear();
-        Ok(())
-    }
-
-    fn mark_complete(&self, _: Slot, _: SessionId, _: Position) -> Result {
-        Ok(())
-    }
-
-    fn begin_reign(&self, _: &[(Slot, Epoch)]) -> Result {
-        Ok(())
-    }
-
-    fn watermark(&self, _: Slot, _: Copy) -> Result<Watermark> {
-        Ok(Watermark::default())
-    }
-
-    fn last_position(&self, _: Slot) -> Result<Position> {
-        no_records()
-    }
-
-    fn read_cut(&self, _: Slot) -> Result<Cut> {
-        no_records()
-    }
-
-    fn tail(&self, _: Slot, _: Option<Position>) -> Result<Cut> {
-        no_records()
-    }
-
-    fn merge(&self, _: Slot, _: Copy, _: Vec<Record>, _: Option<Position>) -> Result {
-        no_records()
-    }
-
-    fn digest(&self, _: Slot, _: Copy, _: Option<Position>) -> Result<DigestAt> {
-        no_records()
-    }
-
-    fn find(&self, _: Slot, _: Copy, _: &[u8]) -> Result<Option<Record>> {
-        no_records()
-    }
-
-    fn versions(&self, _: Slot, _: Copy, _: Option<Position>) -> Result<Versions> {
-        no_records()
-    }
-
-    fn give_up(&self, _: Slot, _: Copy, _: Vec<Stray>) -> Result {
-        no_records()
     }
 }

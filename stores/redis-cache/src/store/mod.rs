@@ -5,23 +5,22 @@
 //! refused: a cache ring asks for neither.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap},
     io,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use annulus_agent::{
-    Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
-    StoreError, Stray, Usage, Versions, Watermark,
+    EpochGuard, Health, NodeView, StoreError, Usage,
+    cache::{CacheStore, Catalog, Entries},
 };
-use annulus_ring::{Endpoint, Epoch, Position, SessionId, Slot, Step};
+use annulus_ring::{Endpoint, Epoch, SessionId, Slot, Step};
 use bytes::Bytes;
 use tracing::info;
 
 use crate::{
-    copies::{Copies, State},
     entry::Entry,
     fence::{Fence, FenceError},
     problems::Problems,
@@ -63,11 +62,7 @@ pub struct RedisStore {
 #[derive(Debug)]
 struct Inner {
     server: Server,
-    copies: Mutex<Copies>,
-    /// Says which slot a key is in; there from the agent's start on.
-    guard: OnceLock<EpochGuard>,
-    /// Of live copies that this node owns: what a cut is stamped with.
-    reigns: Mutex<BTreeMap<Slot, Epoch>>,
+    catalog: Catalog,
     pass: Mutex<Option<Arc<Pass>>>,
     fence: Mutex<Fence>,
     problems: Mutex<Problems>,
@@ -96,13 +91,6 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
     }
 }
 
-fn unsynced(error: io::Error) -> StoreError {
-    StoreError::Backend {
-        doing: "sync copies.json",
-        source: error.into(),
-    }
-}
-
 impl RedisStore {
     /// Opens the file of copies in `dir`; `server` is `host:port` or a URL, and is
     /// connected to at the first call.
@@ -118,15 +106,13 @@ impl RedisStore {
         server: Server,
         service: Option<Endpoint>,
     ) -> Result<Self, OpenError> {
-        let copies = Copies::open(dir).map_err(|source| OpenError::Copies {
+        let catalog = Catalog::open(dir).map_err(|source| OpenError::Copies {
             path: dir.display().to_string(),
             source,
         })?;
         let inner = Inner {
             server,
-            copies: Mutex::new(copies),
-            guard: OnceLock::new(),
-            reigns: Mutex::default(),
+            catalog,
             pass: Mutex::default(),
             fence: Mutex::new(Fence::new(dir)),
             problems: Mutex::default(),
@@ -176,32 +162,13 @@ impl RedisStore {
     }
 
     fn view(&self) -> Option<Arc<NodeView>> {
-        self.inner.guard.get().map(EpochGuard::view)
+        self.catalog().guard().map(EpochGuard::view)
     }
 
     /// Tells the store by which ring keys belong to slots. Once, right after the agent's start:
     /// the agent asks nothing of keys before it has a view.
     pub fn follow(&self, guard: EpochGuard) {
-        // A second guard would be of the same agent.
-        let _ = self.inner.guard.set(guard);
-    }
-
-    fn copies(&self) -> MutexGuard<'_, Copies> {
-        lock(&self.inner.copies)
-    }
-
-    fn change(
-        &self,
-        change: impl FnOnce(&mut BTreeMap<(Slot, Copy), State>),
-    ) -> Result<(), StoreError> {
-        self.copies().change(change).map_err(unsynced)
-    }
-
-    fn must_hold(&self, slot: Slot, copy: Copy) -> Result<(), StoreError> {
-        match self.copies().get(slot, copy) {
-            Some(_) => Ok(()),
-            None => Err(StoreError::Missing { slot, copy }),
-        }
+        self.catalog().follow(guard);
     }
 
     /// The pass over all keys that answers the running session's cuts.
@@ -217,15 +184,6 @@ impl RedisStore {
         {
             return Ok(pass.clone());
         }
-        let pass = Arc::new(self.scan(session)?);
-        *kept = Some(pass.clone());
-        Ok(pass)
-    }
-
-    /// One pass over all keys.
-    fn scan(&self, session: Option<SessionId>) -> Result<Pass, StoreError> {
-        let view = self.view();
-        let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
         let mut keys: HashMap<Slot, Vec<Bytes>> = HashMap::new();
         let at = Instant::now();
         self.inner
@@ -236,28 +194,52 @@ impl RedisStore {
                 }
             })
             .map_err(failed)?;
-        Ok(Pass {
+        let pass = Pass {
             at,
             session,
             converted,
             keys,
-        })
+        };
+        Ok(kept.insert(Arc::new(pass)).clone())
+    }
+}
+
+impl CacheStore for RedisStore {
+    fn catalog(&self) -> &Catalog {
+        &self.inner.catalog
     }
 
-    /// Deletes the entries of slots of which no copy is held any more.
-    fn purge(&self, slots: &[Slot]) -> Result<(), StoreError> {
-        let orphaned: BTreeSet<Slot> = {
-            let copies = self.copies();
-            let unheld = slots.iter().filter(|slot| copies.of(**slot).is_empty());
-            unheld.copied().collect()
-        };
-        self.delete_entries(&orphaned)
+    fn scan(&self, _: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
+        let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
+        // The pass can take long, and the fence rejects an outdated epoch.
+        let lookup = self.view().and_then(|view| view.lookup.clone());
+        let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
+        Ok(Box::new(self.clone().dump(lookup, slot, keys)))
     }
 
-    fn delete_entries(&self, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
-        let Some(view) = self.view().filter(|_| !slots.is_empty()) else {
-            return Ok(());
-        };
+    fn restore(
+        &self,
+        view: &NodeView,
+        slot: Slot,
+        entries: Vec<(Bytes, Bytes)>,
+    ) -> Result<(), StoreError> {
+        let mut decoded = Vec::with_capacity(entries.len());
+        for (key, value) in entries {
+            let Some(entry) = Entry::from_bytes(&value) else {
+                let what = format!("the entry received for key {}", key.escape_ascii());
+                return Err(StoreError::Damaged { slot, what });
+            };
+            decoded.push((key, entry));
+        }
+        let lookup = view.lookup.as_ref();
+        self.load(
+            lookup.ok_or_else(|| failed(Rejected::Unready))?,
+            slot,
+            decoded,
+        )
+    }
+
+    fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
         let matches = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
         let count = self.inner.server.purge(matches).map_err(failed)?;
         info!(
@@ -266,9 +248,16 @@ impl RedisStore {
         );
         Ok(())
     }
-}
 
-impl RangeStore for RedisStore {
+    /// The fence has already purged the slots, in `begin_epoch`.
+    fn reset(&self, _: &NodeView, _: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn filled(&self, slot: Slot) {
+        self.problems().succeed(slot);
+    }
+
     fn service(&self) -> Option<Endpoint> {
         self.inner.service.clone()
     }
@@ -285,226 +274,8 @@ impl RangeStore for RedisStore {
     }
 
     fn health(&self) -> Health {
-        let copies = self.inner.guard.get().is_some_and(EpochGuard::copies_slots);
+        let copies = self.catalog().guard().is_some_and(EpochGuard::copies_slots);
         self.problems().health(copies)
-    }
-
-    fn holdings(&self) -> Result<Vec<Holding>, StoreError> {
-        Ok(self.copies().holdings())
-    }
-
-    fn open_live(&self, slots: &[Slot]) -> Result<(), StoreError> {
-        // A slot that restarts empty must not inherit the entries of an aborted transition.
-        let is_staged =
-            |slot: &Slot| matches!(self.copies().of(*slot)[..], [(Copy::Staging(_), _), ..]);
-        self.delete_entries(&slots.iter().copied().filter(is_staged).collect())?;
-        self.change(|held| {
-            for slot in slots {
-                held.entry((*slot, Copy::Live)).or_default();
-            }
-        })
-    }
-
-    /// Entries carry no versions, so there are no divergent records to find.
-    fn find(&self, _slot: Slot, _copy: Copy, _key: &[u8]) -> Result<Option<Record>, StoreError> {
-        Ok(None)
-    }
-
-    fn versions(
-        &self,
-        _slot: Slot,
-        _copy: Copy,
-        _from: Option<Position>,
-    ) -> Result<Versions, StoreError> {
-        Ok(Box::new(std::iter::empty()))
-    }
-
-    fn give_up(&self, _slot: Slot, _copy: Copy, _strays: Vec<Stray>) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Entries are found by their keys, wherever those are: names of copies are forgotten, and the
-    /// agent opens them anew. What was retained must not come back as live, and is deleted.
-    fn split(&self, _bits: u8, _slot_of: SlotOf) -> Result<(), StoreError> {
-        let retained: Vec<Slot> = {
-            let holdings = self.copies().holdings();
-            let kept = |one: &Holding| matches!(one.copy, Copy::Retained(_));
-            holdings
-                .iter()
-                .filter(|one| kept(one))
-                .map(|one| one.slot)
-                .collect()
-        };
-        self.change(|held| held.retain(|(_, copy), _| !matches!(copy, Copy::Retained(_))))?;
-        self.purge(&retained)?;
-        self.change(BTreeMap::clear)?;
-        lock(&self.inner.reigns).clear();
-        Ok(())
-    }
-
-    /// The fence has already purged the slots. Entries of an older attempt stay, because clients
-    /// keep them current.
-    fn open_staging(
-        &self,
-        session: SessionId,
-        attempt: u32,
-        slots: &[Slot],
-    ) -> Result<(), StoreError> {
-        let is_new = |slot: &&Slot| {
-            let held = self.copies().of(**slot);
-            !held
-                .iter()
-                .any(|(copy, _)| matches!(copy, Copy::Staging(of) if *of >= session))
-        };
-        let slots: BTreeSet<&Slot> = slots.iter().filter(is_new).collect();
-        if slots.is_empty() {
-            return Ok(());
-        }
-        self.change(|held| {
-            held.retain(|(slot, copy), _| *copy == Copy::Live || !slots.contains(slot));
-            for slot in slots {
-                let complete = false;
-                held.insert((*slot, Copy::Staging(session)), State { attempt, complete });
-            }
-        })
-    }
-
-    fn read_cut(&self, slot: Slot) -> Result<Cut, StoreError> {
-        self.must_hold(slot, Copy::Live)?;
-        let reign = lock(&self.inner.reigns).get(&slot).copied();
-        let position = Position::new(reign.unwrap_or_default(), 0);
-        let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
-        let lookup = self.view().and_then(|view| view.lookup.clone());
-        let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
-        let records = self.clone().dump(lookup, slot, keys, position);
-        Ok(Cut {
-            position,
-            records: Box::new(records),
-        })
-    }
-
-    /// The same as a cut: entries have no versions to be above anything.
-    fn tail(&self, slot: Slot, _from: Option<Position>) -> Result<Cut, StoreError> {
-        self.read_cut(slot)
-    }
-
-    fn merge(
-        &self,
-        slot: Slot,
-        copy: Copy,
-        records: Vec<Record>,
-        _through: Option<Position>,
-    ) -> Result<(), StoreError> {
-        self.must_hold(slot, copy)?;
-        let mut entries = Vec::with_capacity(records.len());
-        for Record { key, value, .. } in records {
-            let entry = value.as_ref().and_then(Entry::from_bytes);
-            let Some(entry) = entry else {
-                let key = key.escape_ascii();
-                let what = format!("the entry received for key {key}");
-                return Err(StoreError::Damaged { slot, what });
-            };
-            entries.push((key, entry));
-        }
-        // With the next transition's epoch, a late call would pass the fence.
-        let view = self
-            .view()
-            .filter(|view| view.session().map(Copy::Staging) == Some(copy));
-        let lookup = view.and_then(|view| view.lookup.clone());
-        let lookup = lookup.ok_or(StoreError::Missing { slot, copy })?;
-        self.restore(&lookup, slot, entries)
-    }
-
-    fn mark_complete(
-        &self,
-        slot: Slot,
-        session: SessionId,
-        _cut: Position,
-    ) -> Result<(), StoreError> {
-        let copy = Copy::Staging(session);
-        self.must_hold(slot, copy)?;
-        self.copies().complete(slot, copy);
-        self.problems().succeed(slot);
-        Ok(())
-    }
-
-    fn digest(
-        &self,
-        _slot: Slot,
-        _copy: Copy,
-        _cut: Option<Position>,
-    ) -> Result<DigestAt, StoreError> {
-        Err(StoreError::Backend {
-            doing: "digest",
-            source: "a redis server does not support digests; create the ring with --kind cache"
-                .into(),
-        })
-    }
-
-    fn watermark(&self, slot: Slot, copy: Copy) -> Result<Watermark, StoreError> {
-        self.must_hold(slot, copy)?;
-        Ok(Watermark::default())
-    }
-
-    fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result<(), StoreError> {
-        for (slot, _) in slots {
-            self.must_hold(*slot, Copy::Live)?;
-        }
-        let mut reigns = lock(&self.inner.reigns);
-        for (slot, reign) in slots {
-            let known = reigns.entry(*slot).or_default();
-            *known = (*known).max(*reign);
-        }
-        Ok(())
-    }
-
-    fn promote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
-        let copy = Copy::Staging(session);
-        {
-            let copies = self.copies();
-            let neither = |slot: &&Slot| {
-                copies.get(**slot, copy).is_none() && copies.get(**slot, Copy::Live).is_none()
-            };
-            if let Some(slot) = slots.iter().find(neither) {
-                return Err(StoreError::Missing { slot: *slot, copy });
-            }
-        }
-        self.change(|held| {
-            for slot in slots {
-                if let Some(state) = held.remove(&(*slot, copy)) {
-                    held.entry((*slot, Copy::Live)).or_insert(state);
-                }
-            }
-        })
-    }
-
-    fn demote(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
-        self.rename(slots, Copy::Staging(session))
-    }
-
-    fn retain(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
-        self.rename(slots, Copy::Retained(session))
-    }
-
-    fn drop_staging(&self, session: SessionId) -> Result<(), StoreError> {
-        let slots = self.copies().staging(session);
-        self.give_up(&slots, Copy::Staging(session))
-    }
-
-    fn drop_retained(&self, session: SessionId, slots: &[Slot]) -> Result<(), StoreError> {
-        let copy = Copy::Retained(session);
-        let kept: Vec<Slot> = {
-            let copies = self.copies();
-            let held = |slot: &&Slot| copies.get(**slot, copy).is_some();
-            slots.iter().filter(held).copied().collect()
-        };
-        self.give_up(&kept, copy)
-    }
-
-    fn last_position(&self, slot: Slot) -> Result<Position, StoreError> {
-        self.must_hold(slot, Copy::Live)?;
-        let reign = lock(&self.inner.reigns).get(&slot).copied();
-        Ok(Position::new(reign.unwrap_or_default(), 0))
     }
 
     fn hit_permille(&self, session: SessionId) -> Result<Option<u16>, StoreError> {
@@ -515,30 +286,5 @@ impl RangeStore for RedisStore {
         let probes = hits + misses;
         let permille = (probes >= MIN_PROBES).then(|| hits * 1_000 / probes);
         Ok(permille.and_then(|permille| u16::try_from(permille).ok()))
-    }
-}
-
-impl RedisStore {
-    /// Live copies become `copy`.
-    fn rename(&self, slots: &[Slot], copy: Copy) -> Result<(), StoreError> {
-        self.change(|held| {
-            for slot in slots {
-                if let Some(state) = held.remove(&(*slot, Copy::Live)) {
-                    let complete = true;
-                    held.insert((*slot, copy), State { complete, ..state });
-                }
-            }
-        })
-    }
-
-    /// Forgets copies, then deletes the entries that no other copy needs. Stopped in between, the
-    /// entries stay, unserved, until their TTL or eviction.
-    fn give_up(&self, slots: &[Slot], copy: Copy) -> Result<(), StoreError> {
-        self.change(|held| {
-            slots.iter().for_each(|slot| {
-                held.remove(&(*slot, copy));
-            });
-        })?;
-        self.purge(slots)
     }
 }

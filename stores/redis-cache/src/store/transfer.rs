@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use annulus_agent::{Record, StoreError};
-use annulus_ring::{Lookup, Position, Slot};
+use annulus_agent::StoreError;
+use annulus_ring::{Lookup, Slot};
 use bytes::Bytes;
 
 use super::{RedisStore, failed};
@@ -25,8 +25,7 @@ impl RedisStore {
         lookup: Arc<Lookup>,
         slot: Slot,
         mut keys: Vec<Bytes>,
-        version: Position,
-    ) -> impl Iterator<Item = Result<Record, StoreError>> {
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
         let mut next = 0;
         let chunks = std::iter::from_fn(move || {
             let Some(chunk) = keys[next..].chunks(CHUNK).next() else {
@@ -42,14 +41,7 @@ impl RedisStore {
                 let key = std::mem::take(&mut keys[next]);
                 next += 1;
                 match dump {
-                    Dumped::Entry(entry) => {
-                        let value = Some(entry.to_bytes());
-                        records.push(Ok(Record {
-                            key,
-                            version,
-                            value,
-                        }));
-                    }
+                    Dumped::Entry(entry) => records.push(Ok((key, entry.to_bytes()))),
                     Dumped::TooLarge => self.problems().skip(Skip::TooLarge, &key),
                     Dumped::Absent => {}
                 }
@@ -63,7 +55,7 @@ impl RedisStore {
         })
     }
 
-    pub(super) fn restore(
+    pub(super) fn load(
         &self,
         lookup: &Lookup,
         slot: Slot,

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 
+mod conformance;
 mod entries;
 mod fence;
 mod interleavings;

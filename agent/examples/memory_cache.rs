@@ -1,0 +1,109 @@
+//! An in-memory cache node whose entries move with the ring. It reads `get KEY` and `set KEY VALUE`
+//! from standard input. `docs/guides/store.md` shows how to run it.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    error::Error,
+    future::ready,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use annulus_agent::{
+    AgentConfig, NodeServer, NodeView, Services, StoreError,
+    cache::{CacheStore, Catalog, Entries},
+};
+use annulus_ring::{Slot, Weight};
+use bytes::Bytes;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+#[derive(Default)]
+pub(crate) struct MemoryCache {
+    catalog: Catalog,
+    entries: Mutex<HashMap<Bytes, Bytes>>,
+}
+
+impl CacheStore for MemoryCache {
+    fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    fn scan(&self, view: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
+        let entries = self.entries();
+        let found = entries
+            .iter()
+            .filter(|(key, _)| view.slot(key) == Some(slot));
+        let found = Vec::from_iter(found.map(|(key, value)| Ok((key.clone(), value.clone()))));
+        Ok(Box::new(found.into_iter()))
+    }
+
+    fn restore(&self, _: &NodeView, _: Slot, new: Vec<(Bytes, Bytes)>) -> Result<(), StoreError> {
+        let mut entries = self.entries();
+        for (key, value) in new {
+            entries.entry(key).or_insert(value);
+        }
+        Ok(())
+    }
+
+    fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        let is_purged = |key: &[u8]| view.slot(key).is_some_and(|slot| slots.contains(&slot));
+        self.entries().retain(|key, _| !is_purged(key));
+        Ok(())
+    }
+}
+
+impl MemoryCache {
+    pub(crate) fn entries(&self) -> MutexGuard<'_, HashMap<Bytes, Bytes>> {
+        self.entries.lock().expect("no holder panics")
+    }
+
+    /// Serves the keys that this node owns. A real cache would send a write of a moving slot to
+    /// both nodes; this one rejects it.
+    fn answer(&self, line: &str) -> String {
+        let mut words = line
+            .split_whitespace()
+            .map(|word| Bytes::from(word.to_owned()));
+        let (verb, key) = (words.next(), words.next().unwrap_or_default());
+        // Locking first keeps a scan from running between the check and the write.
+        let mut entries = self.entries();
+        let view = self.catalog.guard().expect("set at startup").view();
+        let Some(slot) = view.slot(&key).filter(|slot| view.owns(*slot)) else {
+            return "this node does not own the key".to_owned();
+        };
+        match (verb.as_deref(), words.next()) {
+            (Some(b"get"), None) => match entries.get(&key) {
+                Some(value) => value.escape_ascii().to_string(),
+                None => "miss".to_owned(),
+            },
+            (Some(b"set"), Some(_)) if view.sets(slot).step.is_some() => "moving; retry".to_owned(),
+            (Some(b"set"), Some(value)) => {
+                entries.insert(key, value);
+                "ok".to_owned()
+            }
+            _ => "expected get KEY or set KEY VALUE".to_owned(),
+        }
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let [_, control, ring, node, dir] = &Vec::from_iter(std::env::args())[..] else {
+        return Err("usage: memory_cache SERVER RING NODE DIR".into());
+    };
+    let (listener, _, endpoint) = NodeServer::bind("127.0.0.1:0".parse()?, None).await?;
+    let (zone, weight) = ("z1".parse()?, Weight::new(100).ok_or("invalid weight")?);
+    let (ring, node, control) = (ring.parse()?, node.parse()?, vec![control.parse()?]);
+    let config = AgentConfig::new(dir.into(), ring, node, endpoint, zone, weight, control);
+    let gate = config.gate(Default::default())?;
+
+    let cache = Arc::new(MemoryCache::default());
+    let server = NodeServer::start(config, gate, cache.clone())?;
+    cache.catalog.follow(server.agent().guard());
+    server.serve(listener, Services::default(), || ready(Ok(())));
+
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        println!("{}", cache.answer(&line));
+    }
+    server.shutdown().await;
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! The store interface for cache rings. Every [`CacheStore`] is also a [`RangeStore`](crate::RangeStore).
+//!
+//! A cache has one key space and no versions, so all replicas of a slot on one node share one set of
+//! entries. The [`Catalog`] records which replicas exist. See `examples/memory_cache.rs`.
+
+use std::collections::BTreeSet;
+
+use annulus_ring::{Endpoint, SessionId, Slot};
+use bytes::Bytes;
+
+use crate::{Health, NodeView, StoreError, Usage, WarmUp};
+
+mod adapter;
+mod catalog;
+#[cfg(feature = "conformance")]
+pub mod conformance;
+
+pub use catalog::Catalog;
+
+/// Keys and values, in any order. The agent treats a value as opaque, so it may include a TTL.
+pub type Entries = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StoreError>> + Send>;
+
+/// A cache whose entries the agent moves between nodes. [`NodeView::slot`] gives a key's slot.
+///
+/// Calls may block, run concurrently and be repeated. After an error, the agent retries.
+pub trait CacheStore: Send + Sync + 'static {
+    /// Whether the store fills incoming slots through [`Self::warm_up`]. It then tracks their
+    /// progress and clears their old entries itself, so [`Self::reset`] is not called for them.
+    const WARMS_ITSELF: bool = false;
+
+    /// The catalog that this store was created with.
+    fn catalog(&self) -> &Catalog;
+
+    /// Reads the entries of `slot`, for a node that is about to receive it.
+    fn scan(&self, view: &NodeView, slot: Slot) -> Result<Entries, StoreError>;
+
+    /// Stores entries from another node's [`Self::scan`]. Must not overwrite a key that a client has
+    /// written or deleted here since the transition began.
+    fn restore(
+        &self,
+        view: &NodeView,
+        slot: Slot,
+        entries: Vec<(Bytes, Bytes)>,
+    ) -> Result<(), StoreError>;
+
+    /// Deletes the entries of `slots`, which this node no longer holds.
+    fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError>;
+
+    /// Deletes entries left from an earlier assignment of `slots`, before this node receives them.
+    fn reset(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
+        self.purge(view, slots)
+    }
+
+    /// Called when every entry of an incoming slot has been restored.
+    fn filled(&self, _slot: Slot) {}
+
+    /// See [`RangeStore::warm_up`](crate::RangeStore::warm_up). Also set [`Self::WARMS_ITSELF`].
+    fn warm_up(&self, _session: SessionId, _slot: Slot) -> Option<WarmUp> {
+        None
+    }
+
+    /// See [`RangeStore::hit_permille`](crate::RangeStore::hit_permille).
+    fn hit_permille(&self, _session: SessionId) -> Result<Option<u16>, StoreError> {
+        Ok(None)
+    }
+
+    /// See [`RangeStore::begin_epoch`](crate::RangeStore::begin_epoch).
+    fn begin_epoch(&self, _view: &NodeView) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// See [`RangeStore::commit_epoch`](crate::RangeStore::commit_epoch).
+    fn commit_epoch(&self, _view: &NodeView) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// See [`RangeStore::service`](crate::RangeStore::service).
+    fn service(&self) -> Option<Endpoint> {
+        None
+    }
+
+    /// See [`RangeStore::health`](crate::RangeStore::health).
+    fn health(&self) -> Health {
+        Health::Healthy
+    }
+
+    /// See [`RangeStore::usage`](crate::RangeStore::usage).
+    fn usage(&self) -> Option<Usage> {
+        None
+    }
+}
