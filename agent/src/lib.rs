@@ -1,36 +1,13 @@
-//! On data nodes: the link to the control plane, the epoch guard, and the movement of ranges.
+//! The library that a data node embeds to follow a ring and move its slots under traffic.
 //!
-//! The user's store stays the user's: it implements [`RangeStore`] and asks the [`EpochGuard`]
-//! before it serves. The agent does the rest: it tells the leader what this node durably holds,
-//! takes in views, and copies, verifies, promotes and releases ranges as they demand.
+//! A store implements [`RangeStore`], or the smaller [`cache::CacheStore`], and checks each request
+//! with the [`EpochGuard`]. The agent adopts epochs from the leader, copies, verifies and releases
+//! replicas, and reports its progress. [`NodeServer`] runs the agent behind a gRPC listener.
 //!
-//! ```text
-//!                 leader of the control plane
-//!        Hello, Renew, Report ^   | View, Directive
-//!                             |   v
-//!   +----------------------- stream ----------------------------+
-//!   |  board <--- transfer: copy, repair, handover              |      other agents
-//!   |    ^             |         ^                              |
-//!   |    |             |         '-- fetch <--------------------|--- Pull, Tail, Digest
-//!   |  adopt --------> | RangeStore (the user's, durable) ------|--> peer service
-//!   |    |             ^                                        |
-//!   |    v             | reads and writes                       |
-//!   |  guard ------> the user's services <----------------------|--- clients, replicas
-//!   +-----------------------------------------------------------+
-//! ```
-//!
-//! What it must never do: say something to the leader that is not durable, serve a range of which
-//! no copy is held, answer another node for a reign that it does not own, delete a copy without
-//! a permit that was read right before.
-//!
-//! A join on three nodes a, b, c with a gainer g, rf 3, as g lives through it: step 1 opens hidden
-//! staging copies and says so; from 2 on the owners send every write there too; at 3 each range
-//! is pulled from its owner at a cut; at 4 holes are closed and digests compared at the same cut;
-//! at 6 everything up to the owner's J is merged; at 7 staging becomes live *before* the guard
-//! obeys the epoch, so g never answers for what it has not got.
-//!
-//! Start with [`store`] (what a store implements; the `conformance` feature adds its test suite) and
-//! [`guard`] (what a store calls for each request). Each folder imports only those listed above it:
+//! The agent never reports anything that is not durable, serves a slot without a replica, answers for
+//! another owner's term, or deletes a retained replica without confirming its permit. An incoming
+//! replica becomes live *before* the guard adopts the epoch that routes requests to it.
+//! `docs/internals/protocol.md` describes each step. Each folder imports only those listed above it:
 //!
 //! | Folder | Contents |
 //! |---|---|
@@ -42,6 +19,7 @@
 //! | `peer` | client and server for calls between data nodes |
 //! | `transfer` | copy, catch-up, repair, handover, failover, repartition, cleanup |
 //! | `control` | control stream, epoch adoption |
+//! | `cache` | cache trait, its adapter and its conformance suite |
 
 mod agent;
 pub mod cache;

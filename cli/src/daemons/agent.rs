@@ -221,7 +221,7 @@ impl Settings {
     }
 }
 
-/// Runs `annulus agent` until a signal comes.
+/// Runs `annulus agent` until a signal arrives.
 pub async fn run(global: &Global, args: &AgentArgs) -> Result {
     let args = &Settings::load(global, args)?;
     let membership = Membership::new(args)?;

@@ -1,4 +1,4 @@
-//! When a long-running command ends: a signal, or its parent's end.
+//! Waits for the signal, or the parent's exit, that stops a long-running command.
 
 use std::io;
 
@@ -6,13 +6,13 @@ use tokio::io::AsyncReadExt;
 
 use crate::exit::{Failure, Result};
 
-/// Hears signals from the moment it is made: one that comes while nobody waits ends the next wait.
+/// Receives shutdown signals. A signal that arrives between two waits ends the next wait.
 pub struct Closing {
     signals: Signals,
 }
 
 impl Closing {
-    /// Begins to listen; before anybody is told that a signal ends this.
+    /// Installs the signal handlers. Call it before announcing that the process is running.
     pub fn listen() -> Result<Self> {
         let signals = Signals::listen().map_err(|error| {
             Failure::failed(format!("cannot wait for signals: {error}"), "try again")
@@ -32,7 +32,7 @@ impl Closing {
 async fn stdin_closed() {
     let mut stdin = tokio::io::stdin();
     let mut ignored = [0; 64];
-    // What is written there means nothing; an error is as good as the end.
+    // Input is discarded, and a read error counts as the end of input.
     while matches!(stdin.read(&mut ignored).await, Ok(1..)) {}
 }
 

@@ -43,8 +43,8 @@ struct GlobalKeys {
     tls_key: Option<PathBuf>,
 }
 
-/// How alike two keys must be for one to be taken for a misspelling of the other, 0 to 1.
-const NEAR: f64 = 0.6;
+/// The similarity, from 0 to 1, above which a known key is suggested for an unknown one.
+const MIN_SIMILARITY: f64 = 0.6;
 
 /// A configuration file whose keys are all known. The default is an empty file.
 #[derive(Default)]
@@ -79,7 +79,7 @@ impl File {
 
     /// Reads the keys that `T` has, and ignores the others.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T> {
-        toml::from_str(&self.text).map_err(|error| self.invalid(&for_people(&error)))
+        toml::from_str(&self.text).map_err(|error| self.invalid(&plain_message(&error)))
     }
 
     /// `flags`, with the file's endpoints and TLS files where no flag or variable sets them.
@@ -122,8 +122,8 @@ pub fn as_flag<'de, D: Deserializer<'de>, T, E: Display>(
     parse(&text).map(Some).map_err(D::Error::custom)
 }
 
-/// The parser's message, without the words of the language it is written in.
-fn for_people(error: &toml::de::Error) -> String {
+/// The parser's message, with Rust type names replaced by plain words.
+fn plain_message(error: &toml::de::Error) -> String {
     error
         .to_string()
         .trim_end()
@@ -161,7 +161,7 @@ fn unknown(found: &str, keys: Keys) -> String {
         return format!("`{found}` is a key of `{other}`, not of `{command}`");
     }
     let known = keys.known.concat();
-    match annulus_util::nearest_key(found, &known).filter(|(_, score)| *score >= NEAR) {
+    match annulus_util::nearest_key(found, &known).filter(|(_, score)| *score >= MIN_SIMILARITY) {
         Some((nearest, _)) => format!("unknown key `{found}`; did you mean `{nearest}`?"),
         None => format!(
             "unknown key `{found}`; expected one of {}",
@@ -170,7 +170,7 @@ fn unknown(found: &str, keys: Keys) -> String {
     }
 }
 
-/// Refuses to listen where others could reach what nobody protects.
+/// Refuses to expose an unauthenticated listener to other hosts.
 ///
 /// # Errors
 /// [`crate::exit::Kind::Usage`], naming the flag `what`, unless `listen` is loopback, TLS is
@@ -257,32 +257,35 @@ mod tests {
 
     #[test]
     fn an_unknown_key_names_the_nearest_known_one_if_any_is_near() {
-        let told = refused("lisen = 1\n");
+        let message = refused("lisen = 1\n");
         assert!(
-            told.contains("unknown key `lisen`; did you mean `listen`?"),
-            "{told}"
+            message.contains("unknown key `lisen`; did you mean `listen`?"),
+            "{message}"
         );
-        let told = refused("[limits]\nsoak = 1\n");
-        assert!(told.contains("did you mean `limits.soak_ms`"), "{told}");
-        let told = refused("colour = 1\n");
-        assert!(!told.contains("did you mean"), "{told}");
+        let message = refused("[limits]\nsoak = 1\n");
+        assert!(
+            message.contains("did you mean `limits.soak_ms`"),
+            "{message}"
+        );
+        let message = refused("colour = 1\n");
+        assert!(!message.contains("did you mean"), "{message}");
     }
 
     #[test]
-    fn a_key_of_the_other_command_is_told_as_such() {
-        let told = refused("node = \"n1\"\n");
+    fn a_key_of_another_daemon_is_reported_with_that_daemons_name() {
+        let message = refused("node = \"n1\"\n");
         let expected = "`node` is a key of `annulus kv serve`, not of `annulus serve`";
-        assert!(told.contains(expected), "{told}");
+        assert!(message.contains(expected), "{message}");
     }
 
     #[test]
     fn a_value_of_the_wrong_kind_is_an_error_with_its_line() {
-        let told = refused("[limits]\nsoak_ms = \"x\"\n");
-        assert!(told.contains("line 2"), "{told}");
+        let message = refused("[limits]\nsoak_ms = \"x\"\n");
+        assert!(message.contains("line 2"), "{message}");
     }
 
     #[test]
-    fn other_addresses_than_loopback_need_insecure() {
+    fn plaintext_on_a_non_loopback_address_needs_insecure() {
         let open = "0.0.0.0:7001".parse().expect("an address");
         assert!(loopback_unless(false, None, "--listen", open).is_err());
         assert!(loopback_unless(true, None, "--listen", open).is_ok());

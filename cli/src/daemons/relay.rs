@@ -1,4 +1,4 @@
-//! `annulus relay`: serves the control plane's watch streams again.
+//! `annulus relay`: republishes the control plane's watch streams to more watchers.
 
 use std::path::PathBuf;
 

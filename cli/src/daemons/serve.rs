@@ -46,7 +46,7 @@ pub struct ServeArgs {
     daemon: DaemonArgs,
 }
 
-/// Runs `annulus serve` until a signal comes.
+/// Runs `annulus serve` until a signal arrives.
 pub async fn run(global: &Global, args: &ServeArgs) -> Result {
     let daemon = Daemon::load(global, &args.daemon, KEYS)?;
     let config = settings(&daemon, args)?;
@@ -73,8 +73,8 @@ pub async fn run(global: &Global, args: &ServeArgs) -> Result {
     Ok(())
 }
 
-/// Makes the folders above `dir` that are missing, each synced into the one above it: a power cut
-/// must not take away the directory of a server that has voted. (The server makes `dir` itself.)
+/// Creates and syncs the missing ancestors of `dir`, so that a power loss cannot remove the directory of
+/// a server that has voted. The server creates `dir` itself.
 fn make_parent(dir: &Path) -> std::io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let above: Vec<&Path> = dir
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_key_is_told_before_the_one_that_it_should_be_is_missed() {
+    fn a_misspelled_required_key_is_reported_as_misspelled_not_missing() {
         let text = "server_idd = 1\nlisten = '127.0.0.1:1'\ndata_dir = 'b'\n";
         let failure = settings("", text).expect_err("misspelt").to_string();
         assert!(failure.contains("did you mean `server_id`"), "{failure}");
@@ -209,13 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_with_flag_and_key() {
+    fn a_missing_setting_is_reported_with_its_flag() {
         let failure = settings("", "").expect_err("nothing given");
         assert!(failure.to_string().contains("--id"), "{failure}");
     }
 
     #[test]
-    fn other_addresses_than_loopback_need_insecure() {
+    fn plaintext_on_a_non_loopback_address_needs_insecure() {
         let flags = "--id 1 --listen 0.0.0.0:7001 --advertise 10.0.0.1:7001 --data-dir a";
         assert_eq!(settings(flags, "").expect_err("open").kind(), Kind::Usage);
         assert!(settings(&format!("{flags} --insecure"), "").is_ok());

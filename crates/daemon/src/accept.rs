@@ -7,7 +7,7 @@ use std::{
 
 use futures::{Stream, StreamExt, stream::BoxStream};
 
-const RETRY: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Logs accept errors and pauses after each. tonic alone retries at once and logs at debug level.
 pub fn with_backoff<T: Send + 'static>(
@@ -17,10 +17,10 @@ pub fn with_backoff<T: Send + 'static>(
         let Err(error) = &accepted else {
             return Some(accepted);
         };
-        // These concern one client, not the listener.
+        // These errors concern one client, not the listener, so they need no pause.
         if !matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) {
             tracing::warn!(%error, "cannot accept connections; check the open-file limit and free memory");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
         }
         None
     });
@@ -45,6 +45,6 @@ mod tests {
         let start = tokio::time::Instant::now();
         let first = with_backoff(futures::stream::iter(results)).next().await;
         assert!(matches!(first, Some(Ok(7))));
-        assert_eq!(start.elapsed(), 2 * RETRY);
+        assert_eq!(start.elapsed(), 2 * ACCEPT_RETRY_DELAY);
     }
 }

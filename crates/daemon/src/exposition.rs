@@ -7,8 +7,7 @@ use axum::http::{HeaderMap, header::ACCEPT};
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The content type and body for a request. OpenMetrics is the default, which released programs
-/// rely on.
+/// The content type and body for a request. OpenMetrics is the default, as in earlier releases.
 pub(crate) fn negotiate(request: &HeaderMap, open_metrics: String) -> (&'static str, String) {
     let accepts = |format: &str| {
         let mut values = request.get_all(ACCEPT).iter();

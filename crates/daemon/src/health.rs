@@ -6,7 +6,7 @@ use futures::FutureExt;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
-const POLL: Duration = Duration::from_millis(500);
+const READINESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether a daemon should receive traffic, or why not.
 pub type Readiness = Result<(), &'static str>;
@@ -70,18 +70,18 @@ impl Health {
         let polling = self.stop.clone().run_until_cancelled_owned(async move {
             loop {
                 health.set_ready(check().await);
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(READINESS_INTERVAL).await;
             }
         });
         self.spawn("readiness", polling.map(drop))
     }
 
-    /// Ends readiness for good and closes health streams, which would delay the shutdown.
+    /// Marks the daemon permanently unready, and closes health streams, which would delay the shutdown.
     pub fn begin_stop(&self) {
         self.state.send_modify(|state| state.stopping = true);
     }
 
-    /// Ends liveness. The first reason is kept.
+    /// Marks the daemon as failed, so that liveness probes fail. The first reason is kept.
     pub fn fail(&self, reason: String) {
         self.state.send_modify(|state| {
             state.failure.get_or_insert(reason);

@@ -1,4 +1,4 @@
-//! A data node as a server: one port for clients, replication and the movement of ranges.
+//! Runs a key-value node, with one port for clients, replication and slot transfers.
 
 use std::{future::ready, io, net::SocketAddr, sync::Arc};
 
@@ -35,40 +35,40 @@ pub enum StartError {
     /// The agent did not start.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The certificate does not suit this node.
+    /// The certificate has expired, or is not for this node.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
     /// [`Server::start_on`] cannot authenticate connections that it does not accept itself.
     #[error("Server::start_on does not support TLS; use Server::start")]
     TlsWithoutListener,
-    /// The address is taken, or not this machine's.
+    /// The address is in use, or belongs to another host.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// The address as given.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The address listened on is no endpoint that others could use.
+    /// The bound address is not an endpoint that other nodes can dial.
     #[error("other nodes cannot reach the listen address {address}; set advertise ({source})")]
     Advertise {
-        /// The address listened on.
+        /// The bound address.
         address: SocketAddr,
-        /// Why it is no endpoint.
+        /// Why the address is not a valid endpoint.
         source: NameError,
     },
-    /// The address names no machine: 0.0.0.0 or the like.
+    /// The listen address is a wildcard such as `0.0.0.0`, and no advertised address is set.
     #[error(
         "the listen address {address} is a wildcard; set advertise to an address that other nodes \
          can reach"
     )]
     Unspecified {
-        /// The address listened on.
+        /// The bound address.
         address: SocketAddr,
     },
 }
 
-/// A running data node. [`Server::shutdown`] stops it; dropped, it stops in the background.
+/// A running data node. It stops serving when dropped; [`Server::shutdown`] also closes the store.
 pub struct Server {
     address: SocketAddr,
     node: Arc<Node>,
@@ -84,12 +84,11 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// Opens the store, listens, and begins to look for a leader. Until the ring names this node,
-    /// requests are refused by name.
+    /// Starts a node, which connects to the leader in the background and serves once it is a member.
     ///
     /// # Errors
     /// [`StartError`].
-    // Boxed, as is the end: with a bare future, every program that awaits it would compile the node again.
+    // Boxed, like `shutdown`: otherwise every crate that awaits the future would compile the node again.
     pub fn start(config: KvConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::start_with_limits(config, Limits::default())
     }
@@ -130,8 +129,8 @@ impl Server {
         Ok(started)
     }
 
-    /// Starts a node on an opened store and on connections that come from elsewhere, such as a
-    /// simulated network, made to `address` and, by others, to `endpoint`.
+    /// Starts a node on an open store and the caller's connections, such as a simulated network. The node
+    /// reports `address` as its local address, and advertises `endpoint`.
     ///
     /// # Errors
     /// [`StartError`].
@@ -195,44 +194,43 @@ impl Server {
         })
     }
 
-    /// The address listened on.
+    /// The address that the node listens on.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// What judges requests here, and its view.
+    /// The guard that admits this node's requests and holds its view of the ring.
     #[must_use]
     pub fn guard(&self) -> EpochGuard {
         self.server.agent().guard()
     }
 
-    /// The node's store, to look into.
+    /// The node's store, for inspection.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.node.store
     }
 
-    /// How the agent stands.
+    /// The agent's current status.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
         self.server.agent().status()
     }
 
-    /// How the agent stands, with changes.
+    /// Subscribes to changes of the agent's status.
     #[must_use]
     pub fn watch_status(&self) -> tokio::sync::watch::Receiver<AgentStatus> {
         self.server.agent().watch_status()
     }
 
-    /// All counters of this node, in the text format that `/metrics` serves.
+    /// The page that `/metrics` serves.
     #[must_use]
     pub fn metrics_text(&self) -> String {
         self.server.metrics_text()
     }
 
-    /// Done when the storage engine failed: the process should end with this as its last word,
-    /// and recover when it is started again.
+    /// Waits until the storage engine fails. The process should then exit; a restart recovers.
     pub async fn failed(&self) -> StoreFault {
         self.node.store.failed().await
     }
@@ -247,7 +245,7 @@ impl Server {
         }
     }
 
-    /// Takes no more requests, ends those that run, stops the agent, closes the store.
+    /// Stops accepting requests, ends those in flight, stops the agent and closes the store.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
         self.end().boxed()
     }
@@ -275,7 +273,7 @@ fn agent_config(config: &KvConfig, endpoint: Endpoint) -> AgentConfig {
     agent
 }
 
-/// The services of the data path.
+/// The gRPC services for clients and replication.
 pub(crate) fn routes(node: &Arc<Node>) -> RoutesBuilder {
     let mut routes = RoutesBuilder::default();
     routes

@@ -1,4 +1,4 @@
-//! A client of the fleet: reads at the owner, writes and invalidations wherever a key may be read.
+//! The cache client. It reads from a key's owner, and writes to every replica that may serve the key.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::{
     request::{Dumped, Rejected, Stamped, Write},
-    server::{OWN_PREFIX, Server, ServerError},
+    server::{RESERVED_PREFIX, Server, ServerError},
     tls::RedisTls,
 };
 
@@ -21,34 +21,33 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 /// Keys in one request.
 const BATCH: usize = 500;
-/// Stands for a node's service address in a URL.
+/// The placeholder for a node's service address in a URL.
 const SERVICE: &str = "{service}";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CacheError {
-    /// The ring has no snapshot yet, or the key's range no owner.
+    /// The client has no snapshot yet, or the key's slot has no owner.
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// The node publishes no service address, and none was given.
     #[error("no server address is configured for node {node}; add one")]
     UnknownServer {
-        /// Which.
+        /// The node without an address.
         node: NodeId,
     },
-    /// Nobody who may serve the key answered.
+    /// No server that may serve the key responded successfully.
     #[error(transparent)]
     Server(#[from] ServerError),
-    /// Some of the servers that may serve the key did not take the write or the invalidation: what
-    /// they hold of it may be old. Try again, or let its TTL end it.
+    /// Some replicas missed the write or deletion, and may be stale until a retry or the TTL.
     #[error("{done} of {of} servers applied the request; last error: {source}")]
     Partial {
-        /// Took it.
+        /// How many servers applied the request.
         done: usize,
-        /// Should have.
+        /// How many servers had to apply it.
         of: usize,
-        /// Why one did not.
+        /// The error from one server that did not.
         source: ServerError,
     },
     /// A server requires a newer snapshot, and none arrived in time.
@@ -359,7 +358,7 @@ fn copy_missing(from: Stamped<'_>, to: Stamped<'_>, keys: &[&[u8]]) -> Result<()
 }
 
 fn check_key(key: &[u8]) -> Result<(), CacheError> {
-    match key.starts_with(OWN_PREFIX) {
+    match key.starts_with(RESERVED_PREFIX) {
         true => Err(CacheError::ReservedKey),
         false => Ok(()),
     }

@@ -1,18 +1,18 @@
-//! One entry on its way: what is left of its TTL, then what `DUMP` gave.
+//! The encoding of a cache entry in a transfer between agents.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// An entry as one server gave it.
+/// An entry dumped from a Redis server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// What is left of its life, in ms; 0 = it has no TTL.
+    /// The remaining TTL in milliseconds; 0 means no TTL.
     pub ttl_ms: u64,
-    /// The server's own serialised form, with version and checksum.
+    /// The output of `DUMP`, which includes a format version and a checksum.
     pub dump: Bytes,
 }
 
 impl Entry {
-    /// The bytes that travel as a record's value: TTL, 8 bytes big-endian, then the dump.
+    /// Encodes the TTL as 8 big-endian bytes, followed by the dump.
     pub(crate) fn to_bytes(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(8 + self.dump.len());
         bytes.put_u64(self.ttl_ms);
@@ -20,7 +20,7 @@ impl Entry {
         bytes.freeze()
     }
 
-    /// None where the bytes are too short to be one.
+    /// Returns `None` if `bytes` is too short to hold a TTL.
     pub(crate) fn from_bytes(bytes: &Bytes) -> Option<Self> {
         let (ttl, _) = bytes.split_first_chunk::<8>()?;
         Some(Self {
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_comes_back_as_it_went() {
+    fn an_entry_is_unchanged_by_encoding_and_decoding() {
         for (ttl_ms, dump) in [(0, &b"\0dump"[..]), (u64::MAX, b""), (1_500, b"x")] {
             let dump = Bytes::from_static(dump);
             let entry = Entry { ttl_ms, dump };

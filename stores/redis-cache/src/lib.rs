@@ -1,5 +1,5 @@
-//! A cache ring over an existing fleet of Redis-protocol servers: an agent beside each server,
-//! slots by the ring's hash of the key, entries moved by `DUMP` and `RESTORE` with their TTLs.
+//! Turns existing Redis-protocol servers into a cache ring. An agent runs beside each server, and moves
+//! entries with their TTLs by `DUMP` and `RESTORE`.
 //!
 //! ```text
 //!   client: CacheClient --- lookup: key -> owner ---> redis-server of the owner
@@ -17,8 +17,7 @@
 //!
 //! Keys that start with `annulus:` are reserved, and `serve_when_isolated` has no effect.
 //!
-//! Read on in [`store`] (what the agent drives), [`node`] (the process beside a server),
-//! [`client`] (reads, writes, invalidations).
+//! Start with [`node`] (the agent process) and [`client`] (reads, writes and invalidations).
 
 pub mod client;
 pub mod node;

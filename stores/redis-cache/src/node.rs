@@ -1,4 +1,4 @@
-//! The process beside one server: an agent, and the service that other nodes copy from.
+//! Runs the agent of one Redis server, and the listener that other nodes copy entries from.
 
 use std::{
     fmt,
@@ -24,26 +24,25 @@ use crate::{
 /// Settings of one node.
 #[derive(Clone)]
 pub struct RedisNodeConfig {
-    /// Where it keeps which copies it holds; made when missing. One directory, one server.
+    /// The agent's directory, created if missing. Each Redis server needs its own.
     pub dir: PathBuf,
-    /// The ring, a cache ring.
+    /// The name of a cache ring.
     pub ring: RingName,
-    /// This node's name, for life.
+    /// The node's permanent name.
     pub node_id: NodeId,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub zone: Zone,
-    /// Its share; 0 owns nothing.
+    /// The node's relative share of the slots; 0 holds nothing.
     pub weight: Weight,
-    /// Where the agent listens for other nodes; port 0 takes a free one. Not the server's address.
+    /// The address on which the agent, not Redis, listens for other nodes. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// How other nodes reach it. Default: the address listened on. Set it where that one is not
-    /// reachable from outside, such as behind 0.0.0.0.
+    /// The address that other nodes dial. Defaults to `listen`, so a wildcard `listen` needs it.
     pub advertise: Option<Endpoint>,
-    /// The server beside it: `host:port` or a `redis://` or `rediss://` URL.
+    /// The Redis server: `host:port`, or a `redis://` or `rediss://` URL.
     pub server: String,
-    /// Servers of the control plane; at least one.
+    /// The control-plane servers; at least one.
     pub control: Vec<Endpoint>,
-    /// How fast entries move through this node.
+    /// Limits on this node's slot transfers.
     pub copy_limits: CopyLimits,
 }
 
@@ -70,7 +69,7 @@ impl fmt::Debug for RedisNodeConfig {
 pub struct RedisNodeOptions {
     /// Protects connections to the control plane and between agents.
     pub tls: Option<Tls>,
-    /// Apply only with `tls`.
+    /// Per-caller limits, which apply only with `tls`.
     pub limits: Limits,
     /// Certificates for a `rediss://` server.
     pub server_tls: RedisTls,
@@ -83,43 +82,43 @@ pub struct RedisNodeOptions {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The file of copies, or the server's address.
+    /// The replica catalog or the Redis server is unusable.
     #[error(transparent)]
     Store(#[from] OpenError),
-    /// The agent's directory or settings.
+    /// The agent's directory or settings are unusable.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The certificate does not suit this node.
+    /// The certificate has expired, or is not for this node.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
-    /// The address to listen on.
+    /// The listen address is in use, or belongs to another host.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// As configured.
+        /// The configured address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The address names no machine: 0.0.0.0 or the like.
+    /// The listen address is a wildcard such as `0.0.0.0`, and no advertised address is set.
     #[error(
         "the listen address {address} is a wildcard; set advertise to an address that other nodes \
          can reach"
     )]
     Unspecified {
-        /// As listened on.
+        /// The bound address.
         address: SocketAddr,
     },
-    /// Others cannot dial it.
+    /// The bound address is not an endpoint that other nodes can dial.
     #[error("address {address}: {source}")]
     Address {
-        /// As listened on.
+        /// The bound address.
         address: SocketAddr,
-        /// What is wrong with it.
+        /// Why the address is not a valid endpoint.
         source: NameError,
     },
 }
 
-/// A running node. [`RedisNode::shutdown`] stops it.
+/// A running Redis agent. It stops when dropped; [`RedisNode::shutdown`] also waits.
 #[derive(Debug)]
 pub struct RedisNode {
     address: SocketAddr,
@@ -127,7 +126,7 @@ pub struct RedisNode {
 }
 
 impl RedisNode {
-    /// Opens the store, listens, and begins to look for a leader. Call it within a tokio runtime.
+    /// Starts a node, which connects to the leader in the background. Call it within a tokio runtime.
     ///
     /// # Errors
     /// [`StartError`].
@@ -200,7 +199,7 @@ impl RedisNode {
         agent.dial = options.tls.into();
         let gate = agent.gate(options.limits)?;
         let store = RedisStore::with_server(&config.dir, redis, service)?;
-        // A server that is not there would be noticed by the first change otherwise, in its middle.
+        // Fail now if Redis is unreachable, rather than in the middle of the first transition.
         let asked = store.clone();
         let answered = tokio::task::spawn_blocking(move || asked.preflight()).await;
         answered.unwrap_or(Ok(())).map_err(OpenError::from)?;
@@ -212,13 +211,13 @@ impl RedisNode {
         Ok(Self { address, server })
     }
 
-    /// The address on which other nodes reach the agent.
+    /// The address on which the agent listens for other nodes.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// How the agent stands.
+    /// The agent's current status.
     #[must_use]
     pub fn status(&self) -> AgentStatus {
         self.server.agent().status()
@@ -234,7 +233,7 @@ impl RedisNode {
         self.server.ended().await
     }
 
-    /// Stops serving copies, then the agent; the server beside it goes on serving clients.
+    /// Stops the listener, then the agent. Redis keeps serving clients.
     pub async fn shutdown(self) {
         self.server.shutdown().await;
     }
@@ -269,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_published_address_has_no_password_and_suits_other_hosts() {
+    fn the_published_address_has_no_password_and_is_reachable_from_other_hosts() {
         for (server, agent, expected) in [
             ("127.0.0.1:6379", "n1.example:1", Some("n1.example:6379")),
             (

@@ -10,7 +10,7 @@ use annulus_ring::{Availability, Slot, Step};
 use tracing::{info, warn};
 
 /// How long skipped entries are reported, unless another transition starts.
-const REPORT_FOR: Duration = Duration::from_secs(3_600);
+const SKIP_REPORT_DURATION: Duration = Duration::from_secs(3_600);
 
 /// Why an entry was not moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl Skip {
 
 #[derive(Debug, Default)]
 pub(crate) struct Problems {
-    /// A command of transfers that the server rejects, and its error.
+    /// A command that transfers need but the server rejects, and its error.
     pub forbidden: Option<(String, String)>,
     down: Option<String>,
     step: Option<Step>,
@@ -95,7 +95,7 @@ impl Problems {
         self.skipped.insert(skip, (count + 1, Instant::now()));
     }
 
-    /// `copies`: the ring has a warm-up.
+    /// The health to report. `copies` is whether the ring copies entries to warm up incoming slots.
     pub(crate) fn health(&self, copies: bool) -> Health {
         if let Some(error) = &self.down {
             return Health::Down(error.clone());
@@ -103,7 +103,7 @@ impl Problems {
         if let Some(error) = self.failing.values().next() {
             return Health::Blocked(error.clone());
         }
-        // The fence enables restores only in this step, and only on a node that is up.
+        // The fence enables restores only in the prepared step, and only on a node that is up.
         if copies && self.receives && self.marked_down && self.step == Some(Step::Prepared) {
             return Health::Blocked("the copy starts when this node is marked up again".to_owned());
         }
@@ -118,7 +118,7 @@ impl Problems {
             warnings.push(text);
         }
         for (skip, (count, at)) in &self.skipped {
-            if at.elapsed() < REPORT_FOR {
+            if at.elapsed() < SKIP_REPORT_DURATION {
                 let noun = if *count == 1 { "entry" } else { "entries" };
                 warnings.push(format!("skipped {count} {noun}: {}", skip.reason()));
             }

@@ -14,7 +14,7 @@ use crate::{
 
 /// The largest key and dump that fit in one message between agents.
 pub(crate) const MAX_ENTRY_BYTES: usize = annulus_proto::MAX_MESSAGE_BYTES - (1 << 20);
-/// One call stops dumping after this much.
+/// A dump call ends its reply early after this many bytes.
 const DUMP_BYTES: usize = 1 << 20;
 
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| {
@@ -89,7 +89,7 @@ impl<'a> Stamped<'a> {
         }
     }
 
-    /// `down`: the snapshot marks this server's node down.
+    /// Reads `keys`. `down` is whether the snapshot marks this server's node as down.
     pub(crate) fn get(self, keys: &[&[u8]], down: bool) -> Result<Vec<Option<Vec<u8>>>, Rejected> {
         self.run("get a key", [self.command("get", keys, down)])
     }
@@ -99,7 +99,7 @@ impl<'a> Stamped<'a> {
         self.run("look up a key", [self.command("probe", keys, None::<u8>)])
     }
 
-    /// `order` is `only` or `first` at the owner, which returns the `order` for other replicas.
+    /// Pass `only` or `first` as `order` to the owner, and its result as `order` to the other replicas.
     pub(crate) fn write(
         self,
         key: &[u8],
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ttl_is_kept_and_an_entry_without_one_stays_without() {
+    fn a_dump_keeps_the_remaining_ttl_or_its_absence() {
         for (ttl, ttl_ms) in [(1_500, 1_500), (0, 1), (-1, 0)] {
             let dump = Bytes::new();
             assert_eq!(

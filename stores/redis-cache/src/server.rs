@@ -13,17 +13,17 @@ use redis::{
 
 use crate::{fence::COPY_KEY, tls::RedisTls};
 
-/// Keys that are this crate's own, in every server.
-pub(crate) const OWN_PREFIX: &[u8] = b"annulus:";
-/// Keys asked for in one round of `SCAN`.
+/// The prefix of the keys that this crate reserves in every server.
+pub(crate) const RESERVED_PREFIX: &[u8] = b"annulus:";
+/// The `COUNT` of one `SCAN` call.
 const BATCH: usize = 500;
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections kept for the next call.
-const KEPT: usize = 8;
-/// The least time between two calls of [`Server::reconnect`] that take effect.
+/// The most idle connections kept in the pool.
+const MAX_IDLE_CONNECTIONS: usize = 8;
+/// The minimum interval at which [`Server::reconnect`] takes effect.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a server did not do what was asked.
+/// A failed call to a Redis server.
 #[derive(Debug, thiserror::Error)]
 #[error("redis server {url}: cannot {doing}: {source}")]
 pub struct ServerError {
@@ -50,9 +50,9 @@ impl ServerError {
     }
 }
 
-/// One server, with a few connections to it.
+/// A connection pool for one Redis server.
 pub(crate) struct Server {
-    /// For people: without user and password.
+    /// The URL for messages, without credentials.
     url: String,
     client: Client,
     idle: Mutex<Vec<Kept>>,
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// `host:port`, or a `redis://` or `rediss://` URL. Connects at the first call.
+    /// Accepts `host:port`, or a `redis://` or `rediss://` URL. Connects on first use.
     pub(crate) fn new(address: &str, tls: &RedisTls) -> Result<Self, ServerError> {
         let url = match address.contains("://") {
             true => address.to_owned(),
@@ -121,7 +121,7 @@ impl Server {
         }
     }
 
-    /// `None` for a Unix socket.
+    /// The server's TCP address, or `None` for a Unix socket.
     pub(crate) fn host_and_port(&self) -> Option<(&str, u16)> {
         match self.client.get_connection_info().addr() {
             ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
@@ -131,18 +131,18 @@ impl Server {
         }
     }
 
-    /// Runs `call` on a connection. It may run twice.
+    /// Runs `call` on a pooled connection, and again on a new one if the pooled one was closed.
     pub(crate) fn with<T>(
         &self,
         doing: &'static str,
         call: impl Fn(&mut Connection) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        // After an error the connection is dropped: its answers may be another call's.
+        // Drop the connection after an error, or the next call could read this call's responses.
         let run = |mut connection: Connection| -> RedisResult<T> {
             let done = call(&mut connection)?;
             let mut idle = idle();
-            if idle.len() < KEPT && connection.is_open() {
+            if idle.len() < MAX_IDLE_CONNECTIONS && connection.is_open() {
                 idle.push(Kept(connection));
             }
             Ok(done)
@@ -189,7 +189,7 @@ impl Server {
         })
     }
 
-    /// Every key that is not this crate's own, at least once.
+    /// Calls `each` at least once for every key that is not reserved.
     pub(crate) fn scan(&self, mut each: impl FnMut(Bytes)) -> Result<(), ServerError> {
         self.scan_pages(|keys| {
             keys.into_iter().for_each(|key| each(key.into()));
@@ -222,7 +222,7 @@ impl Server {
                 .with("scan its keys", |connection| {
                     cmd("SCAN").arg((cursor, "COUNT", BATCH)).query(connection)
                 })?;
-            keys.retain(|key| !key.starts_with(OWN_PREFIX));
+            keys.retain(|key| !key.starts_with(RESERVED_PREFIX));
             each(keys)?;
             if next == 0 {
                 return Ok(());

@@ -33,7 +33,7 @@ impl Hook {
         }
     }
 
-    /// The hook that a slot needs after `last`.
+    /// The hook that a slot needs next, given the `last` one that succeeded for it.
     fn due(
         last: Option<Self>,
         sets: RangeSets<'_>,
@@ -71,9 +71,9 @@ pub(crate) struct Hooks<S> {
     shared: Arc<Shared>,
     /// Each slot's last hook, if it succeeded.
     delivered: BTreeMap<Slot, Hook>,
-    /// The service restart and ring conversion that `delivered` is valid for.
+    /// The restart count and conversion epoch for which `delivered` is valid.
     basis: (u64, Epoch),
-    /// A service keeps the state that it started with until it first becomes a member.
+    /// No hook runs until the node first becomes a member, so the service keeps its initial state.
     was_member: bool,
 }
 

@@ -17,7 +17,7 @@ pub enum StartError {
     /// The agent's directory or settings are unusable.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The certificate does not suit this node.
+    /// The certificate has expired, or is not for this node.
     #[error(transparent)]
     Tls(#[from] annulus_security::Error),
 }

@@ -72,7 +72,7 @@ pub struct Remote {
     check: Check,
     hooks: Option<(String, Duration)>,
     http: Client<HttpConnector, Full<Bytes>>,
-    /// From the headers of the last successful check.
+    /// The load reported in the headers of the last successful check.
     usage: watch::Sender<Usage>,
 }
 

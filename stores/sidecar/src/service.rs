@@ -85,8 +85,8 @@ impl Batch {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[non_exhaustive]
 pub struct Source {
-    /// Its name.
+    /// The source node's name.
     pub node: NodeId,
-    /// Its service address.
+    /// The address of the source node's service.
     pub service: Endpoint,
 }

@@ -18,14 +18,14 @@ pub(crate) struct Shared {
     pub released: Sender<bool>,
 }
 
-/// Everything that decides which hooks are due.
+/// The state that determines which hooks must be called.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Input {
     pub view: Option<Arc<NodeView>>,
     /// The last transition for which the agent requested a warm-up.
     pub warm_up: Option<SessionId>,
     pub healthy: bool,
-    /// How often the service may have lost its memory.
+    /// How many times the service has restarted or recovered, and so may have lost its state.
     pub restarts: u64,
     pub left: bool,
 }

@@ -17,7 +17,7 @@ use crate::{
 
 pub(super) struct Routes {
     pub lookup: Arc<Lookup>,
-    /// One line per slot.
+    /// The lines of HAProxy's map file, one per slot.
     pub map: Arc<Vec<String>>,
     pub servers: BTreeMap<NodeId, SocketAddr>,
     pub problems: Vec<String>,

@@ -153,7 +153,7 @@ async fn exchange(socket: &str, command: &str) -> io::Result<String> {
     let mut stream = tokio::net::UnixStream::connect(socket).await?;
     stream.write_all(format!("{command}\n").as_bytes()).await?;
     let mut response = String::new();
-    // Even a silent success ends with a newline.
+    // HAProxy sends at least a newline on success, so an empty response is a failure.
     if stream.read_to_string(&mut response).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -200,7 +200,7 @@ impl Fence {
             stored.clear();
         }
         for field in stored.keys() {
-            // A slot's version goes with the slot.
+            // The field `v<slot>` holds a slot's write version, and is deleted with the slot.
             if !fields.contains_key(field.strip_prefix('v').unwrap_or(field)) {
                 command.arg((FENCE, field, "")).arg((COPY, field, ""));
             }

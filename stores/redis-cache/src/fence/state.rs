@@ -12,7 +12,7 @@ pub(super) type Fields = BTreeMap<String, String>;
 pub(super) struct Open {
     /// The oldest epoch that requests may carry.
     floor: u64,
-    /// Whether its writes go to other servers too.
+    /// Whether the slot's writes also go to other servers.
     pub shared: bool,
 }
 
@@ -113,7 +113,7 @@ impl State {
                 open.floor = open.floor.max(intact.map_or(0, |(_, open)| open.floor));
                 self.slots.insert(slot, open);
             } else if self.down && !owns {
-                // Purging now shortens the purge for which writers will wait.
+                // Purge now, to shorten the purge that writers will wait for when the node is back up.
                 plan.purge.extend(before.map(|_| slot));
             } else {
                 if open.shared {

@@ -1,8 +1,4 @@
-//! What the agent drives: copies of slots whose records are a Redis-protocol server's entries.
-//!
-//! The server has one key space, so a slot's copies here are one set of entries: what staging,
-//! live and retained say is who may be told of them. Versions are all alike and digests are
-//! refused: a cache ring asks for neither.
+//! The [`CacheStore`] that moves a Redis server's entries and maintains its fence.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,29 +27,29 @@ use crate::{
 
 mod transfer;
 
-/// How long one pass over the key space answers the cuts of one session. Keys set since are with its
-/// gainers already, as clients write to them too; a shorter time costs more passes.
-const PASS_AGE: Duration = Duration::from_secs(30);
-/// Fewer probes say too little about the hit ratio.
+/// How long a transition reuses one scan of the key space. Keys set after the scan are not lost, because
+/// clients also write them to the incoming replicas. A shorter time costs more scans.
+const MAX_SCAN_AGE: Duration = Duration::from_secs(30);
+/// The hit ratio is reported only after this many probes.
 const MIN_PROBES: u64 = 100;
 
 /// Why a store did not open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The directory of the copies' file, or the file.
+    /// The directory or the replica catalog in it is unusable.
     #[error("directory {path}: {source}")]
     Copies {
-        /// Which.
+        /// The directory.
         path: String,
-        /// What the system, or the parser, said.
+        /// The I/O or parse error.
         source: io::Error,
     },
-    /// The server's address.
+    /// The server's address is invalid, or the server is unusable.
     #[error(transparent)]
     Server(#[from] ServerError),
 }
 
-/// A store over one server. Cheap to clone.
+/// A cache store backed by one Redis server. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     inner: Arc<Inner>,
@@ -69,13 +65,13 @@ struct Inner {
     service: Option<Endpoint>,
 }
 
-/// The keys of one pass over the key space, by slot. Costs each key's bytes and some 40 more.
+/// The keys found by one scan of the key space, by slot. Uses about 40 bytes per key, plus the key.
 #[derive(Debug)]
 struct Pass {
     at: Instant,
-    /// The session whose cuts it answers: what was set after it is with the gainers of that one only.
+    /// The transition that may reuse the scan. Later writes reach only its incoming replicas.
     session: Option<SessionId>,
-    /// By which conversion of the ring slots were named.
+    /// The epoch of the ring's last conversion, which determines the slot numbers.
     converted: Epoch,
     keys: HashMap<Slot, Vec<Bytes>>,
 }
@@ -92,8 +88,7 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
 }
 
 impl RedisStore {
-    /// Opens the file of copies in `dir`; `server` is `host:port` or a URL, and is
-    /// connected to at the first call.
+    /// Opens the replica catalog in `dir`. `server` is `host:port` or a URL, and is dialed on first use.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -165,22 +160,21 @@ impl RedisStore {
         self.catalog().guard().map(EpochGuard::view)
     }
 
-    /// Tells the store by which ring keys belong to slots. Once, right after the agent's start:
-    /// the agent asks nothing of keys before it has a view.
+    /// Gives the store the guard whose view maps keys to slots. Call it right after the agent starts.
     pub fn follow(&self, guard: EpochGuard) {
         self.catalog().follow(guard);
     }
 
-    /// The pass over all keys that answers the running session's cuts.
+    /// Scans all keys, or reuses a recent scan of the running transition.
     fn pass(&self) -> Result<Arc<Pass>, StoreError> {
-        // Held while it runs: whoever comes meanwhile wants the same.
+        // The lock is held during the scan, so that concurrent callers share its result.
         let mut kept = lock(&self.inner.pass);
         let view = self.view();
         let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
         let session = view.as_ref().and_then(|view| view.session());
         if let Some(pass) = &*kept
             && (pass.session, pass.converted) == (session, converted)
-            && pass.at.elapsed() < PASS_AGE
+            && pass.at.elapsed() < MAX_SCAN_AGE
         {
             return Ok(pass.clone());
         }
@@ -211,7 +205,7 @@ impl CacheStore for RedisStore {
 
     fn scan(&self, _: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
         let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
-        // The pass can take long, and the fence rejects an outdated epoch.
+        // Read the view again: the scan can take long, and the fence rejects an outdated epoch.
         let lookup = self.view().and_then(|view| view.lookup.clone());
         let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
         Ok(Box::new(self.clone().dump(lookup, slot, keys)))

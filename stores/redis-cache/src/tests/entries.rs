@@ -1,11 +1,11 @@
-//! Single entries between two servers.
+//! Moving single entries between two Redis servers.
 
 use super::node::copying;
 use crate::request::Restored;
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing() {
+fn a_moved_entry_keeps_its_ttl_and_does_not_overwrite_a_newer_value() {
     let (from, to, ring) = copying();
     from.redis.run("SET short v EX 600");
     from.redis.run("MSET long w newer old");
@@ -21,9 +21,9 @@ fn an_entry_moves_with_its_ttl_and_an_older_one_replaces_nothing() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_deleted_key_is_not_brought_back_by_an_entry_under_way() {
+fn an_in_flight_restore_does_not_revive_a_deleted_key() {
     let (from, to, ring) = copying();
-    // Each command then plays the part of an eviction.
+    // The `evict` command simulates an eviction between the client's write and the restore.
     for (key, value, evict, outcome) in [
         ("deleted", "", "PING", Restored::Superseded),
         ("evicted", "new", "DEL evicted", Restored::Superseded),
@@ -41,7 +41,7 @@ fn a_deleted_key_is_not_brought_back_by_an_entry_under_way() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn an_entry_that_a_server_cannot_read_is_an_error() {
+fn restoring_a_dump_in_an_unknown_format_is_an_error() {
     let (from, to, ring) = copying();
     from.redis.run("SET k v");
     let mut entry = from.dump(&ring, "k").unwrap();

@@ -12,7 +12,7 @@ use super::node::{A, B, Node, Ring, copying};
 use crate::{problems::Problems, request::Rejected};
 
 #[test]
-fn the_clients_ship_the_same_script() {
+fn the_python_and_node_clients_ship_the_same_fence_script() {
     let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../clients");
     for copy in ["python/annulus/fence.lua", "node/src/fence.lua"] {
         let text = fs::read_to_string(clients.join(copy)).unwrap();
@@ -39,7 +39,7 @@ fn bootstrap_keeps_owned_entries_and_staging_purges_leftovers() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_restart_from_an_older_file_serves_nothing_of_it() {
+fn entries_loaded_from_an_old_dump_file_are_never_served() {
     let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
     a.adopt(&ring);
     for agent_restarts in [false, true] {
@@ -83,7 +83,7 @@ fn a_sole_owner_stays_warm_through_an_agent_outage_and_an_evicted_fence() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_failover_is_warm_and_the_skipped_replica_returns_empty() {
+fn a_failover_keeps_entries_and_the_failed_replica_rejoins_empty() {
     let (a, b, ring) = (Node::start(A), Node::start(B), Ring::new(&[A, B]));
     a.adopt(&ring);
     b.adopt(&ring);
@@ -148,7 +148,7 @@ fn a_move_to_a_recovering_node_waits_and_then_copies() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn writes_that_cross_invalidate_the_other_replica() {
+fn writes_that_arrive_out_of_order_invalidate_the_key_on_a_replica() {
     let (from, to, ring) = copying();
     let first = from.write(&ring, "k", "1", "first").unwrap();
     let second = from.write(&ring, "k", "2", "first").unwrap();
@@ -160,7 +160,7 @@ fn writes_that_cross_invalidate_the_other_replica() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn a_second_agent_or_a_replica_is_refused() {
+fn an_agent_refuses_a_redis_replica_or_another_nodes_server() {
     let (mut a, ring) = (Node::start(A), Ring::new(&[A]));
     a.adopt(&ring);
     a.restart_agent();
@@ -178,7 +178,7 @@ fn a_second_agent_or_a_replica_is_refused() {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn another_nodes_server_rejects_a_request_and_loses_the_connection() {
+fn a_request_to_the_wrong_server_is_rejected_and_the_client_reconnects() {
     let (a, ring) = (Node::start(A), Ring::new(&[A, B]));
     a.adopt(&ring);
     let get = |node| {

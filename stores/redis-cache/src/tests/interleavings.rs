@@ -25,7 +25,7 @@ fn advance(ring: &Ring, abort: bool) -> (Ring, Vec<Handle>) {
 
 #[test]
 #[ignore = "needs redis-server"]
-fn no_schedule_reads_a_replaced_value() {
+fn no_interleaving_lets_a_client_read_an_overwritten_value() {
     let nodes = HANDLES.map(Node::start);
     let index = |handle| usize::from(handle == B);
     let mut seed = 1_u64;

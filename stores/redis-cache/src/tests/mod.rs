@@ -1,4 +1,4 @@
-//! Against real servers: Debian's `redis-server`, started here. Run them with `-- --ignored`.
+//! Tests that start real `redis-server` processes. Run them with `-- --ignored`.
 
 #![allow(clippy::unwrap_used, reason = "an expectation of the test")]
 

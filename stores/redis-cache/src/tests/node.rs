@@ -21,7 +21,7 @@ use crate::{
 pub(super) const A: Handle = Handle(0);
 pub(super) const B: Handle = Handle(1);
 
-/// An epoch in which all slots are placed alike.
+/// One epoch of a test ring in which every slot has the same replicas.
 pub(super) struct Ring {
     pub lookup: Arc<Lookup>,
     last_change: Epoch,
@@ -121,7 +121,7 @@ impl Ring {
         })
     }
 
-    /// The end of a transition, an abort or a handover.
+    /// The next epoch, with these replicas and no transition, as after a completion, abort or handover.
     pub(super) fn assign(&self, replicas: &[Handle]) -> Self {
         self.next(true, |snapshot| {
             (snapshot.transition, snapshot.layout.slots) = (None, table(replicas))
@@ -173,7 +173,7 @@ impl Node {
         self.store.begin_epoch(&ring.view(self.handle)).unwrap();
     }
 
-    /// The value, or "miss", "stale" or "unready".
+    /// Reads `key`, and returns its value or "miss", "stale" or "unready".
     pub(super) fn get(&self, ring: &Ring, key: &str) -> String {
         let down = ring.lookup.member(self.handle).unwrap().availability == Availability::Down;
         match self.server.at(&ring.lookup).get(&[key.as_bytes()], down) {
@@ -186,7 +186,7 @@ impl Node {
         }
     }
 
-    /// An empty value deletes.
+    /// Sets `key`, or deletes it if `value` is empty.
     pub(super) fn write(
         &self,
         ring: &Ring,

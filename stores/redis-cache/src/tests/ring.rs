@@ -1,4 +1,4 @@
-//! A cache ring over three servers: joined and drained, entries are where the ring says.
+//! Joins, drains and conversions of a cache ring with three Redis servers.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ const RING: &str = "cache";
 const KEYS: usize = 400;
 const TTL: Duration = Duration::from_secs(3_600);
 
-/// A control plane of one server, and nodes each beside a redis-server.
+/// One control-plane server, and agents with their Redis servers.
 struct Fleet {
     dir: tempfile::TempDir,
     control: ControlPlane,
@@ -123,7 +123,7 @@ impl Fleet {
         self.nodes.insert(name, (redis, node));
     }
 
-    /// Waits until nothing moves and nothing is kept; the ring then.
+    /// Waits until `member` has joined or left, with no transition or retained replica remaining.
     async fn at_rest(&self, member: &str, is_member: bool) -> v1::RingStatus {
         let start = Instant::now();
         loop {
@@ -141,7 +141,7 @@ impl Fleet {
         }
     }
 
-    /// Waits for a conversion that began after `epoch`, also at the nodes and the client.
+    /// Waits until the nodes and the client have adopted a conversion that began after `epoch`.
     async fn converted(&self, client: &Client, epoch: u64) -> v1::RingStatus {
         let name = RingName::new(RING).unwrap();
         let start = Instant::now();
@@ -158,7 +158,7 @@ impl Fleet {
         }
     }
 
-    /// Of each node, the keys that its server holds.
+    /// The keys in each node's Redis server.
     fn held(&self) -> BTreeMap<&'static str, Vec<Bytes>> {
         let keys = |redis: &Redis| {
             let mut keys = Vec::new();
@@ -181,7 +181,7 @@ fn ttl(at: usize) -> Option<Duration> {
     at.is_multiple_of(2).then_some(TTL)
 }
 
-/// Every key is found through the ring, and lies at its owner and nowhere else, with its TTL.
+/// Asserts that every key is readable, stored only at its owner, and has its TTL. Counts keys by owner.
 fn all_found(
     fleet: &Fleet,
     client: &Client,
@@ -209,9 +209,9 @@ fn all_found(
     owned
 }
 
-/// It would be registered, and others would look for the node on their own machines.
+/// Other nodes would dial their own host if the wildcard address were registered.
 #[tokio::test]
-async fn an_address_that_names_no_machine_is_not_told_to_others() {
+async fn a_wildcard_listen_address_needs_an_advertised_address() {
     let dir = tempfile::tempdir().unwrap();
     let started = RedisNode::start(RedisNodeConfig {
         dir: dir.path().to_owned(),
@@ -272,7 +272,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     let owned = all_found(&fleet, &client, &cache, KEYS);
     assert!(owned["n3"] > KEYS / 10, "n3 took its share: {owned:?}");
 
-    // Set since: the next change finds them too, however soon it comes.
+    // The drain must move these new keys too, so it must not reuse the join's scan.
     for at in KEYS..2 * KEYS {
         cache
             .set(&key(at), format!("value {at}").as_bytes(), ttl(at))
@@ -292,8 +292,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     let owned = all_found(&fleet, &client, &cache, 2 * KEYS);
     assert!(!owned.contains_key("n1"), "{owned:?}");
 
-    // Twice as many ranges: entries lie where they lay. Another hash: they are looked for elsewhere,
-    // and those of before take no room.
+    // Doubling the slots keeps entries in place. Changing the hash purges them all.
     let convert = |double: bool, hash: Option<&str>| v1::ConvertRequest {
         ring: RING.to_owned(),
         hash: hash.map(str::to_owned),
@@ -321,7 +320,7 @@ async fn entries_follow_the_ring_through_a_join_and_a_drain() {
     }
     all_found(&fleet, &client, &cache, KEYS);
 
-    // An invalidation holds at whoever owns the key now.
+    // A deletion reaches the key's current owner.
     cache.delete(&key(7)).unwrap();
     assert_eq!(cache.get(&key(7)).unwrap(), None);
     for (_, (_, node)) in fleet.nodes {
