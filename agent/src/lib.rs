@@ -7,19 +7,7 @@
 //! The agent never reports anything that is not durable, serves a slot without a replica, answers for
 //! another owner's term, or deletes a retained replica without confirming its permit. An incoming
 //! replica becomes live *before* the guard adopts the epoch that routes requests to it.
-//! `docs/internals/protocol.md` describes each step. Each folder imports only those listed above it:
-//!
-//! | Folder | Contents |
-//! |---|---|
-//! | `types` | configuration, status, ring policy, directives, metrics |
-//! | `store` | store trait, digests, Merkle tree, conformance suite |
-//! | `identity` | the agent's durable state |
-//! | `guard` | request admission, safety window, gRPC middleware |
-//! | `context` | state shared by the agent's tasks |
-//! | `peer` | client and server for calls between data nodes |
-//! | `transfer` | copy, catch-up, repair, handover, failover, repartition, cleanup |
-//! | `control` | control stream, epoch adoption |
-//! | `cache` | cache trait, its adapter and its conformance suite |
+//! `docs/internals/protocol.md` describes each step. `ARCHITECTURE.md` maps the source folders.
 
 mod agent;
 pub mod cache;

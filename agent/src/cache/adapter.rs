@@ -9,8 +9,8 @@ use super::{
     catalog::{Replicas, State},
 };
 use crate::{
-    Copy, Cut, DigestAt, EpochGuard, Health, Holding, NodeView, RangeStore, Record, SlotOf,
-    StoreError, Stray, Usage, Versions, WarmUp, Watermark,
+    Copy, Cut, DigestAt, Health, Holding, NodeView, RangeStore, Record, SlotOf, StoreError, Stray,
+    Usage, Versions, WarmUp, Watermark,
 };
 
 type Result<T = ()> = std::result::Result<T, StoreError>;
@@ -23,10 +23,6 @@ fn copies(replicas: &Replicas, slot: Slot) -> impl Iterator<Item = Copy> {
 }
 
 impl Catalog {
-    fn view(&self) -> Option<Arc<NodeView>> {
-        self.guard().map(EpochGuard::view)
-    }
-
     fn require(&self, slot: Slot, copy: Copy) -> Result {
         let held = self.replicas().contains_key(&(slot, copy));
         held.then_some(()).ok_or(StoreError::Missing { slot, copy })
@@ -215,11 +211,9 @@ impl<C: CacheStore> RangeStore for C {
     }
 
     fn begin_reign(&self, slots: &[(Slot, Epoch)]) -> Result {
-        for (slot, _) in slots {
-            self.catalog().require(*slot, Copy::Live)?;
-        }
-        let mut terms = self.catalog().terms();
         for &(slot, term) in slots {
+            self.catalog().require(slot, Copy::Live)?;
+            let mut terms = self.catalog().terms();
             let known = terms.entry(slot).or_default();
             *known = term.max(*known);
         }

@@ -5,14 +5,14 @@ use std::{
     fs,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use annulus_ring::{Epoch, SessionId, Slot};
 use annulus_util::write_atomically;
 use serde::{Deserialize, Serialize};
 
-use crate::{Copy, EpochGuard, StoreError};
+use crate::{Copy, EpochGuard, NodeView, StoreError};
 
 const FILE: &str = "copies.json";
 
@@ -90,6 +90,11 @@ impl Catalog {
     /// then no entry is moved or purged. Later calls have no effect.
     pub fn follow(&self, guard: EpochGuard) {
         self.guard.get_or_init(|| guard);
+    }
+
+    /// The agent's current view, or `None` before [`Self::follow`].
+    pub fn view(&self) -> Option<Arc<NodeView>> {
+        self.guard().map(EpochGuard::view)
     }
 
     /// The guard given to [`Self::follow`].

@@ -32,7 +32,7 @@ pub trait Subject {
 
 /// Runs every check. `open` must return a new, empty store each time.
 pub fn run<S: Subject>(open: impl Fn() -> S) -> Report {
-    let checks: [(_, _, fn(&Move<S>) -> Outcome); 6] = [
+    let checks: [(_, _, Check<S>); 6] = [
         (
             "scan",
             "scan returns every key of its slot and no other",
@@ -89,6 +89,7 @@ impl From<StoreError> for Mismatch {
 }
 
 type Outcome<T = ()> = Result<T, Mismatch>;
+type Check<S> = fn(&Move<S>) -> Outcome;
 
 const SOURCE: Handle = Handle(0);
 const TARGET: Handle = Handle(1);

@@ -5,7 +5,6 @@ mod membership;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use annulus_ring::Endpoint;
-use annulus_security::Tls;
 use annulus_sidecar::{AgentConfig, Check, Remote, Sidecar};
 use clap::Args;
 use serde::{Deserialize, Deserializer};
@@ -15,8 +14,9 @@ use self::membership::{Membership, MembershipArgs};
 use super::{
     advertise, cannot_start,
     closing::Closing,
-    config::{self, GLOBAL_KEYS, Keys, required},
-    flags::{DAEMON_KEYS, Daemon, DaemonArgs, NODE_KEYS, Node, NodeArgs},
+    config::{self, required},
+    flags::{Daemon, DaemonArgs, Node, NodeArgs},
+    keys,
 };
 use crate::{
     exit::{Failure, Result},
@@ -24,19 +24,6 @@ use crate::{
         Global,
         values::{self, parse_duration},
     },
-};
-
-const OWN_KEYS: &[&str] = &["service", "health", "hooks", "hook_timeout"];
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus agent",
-    known: &[
-        NODE_KEYS,
-        DAEMON_KEYS,
-        GLOBAL_KEYS,
-        OWN_KEYS,
-        membership::KEYS,
-    ],
-    other: &super::serve::KEYS,
 };
 
 /// `annulus agent`.
@@ -111,7 +98,7 @@ struct Settings {
 
 impl Settings {
     fn load(global: &Global, args: &AgentArgs) -> Result<Self> {
-        let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+        let daemon = Daemon::load(global, &args.daemon, keys::AGENT)?;
         let node = args.node.merge(&daemon.file)?;
         let (mut own, file) = (args.service.clone(), daemon.file.parse::<ServiceArgs>()?);
         fill!(own, file; service, health, hooks, hook_timeout);
@@ -156,13 +143,8 @@ impl Settings {
         dir.join("sidecar-identity")
     }
 
-    async fn bind(
-        &self,
-        tls: Option<&Tls>,
-        flag: &str,
-        address: SocketAddr,
-    ) -> Result<TcpListener> {
-        config::loopback_unless(self.daemon.insecure, tls, flag, address)?;
+    async fn bind(&self, flag: &str, address: SocketAddr) -> Result<TcpListener> {
+        self.daemon.allow(flag, address)?;
         TcpListener::bind(address).await.map_err(|error| {
             Failure::failed(
                 format!("cannot listen on {address}: {error}"),
@@ -172,7 +154,7 @@ impl Settings {
     }
 
     /// The listener for other agents, and the address to advertise for it.
-    async fn bind_peers(&self, tls: Option<&Tls>) -> Result<(TcpListener, Endpoint)> {
+    async fn bind_peers(&self) -> Result<(TcpListener, Endpoint)> {
         let address = match self.daemon.listen {
             Some(address) => address,
             None => {
@@ -180,7 +162,7 @@ impl Settings {
                 SocketAddr::new(service.ip(), 0)
             }
         };
-        let listener = self.bind(tls, "--listen", address).await?;
+        let listener = self.bind("--listen", address).await?;
         let bound = listener.local_addr()?;
         let advertised = match (&self.node.advertise, self.service.as_str().rsplit_once(':')) {
             (Some(address), _) => address.to_string(),
@@ -195,11 +177,10 @@ impl Settings {
 
     async fn start(&self) -> Result<Sidecar> {
         let remote = self.remote()?;
-        let tls = self.daemon.global.tls.load(self.daemon.mode)?;
-        let (listener, endpoint) = self.bind_peers(tls.as_ref()).await?;
+        let (listener, endpoint) = self.bind_peers().await?;
         let address = listener.local_addr()?;
         let metrics = match self.daemon.metrics {
-            Some(address) => Some(self.bind(tls.as_ref(), "--metrics", address).await?),
+            Some(address) => Some(self.bind("--metrics", address).await?),
             None => None,
         };
         let mut config = AgentConfig::new(
@@ -211,7 +192,7 @@ impl Settings {
             self.node.weight,
             values::endpoints(&self.daemon.global.endpoints, "--endpoints")?,
         );
-        config.dial = tls.into();
+        config.dial = self.daemon.tls.clone().into();
         let sidecar = Sidecar::start(config, listener, remote).map_err(cannot_start)?;
         if let Some(listener) = metrics {
             sidecar.serve_metrics(listener);

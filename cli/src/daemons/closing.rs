@@ -7,23 +7,20 @@ use tokio::io::AsyncReadExt;
 use crate::exit::{Failure, Result};
 
 /// Receives shutdown signals. A signal that arrives between two waits ends the next wait.
-pub struct Closing {
-    signals: Signals,
-}
+pub struct Closing(Signals);
 
 impl Closing {
     /// Installs the signal handlers. Call it before announcing that the process is running.
     pub fn listen() -> Result<Self> {
-        let signals = Signals::listen().map_err(|error| {
+        Signals::listen().map(Self).map_err(|error| {
             Failure::failed(format!("cannot wait for signals: {error}"), "try again")
-        })?;
-        Ok(Self { signals })
+        })
     }
 
     /// Waits for Ctrl-C or SIGTERM; with `until_stdin_closes` also for the end of standard input.
     pub async fn wait(&mut self, until_stdin_closes: bool) -> &'static str {
         tokio::select! {
-            signal = self.signals.next() => signal,
+            signal = self.0.next() => signal,
             () = stdin_closed(), if until_stdin_closes => "standard input closed",
         }
     }

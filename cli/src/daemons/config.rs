@@ -5,12 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use annulus_security::{Mode, Tls};
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeOwned, Error},
 };
 
+use super::keys::{self, Keys};
 use crate::{
     exit::{Failure, Result},
     input::{Global, values},
@@ -18,20 +18,6 @@ use crate::{
 
 /// The weight of a node that sets none.
 pub const DEFAULT_WEIGHT: u32 = 100;
-
-/// The keys of one command's file. Keys in tables are dotted, as in `"log.keep_entries"`.
-#[derive(Clone, Copy)]
-pub struct Keys {
-    /// The command, for messages.
-    pub command: &'static str,
-    /// Groups of keys.
-    pub known: &'static [&'static [&'static str]],
-    /// The command whose file is most likely to be passed by mistake.
-    pub other: &'static Keys,
-}
-
-/// The keys that [`File::global`] reads.
-pub const GLOBAL_KEYS: &[&str] = &["control", "tls_ca", "tls_cert", "tls_key"];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -102,12 +88,11 @@ impl File {
 }
 
 /// Reads an array of strings, or one string in the form that the flag takes.
-pub fn list<'de, D: Deserializer<'de>, T: From<Vec<String>>>(from: D) -> Result<T, D::Error> {
-    let items: Vec<String> = match toml::Value::deserialize(from)? {
-        toml::Value::String(text) => vec![text],
-        other => other.try_into().map_err(D::Error::custom)?,
-    };
-    Ok(items.into())
+pub fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => Ok(Some(vec![text])),
+        other => other.try_into().map_err(D::Error::custom),
+    }
 }
 
 /// Reads a string or a number with the parser of its flag.
@@ -134,7 +119,7 @@ fn plain_message(error: &toml::de::Error) -> String {
 }
 
 fn check_keys(table: &toml::Table, prefix: &str, keys: Keys) -> Result<(), String> {
-    let known = keys.known.concat();
+    let known = keys.known();
     for (key, value) in table {
         let full = format!("{prefix}{key}");
         let inner = format!("{full}.");
@@ -156,11 +141,13 @@ fn check_keys(table: &toml::Table, prefix: &str, keys: Keys) -> Result<(), Strin
 }
 
 fn unknown(found: &str, keys: Keys) -> String {
-    if keys.other.known.concat().contains(&found) {
-        let (other, command) = (keys.other.command, keys.command);
-        return format!("`{found}` is a key of `{other}`, not of `{command}`");
+    for other in [keys::SERVE, keys::KV] {
+        if other.known().contains(&found) {
+            let [other, own] = [other, keys].map(|keys| format!("annulus {}", keys.0));
+            return format!("`{found}` is a key of `{other}`, not of `{own}`");
+        }
     }
-    let known = keys.known.concat();
+    let known = keys.known();
     match annulus_util::nearest_key(found, &known).filter(|(_, score)| *score >= MIN_SIMILARITY) {
         Some((nearest, _)) => format!("unknown key `{found}`; did you mean `{nearest}`?"),
         None => format!(
@@ -170,34 +157,7 @@ fn unknown(found: &str, keys: Keys) -> String {
     }
 }
 
-/// Refuses to expose an unauthenticated listener to other hosts.
-///
-/// # Errors
-/// [`crate::exit::Kind::Usage`], naming the flag `what`, unless `listen` is loopback, TLS is
-/// required or `insecure` is set.
-pub fn loopback_unless(
-    insecure: bool,
-    tls: Option<&Tls>,
-    what: &str,
-    listen: std::net::SocketAddr,
-) -> Result {
-    let mode = tls.map(Tls::mode);
-    if insecure || mode == Some(Mode::Require) || listen.ip().is_loopback() {
-        return Ok(());
-    }
-    Err(Failure::usage(
-        format!("{what} {listen} is not loopback, and traffic is not encrypted or authenticated"),
-        match mode {
-            Some(_) => "keep --insecure until --tls-mode is require",
-            None => "pass --tls-ca, --tls-cert and --tls-key, or --insecure on a trusted network",
-        },
-    ))
-}
-
-/// The value of a flag or of the file, or a usage error that names both.
-///
-/// # Errors
-/// [`crate::exit::Kind::Usage`] if neither has it.
+/// The value of a flag or its key in the file, or a usage error that names both.
 pub fn required<T>(value: Option<T>, flag: &str, key: &str) -> Result<T> {
     value.ok_or_else(|| {
         Failure::usage(
@@ -232,11 +192,7 @@ mod tests {
     struct Limits {
         soak_ms: Option<u64>,
     }
-    static KEYS: Keys = Keys {
-        command: "annulus serve",
-        known: &[&["listen", "limits", "limits.soak_ms"]],
-        other: &crate::daemons::kv_node::KEYS,
-    };
+    const KEYS: Keys = Keys("serve", &["listen limits limits.soak_ms"]);
 
     fn parse(text: &str) -> Result<Example> {
         let file = crate::daemons::tests::file(text);
@@ -282,21 +238,5 @@ mod tests {
     fn a_value_of_the_wrong_kind_is_an_error_with_its_line() {
         let message = refused("[limits]\nsoak_ms = \"x\"\n");
         assert!(message.contains("line 2"), "{message}");
-    }
-
-    #[test]
-    fn plaintext_on_a_non_loopback_address_needs_insecure() {
-        let open = "0.0.0.0:7001".parse().expect("an address");
-        assert!(loopback_unless(false, None, "--listen", open).is_err());
-        assert!(loopback_unless(true, None, "--listen", open).is_ok());
-        assert!(
-            loopback_unless(
-                false,
-                None,
-                "--listen",
-                "[::1]:7001".parse().expect("an address")
-            )
-            .is_ok()
-        );
     }
 }

@@ -9,14 +9,6 @@ use serde::{Deserialize, Deserializer};
 use super::config::{self, File};
 use crate::{exit::Result, input::values::parse_rate};
 
-pub(super) const KEYS: &[&str] = &[
-    "copy_bytes_per_second",
-    "serve_bytes_per_second",
-    "zone_bytes_per_second",
-    "copy_streams",
-    "serve_streams",
-];
-
 /// Transfer limits. 0 means unlimited.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default)]

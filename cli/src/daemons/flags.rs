@@ -9,17 +9,13 @@ use serde::Deserialize;
 
 use super::{
     closing::Closing,
-    config::{self, DEFAULT_WEIGHT, File, Keys, required},
+    config::{DEFAULT_WEIGHT, File, required},
+    keys::Keys,
 };
 use crate::{
     exit::{Failure, Result},
     input::{Global, tls::ModeArgs, values::parse_address},
 };
-
-/// The file keys of [`DaemonArgs`].
-pub const DAEMON_KEYS: &[&str] = &["listen", "metrics_listen", "insecure", "tls_mode"];
-/// The file keys of [`NodeArgs`].
-pub const NODE_KEYS: &[&str] = &["ring", "node", "zone", "weight", "advertise", "data_dir"];
 
 /// Flags of every daemon that serves gRPC.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
@@ -56,6 +52,7 @@ pub struct Daemon {
     pub listen: Option<SocketAddr>,
     pub metrics: Option<SocketAddr>,
     pub mode: Option<Mode>,
+    pub tls: Option<Tls>,
     pub insecure: bool,
     pub until_stdin_closes: bool,
 }
@@ -64,23 +61,41 @@ impl Daemon {
     pub fn load(global: &Global, args: &DaemonArgs, keys: Keys) -> Result<Self> {
         let file = File::load(args.config.as_deref(), keys)?;
         let stored: DaemonArgs = file.parse()?;
+        let (global, mode) = (file.global(global)?, args.mode.or(stored.file_mode)?);
         Ok(Self {
-            global: file.global(global)?,
+            tls: global.tls.load(mode)?,
             file,
+            global,
             listen: args.listen.or(stored.listen),
             metrics: args.metrics.or(stored.metrics),
-            mode: args.mode.or(stored.file_mode)?,
+            mode,
             insecure: args.insecure || stored.insecure,
             until_stdin_closes: args.until_stdin_closes,
         })
     }
 
-    /// The required listen address and the credentials. Refuses to expose plaintext unless `insecure`.
-    pub fn listener(&self) -> Result<(SocketAddr, Option<Tls>)> {
-        let listen = required(self.listen, "--listen", "listen")?;
-        let tls = self.global.tls.load(self.mode)?;
-        config::loopback_unless(self.insecure, tls.as_ref(), "--listen", listen)?;
-        Ok((listen, tls))
+    /// The listen address, for a daemon that requires one.
+    pub fn listen(&self) -> Result<SocketAddr> {
+        self.allow("--listen", required(self.listen, "--listen", "listen")?)
+    }
+
+    /// Returns `address` if it is loopback, TLS is required or `--insecure` is set.
+    pub fn allow(&self, flag: &str, address: SocketAddr) -> Result<SocketAddr> {
+        let mode = self.tls.as_ref().map(Tls::mode);
+        if self.insecure || mode == Some(Mode::Require) || address.ip().is_loopback() {
+            return Ok(address);
+        }
+        Err(Failure::usage(
+            format!(
+                "{flag} {address} is not loopback, and traffic is not encrypted or authenticated"
+            ),
+            match mode {
+                Some(_) => "keep --insecure until --tls-mode is require",
+                None => {
+                    "pass --tls-ca, --tls-cert and --tls-key, or --insecure on a trusted network"
+                }
+            },
+        ))
     }
 
     /// Prints the address, then waits for a signal. Fails if `failure` resolves first.

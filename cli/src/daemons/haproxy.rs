@@ -23,7 +23,8 @@ use self::{files::Files, routes::Routes, runtime::Runtime};
 use super::{
     cannot_start,
     closing::Closing,
-    config::{File, GLOBAL_KEYS, Keys, required},
+    config::{File, required},
+    keys,
 };
 use crate::{
     admin::first_snapshot,
@@ -34,12 +35,6 @@ use crate::{
 
 /// How often names are resolved again and HAProxy is checked for a restart.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus haproxy sync",
-    known: &[&["ring", "dir", "socket", "probes"], GLOBAL_KEYS],
-    other: &super::serve::KEYS,
-};
 
 /// `annulus haproxy ..`.
 #[derive(Debug, Subcommand)]
@@ -159,7 +154,7 @@ async fn config(global: &Global, args: &ConfigArgs) -> Result {
 }
 
 async fn sync(global: &Global, args: &SyncArgs) -> Result {
-    let file = File::load(args.config.as_deref(), KEYS)?;
+    let file = File::load(args.config.as_deref(), keys::HAPROXY)?;
     let (global, mut args, file) = (
         &file.global(global)?,
         args.clone(),

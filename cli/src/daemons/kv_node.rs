@@ -7,9 +7,10 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::{
-    config::{GLOBAL_KEYS, Keys, required},
-    copying::{self, CopyingArgs},
-    flags::{DAEMON_KEYS, Daemon, DaemonArgs, NODE_KEYS, NodeArgs},
+    config::required,
+    copying::CopyingArgs,
+    flags::{Daemon, DaemonArgs, NodeArgs},
+    keys,
 };
 use crate::{
     exit::{Failure, Result},
@@ -37,13 +38,6 @@ pub struct KvServeArgs {
     pub replicate_delay_ms: Option<u64>,
 }
 
-const OWN_KEYS: &[&str] = &["ease_copies", "shadow_reads", "replicate_delay_ms"];
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus kv serve",
-    known: &[NODE_KEYS, DAEMON_KEYS, GLOBAL_KEYS, copying::KEYS, OWN_KEYS],
-    other: &super::serve::KEYS,
-};
-
 #[derive(Deserialize)]
 struct File {
     ease_copies: Option<bool>,
@@ -53,7 +47,7 @@ struct File {
 
 /// Runs `annulus kv serve` until a signal arrives.
 pub async fn run(global: &Global, args: &KvServeArgs) -> Result {
-    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+    let daemon = Daemon::load(global, &args.daemon, keys::KV)?;
     let config = settings(&daemon, args)?;
     // The store does not know these names, so its hint has placeholders.
     let names = format!("{} {}", config.ring, config.node_id);
@@ -71,9 +65,9 @@ fn settings(daemon: &Daemon, args: &KvServeArgs) -> Result<KvConfig> {
     let file: File = daemon.file.parse()?;
     let mut copy_limits = args.copying.merge(&daemon.file)?;
     copy_limits.eases = file.ease_copies.unwrap_or(copy_limits.eases) && !args.no_ease;
-    let (listen, tls) = daemon.listener()?;
+    let listen = daemon.listen()?;
     if let Some(address) = daemon.metrics {
-        super::config::loopback_unless(daemon.insecure, tls.as_ref(), "--metrics", address)?;
+        daemon.allow("--metrics", address)?;
     }
     let control = values::endpoints(&daemon.global.endpoints, "--endpoints")?;
     let node = args.node.merge(&daemon.file)?;
@@ -87,7 +81,7 @@ fn settings(daemon: &Daemon, args: &KvServeArgs) -> Result<KvConfig> {
         copy_limits,
         shadow_reads: shadow_reads.and_then(NonZeroU32::new),
         replicate_delay_ms: replicate_delay_ms.unwrap_or(0),
-        dial: tls.into(),
+        dial: daemon.tls.clone().into(),
         ..KvConfig::new(dir, listen, node.ring, node.id, node.zone, control)
     })
 }
@@ -103,7 +97,7 @@ mod tests {
                     copy_streams = 2\nserve_streams = 3\nease_copies = false\nshadow_reads = 9\n\
                     metrics_listen = '127.0.0.1:2'";
         let (global, args, _file) = parse::<KvServeArgs>("--node flag --zone z --streams 0", text);
-        let daemon = Daemon::load(&global, &args.daemon, KEYS).expect("known keys");
+        let daemon = Daemon::load(&global, &args.daemon, keys::KV).expect("known keys");
         let config = settings(&daemon, &args).expect("complete");
         assert_eq!(
             (config.node_id.as_str(), config.ring.as_str()),

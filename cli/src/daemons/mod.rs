@@ -15,6 +15,7 @@ pub mod copying;
 mod flags;
 pub mod haproxy;
 pub mod host;
+mod keys;
 pub mod kv_node;
 pub mod redis;
 pub mod relay;

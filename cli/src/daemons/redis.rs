@@ -9,26 +9,14 @@ use tokio::net::TcpListener;
 
 use super::{
     cannot_start,
-    config::{self, GLOBAL_KEYS, Keys, required},
-    copying::{self, CopyingArgs},
-    flags::{DAEMON_KEYS, Daemon, DaemonArgs, NODE_KEYS, NodeArgs},
+    config::{self, required},
+    copying::CopyingArgs,
+    flags::{Daemon, DaemonArgs, NodeArgs},
+    keys,
 };
 use crate::{
     exit::{Failure, Result},
     input::{Global, values},
-};
-
-const OWN_KEYS: &[&str] = &[
-    "server",
-    "server_ca",
-    "server_cert",
-    "server_key",
-    "service",
-];
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus redis serve",
-    known: &[NODE_KEYS, DAEMON_KEYS, GLOBAL_KEYS, copying::KEYS, OWN_KEYS],
-    other: &super::serve::KEYS,
 };
 
 /// `annulus redis ..`.
@@ -82,20 +70,13 @@ struct ServerArgs {
     service: Option<String>,
 }
 
-/// Runs `annulus redis ..`.
-pub async fn run(global: &Global, command: RedisCommand) -> Result {
-    match command {
-        RedisCommand::Serve(args) => serve(global, *args).await,
-    }
-}
-
-/// Runs until a signal arrives.
-async fn serve(global: &Global, args: RedisServeArgs) -> Result {
-    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
-    let (config, options) = settings(&daemon, args)?;
+/// Runs `annulus redis serve` until a signal arrives.
+pub async fn run(global: &Global, RedisCommand::Serve(args): RedisCommand) -> Result {
+    let daemon = Daemon::load(global, &args.daemon, keys::REDIS)?;
+    let (config, options) = settings(&daemon, *args)?;
     let metrics = match daemon.metrics {
         Some(address) => {
-            config::loopback_unless(daemon.insecure, options.tls.as_ref(), "--metrics", address)?;
+            daemon.allow("--metrics", address)?;
             let failure = |error| cannot_start(format!("cannot listen on {address}: {error}"));
             Some(TcpListener::bind(address).await.map_err(failure)?)
         }
@@ -116,21 +97,20 @@ fn settings(daemon: &Daemon, args: RedisServeArgs) -> Result<(RedisNodeConfig, R
     let (mut redis, file) = (args.redis, daemon.file.parse::<ServerArgs>()?);
     fill!(redis, file; server, server_ca, server_cert, server_key, service);
     let node = args.node.merge(&daemon.file)?;
-    let (listen, tls) = daemon.listener()?;
     let config = RedisNodeConfig {
         dir: required(node.data_dir, "--data-dir", "data_dir")?,
         ring: node.ring,
         node_id: node.id,
         zone: node.zone,
         weight: node.weight,
-        listen,
+        listen: daemon.listen()?,
         advertise: node.advertise,
         server: redis.server.unwrap_or_else(|| "127.0.0.1:6379".to_owned()),
         control: values::endpoints(&daemon.global.endpoints, "--endpoints")?,
         copy_limits: args.copying.merge(&daemon.file)?,
     };
     let mut options = RedisNodeOptions::default();
-    options.tls = tls;
+    options.tls = daemon.tls.clone();
     options.server_tls.ca = redis.server_ca;
     options.server_tls.identity = config::pair("server", redis.server_cert, redis.server_key)?;
     let service = redis
@@ -150,7 +130,7 @@ mod tests {
 
     fn settings(flags: &str, text: &str) -> Result<(RedisNodeConfig, RedisNodeOptions)> {
         let (global, args, _file) = parse::<RedisServeArgs>(flags, text);
-        super::settings(&Daemon::load(&global, &args.daemon, KEYS)?, args)
+        super::settings(&Daemon::load(&global, &args.daemon, keys::REDIS)?, args)
     }
 
     #[test]

@@ -9,20 +9,13 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::{
-    config::{self, GLOBAL_KEYS, Keys},
-    flags::{DAEMON_KEYS, Daemon, DaemonArgs},
+    config,
+    flags::{Daemon, DaemonArgs},
+    keys,
 };
 use crate::{
     exit::{Failure, Result},
     input::{Global, values},
-};
-
-const OWN_KEYS: &[&str] = &["upstream", "rings", "cache_dir"];
-const LIMIT_KEYS: &[&str] = &["watch_streams", "watch_streams_per_address"];
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus relay",
-    known: &[DAEMON_KEYS, GLOBAL_KEYS, OWN_KEYS, LIMIT_KEYS],
-    other: &super::serve::KEYS,
 };
 
 /// `annulus relay`.
@@ -65,11 +58,10 @@ fn limits(watch_streams: u32) -> Limits {
 
 /// Runs `annulus relay` until a signal arrives.
 pub async fn run(global: &Global, args: RelayArgs) -> Result {
-    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
-    let (listen, tls) = daemon.listener()?;
-    let config = settings(&daemon, args, listen)?;
+    let daemon = Daemon::load(global, &args.daemon, keys::RELAY)?;
+    let config = settings(&daemon, args)?;
     let limits = limits(config.streams.streams);
-    let started = match tls {
+    let started = match daemon.tls.clone() {
         Some(tls) => Relay::start_secure(config, tls, limits).await,
         None => Relay::start(config).await,
     };
@@ -87,14 +79,14 @@ pub async fn run(global: &Global, args: RelayArgs) -> Result {
     Ok(())
 }
 
-fn settings(daemon: &Daemon, mut args: RelayArgs, listen: std::net::SocketAddr) -> Result<Config> {
+fn settings(daemon: &Daemon, mut args: RelayArgs) -> Result<Config> {
     let file: RelayArgs = daemon.file.parse()?;
     fill!(args, file; upstream, rings, cache_dir, watch_streams, watch_streams_per_address);
     let upstream = match &args.upstream {
         Some(upstream) => values::endpoints(upstream, "--upstream")?,
         None => values::endpoints(&daemon.global.endpoints, "--endpoints")?,
     };
-    let mut config = Config::new(upstream, listen);
+    let mut config = Config::new(upstream, daemon.listen()?);
     config.rings = args.rings.unwrap_or_default();
     config.cache_dir = args.cache_dir;
     config.metrics_listen = daemon.metrics;
@@ -113,8 +105,8 @@ mod tests {
         let text =
             "listen = '127.0.0.1:1'\nupstream = 'a:1, b:1'\nrings = ['file']\nwatch_streams = 5";
         let (global, args, _file) = parse::<RelayArgs>("--ring flag", text);
-        let daemon = Daemon::load(&global, &args.daemon, KEYS).expect("known keys");
-        let config = settings(&daemon, args, daemon.listen.expect("set")).expect("complete");
+        let daemon = Daemon::load(&global, &args.daemon, keys::RELAY).expect("known keys");
+        let config = settings(&daemon, args).expect("complete");
         assert_eq!(config.upstream.len(), 2);
         assert_eq!(config.rings, [RingName::new("flag").expect("a name")]);
         assert_eq!(config.streams.streams, 5);

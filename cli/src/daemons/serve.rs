@@ -13,18 +13,13 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::{
-    config::{Keys, required},
+    config::required,
     flags::{Daemon, DaemonArgs},
+    keys,
 };
 use crate::{
     exit::{Failure, Result},
     input::{Global, values::from_one},
-};
-
-pub(super) static KEYS: Keys = Keys {
-    command: "annulus serve",
-    known: &[annulus_control_plane::config::KEYS],
-    other: &super::kv_node::KEYS,
 };
 
 /// `annulus serve`.
@@ -48,7 +43,7 @@ pub struct ServeArgs {
 
 /// Runs `annulus serve` until a signal arrives.
 pub async fn run(global: &Global, args: &ServeArgs) -> Result {
-    let daemon = Daemon::load(global, &args.daemon, KEYS)?;
+    let daemon = Daemon::load(global, &args.daemon, keys::SERVE)?;
     let config = settings(&daemon, args)?;
     make_parent(&config.data_dir).map_err(|error| {
         let shown = config.data_dir.display();
@@ -131,8 +126,7 @@ fn settings(daemon: &Daemon, args: &ServeArgs) -> Result<Config> {
             required(data_dir, "--data-dir", "data_dir")?,
         )
     };
-    // Loading the files here gives a bad one the same message and exit code as in other commands.
-    if let Some(tls) = daemon.global.tls.load(daemon.mode)? {
+    if let Some(tls) = &daemon.tls {
         settings.set_tls(tls.files().clone());
     }
     settings.validate().map_err(|error| {
@@ -151,7 +145,7 @@ mod tests {
 
     fn settings(flags: &str, text: &str) -> Result<Config> {
         let (global, args, _file) = parse::<ServeArgs>(flags, text);
-        super::settings(&Daemon::load(&global, &args.daemon, KEYS)?, &args)
+        super::settings(&Daemon::load(&global, &args.daemon, keys::SERVE)?, &args)
     }
 
     #[test]

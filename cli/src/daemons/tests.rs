@@ -6,19 +6,13 @@ use clap::{Args, FromArgMatches};
 use tempfile::NamedTempFile;
 
 use super::{
-    config::{File, Keys},
-    *,
+    config::File,
+    flags::{Daemon, DaemonArgs},
+    keys::*,
 };
 use crate::{exit::Kind, input::Global};
 
-static DAEMONS: [&Keys; 6] = [
-    &serve::KEYS,
-    &kv_node::KEYS,
-    &redis::KEYS,
-    &agent::KEYS,
-    &relay::KEYS,
-    &haproxy::KEYS,
-];
+const DAEMONS: [Keys; 6] = [SERVE, KV, REDIS, AGENT, RELAY, HAPROXY];
 
 pub(super) fn file(text: &str) -> NamedTempFile {
     let mut file = NamedTempFile::new().expect("a temporary file");
@@ -44,11 +38,11 @@ pub(super) fn parse<A: Args>(flags: &str, text: &str) -> (Global, A, NamedTempFi
 fn every_daemon_takes_a_file_and_rejects_an_unknown_key() {
     let file = file("tls_crt = 'a'");
     for keys in DAEMONS {
-        let words = keys.command.split(' ').chain(["--config", "a.toml"]);
-        let parsed = crate::command().try_get_matches_from(words);
-        parsed.expect(keys.command);
-        let loaded = File::load(Some(file.path()), *keys);
-        let failure = loaded.err().expect(keys.command);
+        let line = format!("annulus {} --config a.toml", keys.0);
+        let parsed = crate::command().try_get_matches_from(line.split(' '));
+        parsed.expect(keys.0);
+        let loaded = File::load(Some(file.path()), keys);
+        let failure = loaded.err().expect(keys.0);
         assert_eq!(failure.kind(), Kind::Usage);
         let expected = "unknown key `tls_crt`; did you mean `tls_cert`?";
         assert!(failure.to_string().contains(expected), "{failure}");
@@ -59,7 +53,7 @@ fn every_daemon_takes_a_file_and_rejects_an_unknown_key() {
 fn the_configuration_reference_lists_every_node_and_relay_key() {
     let page = "/../docs/reference/configuration.md";
     let page = std::fs::read_to_string(env!("CARGO_MANIFEST_DIR").to_owned() + page).expect(page);
-    for key in DAEMONS[1..].iter().flat_map(|keys| keys.known.concat()) {
+    for key in DAEMONS[1..].iter().flat_map(|keys| keys.known()) {
         let is_hidden = key == "replicate_delay_ms";
         assert!(is_hidden || page.contains(&format!("`{key}`")), "{key}");
     }
@@ -68,9 +62,24 @@ fn the_configuration_reference_lists_every_node_and_relay_key() {
 #[test]
 fn the_endpoints_flag_overrides_the_file_but_its_default_does_not() {
     for (flags, expected) in [("", "a:1 b:1"), ("--endpoints c:1", "c:1")] {
-        let (global, _, file) = parse::<relay::RelayArgs>(flags, "control = 'a:1, b:1'");
-        let file = File::load(Some(file.path()), relay::KEYS).expect("known keys");
+        let (global, _, file) = parse::<DaemonArgs>(flags, "control = 'a:1, b:1'");
+        let file = File::load(Some(file.path()), RELAY).expect("known keys");
         let global = file.global(&global).expect("valid");
         assert_eq!(global.endpoints.join(" "), expected);
+    }
+}
+
+#[test]
+fn plaintext_on_a_non_loopback_address_needs_insecure() {
+    for (flags, text, allowed) in [
+        ("--listen 0.0.0.0:7001", "", false),
+        ("", "listen = '0.0.0.0:7001'", false),
+        ("--listen 0.0.0.0:7001 --insecure", "", true),
+        ("--listen 0.0.0.0:7001", "insecure = true", true),
+        ("--listen [::1]:7001", "", true),
+    ] {
+        let (global, args, _file) = parse::<DaemonArgs>(flags, text);
+        let daemon = Daemon::load(&global, &args, RELAY).expect("known keys");
+        assert_eq!(daemon.listen().is_ok(), allowed, "{flags} {text}");
     }
 }

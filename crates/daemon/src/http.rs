@@ -28,10 +28,6 @@ pub fn serve(
         let (format, body) = exposition::negotiate(&request, metrics());
         ([(CONTENT_TYPE, format)], body)
     };
-    serve_with_probes(listener, health, Router::new().route("/metrics", get(page)))
-}
-
-fn serve_with_probes(listener: TcpListener, health: &Health, router: Router) -> JoinHandle<()> {
     let route = |probe: Probe| {
         let state = health.state.subscribe();
         get(move || async move {
@@ -41,7 +37,8 @@ fn serve_with_probes(listener: TcpListener, health: &Health, router: Router) -> 
             }
         })
     };
-    let router = router
+    let router = Router::new()
+        .route("/metrics", get(page))
         .route("/livez", route(State::liveness))
         .route("/readyz", route(State::readiness));
     let stop = health.stop.clone();

@@ -247,13 +247,11 @@ impl Server {
 
     /// Stops accepting requests, ends those in flight, stops the agent and closes the store.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        self.end().boxed()
-    }
-
-    async fn end(self) {
-        self.node.begin_stop();
-        self.server.shutdown().await;
-        self.node.stop().await;
+        Box::pin(async move {
+            self.node.begin_stop();
+            self.server.shutdown().await;
+            self.node.stop().await;
+        })
     }
 }
 

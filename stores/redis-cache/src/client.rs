@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -12,6 +12,7 @@ use annulus_util::Backoff;
 use bytes::Bytes;
 
 use crate::{
+    lock,
     request::{Dumped, Rejected, Stamped, Write},
     server::{RESERVED_PREFIX, Server, ServerError},
     tls::RedisTls,
@@ -322,10 +323,7 @@ impl CacheClient {
         let Some(address) = lookup.service(node) else {
             return Err(CacheError::UnknownServer { node: node.clone() });
         };
-        let mut published = self
-            .published
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut published = lock(&self.published);
         if let Some(server) = published.get(address) {
             return Ok(server.clone());
         }

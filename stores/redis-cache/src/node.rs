@@ -4,7 +4,6 @@ use std::{
     fmt,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    pin::Pin,
     sync::Arc,
 };
 
@@ -20,6 +19,8 @@ use crate::{
     store::{OpenError, RedisStore},
     tls::RedisTls,
 };
+
+type Starting = std::pin::Pin<Box<dyn Future<Output = Result<RedisNode, StartError>> + Send>>;
 
 /// Settings of one node.
 #[derive(Clone)]
@@ -165,10 +166,7 @@ impl RedisNode {
 
     /// Boxed, so that the server is compiled and optimized here rather than in each caller.
     #[inline(never)]
-    fn start_boxed(
-        config: RedisNodeConfig,
-        options: RedisNodeOptions,
-    ) -> Pin<Box<dyn Future<Output = Result<Self, StartError>> + Send>> {
+    fn start_boxed(config: RedisNodeConfig, options: RedisNodeOptions) -> Starting {
         Box::pin(Self::listen(config, options))
     }
 

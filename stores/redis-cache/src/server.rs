@@ -1,7 +1,7 @@
 //! One Redis-protocol server: its connections, and commands that bypass the fence. Calls block.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
@@ -11,7 +11,7 @@ use redis::{
     IntoConnectionInfo as _, RedisError, RedisResult, cmd, io::tcp::TcpSettings,
 };
 
-use crate::{fence::COPY_KEY, tls::RedisTls};
+use crate::{fence::COPY_KEY, lock, tls::RedisTls};
 
 /// The prefix of the keys that this crate reserves in every server.
 pub(crate) const RESERVED_PREFIX: &[u8] = b"annulus:";
@@ -55,11 +55,9 @@ pub(crate) struct Server {
     /// The URL for messages, without credentials.
     url: String,
     client: Client,
-    idle: Mutex<Vec<Kept>>,
+    idle: Mutex<Vec<Connection>>,
     reconnected: Mutex<Option<Instant>>,
 }
-
-struct Kept(Connection);
 
 impl std::fmt::Debug for Server {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -108,16 +106,10 @@ impl Server {
 
     /// Drops the idle connections, which may lead to another server, so that the name is resolved again.
     pub(crate) fn reconnect(&self) {
-        let mut last = self
-            .reconnected
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.reconnected);
         if last.is_none_or(|last| last.elapsed() >= REDIAL_INTERVAL) {
             *last = Some(Instant::now());
-            self.idle
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clear();
+            lock(&self.idle).clear();
         }
     }
 
@@ -137,19 +129,18 @@ impl Server {
         doing: &'static str,
         call: impl Fn(&mut Connection) -> RedisResult<T>,
     ) -> Result<T, ServerError> {
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the connection after an error, or the next call could read this call's responses.
         let run = |mut connection: Connection| -> RedisResult<T> {
             let done = call(&mut connection)?;
-            let mut idle = idle();
+            let mut idle = lock(&self.idle);
             if idle.len() < MAX_IDLE_CONNECTIONS && connection.is_open() {
-                idle.push(Kept(connection));
+                idle.push(connection);
             }
             Ok(done)
         };
-        let kept = idle().pop();
+        let kept = lock(&self.idle).pop();
         // A restart or the server's idle timeout closes pooled connections unnoticed.
-        kept.map(|Kept(connection)| run(connection))
+        kept.map(run)
             .filter(|result| {
                 !result
                     .as_ref()

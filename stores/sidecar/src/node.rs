@@ -3,12 +3,11 @@
 use std::{future::ready, sync::Arc};
 
 use annulus_agent::{AgentConfig, AgentError, AgentStatus, EpochGuard, NodeServer, Services};
-use annulus_ring::Endpoint;
 use annulus_security::Limits;
 use futures::FutureExt;
 use tokio::net::TcpListener;
 
-use crate::{Service, hooks::Hooks, monitor, shared::Shared, store::Store};
+use crate::{Service, hooks::Hooks, monitor, shared::Shared};
 
 /// Why a sidecar did not start.
 #[derive(Debug, thiserror::Error)]
@@ -40,30 +39,24 @@ impl Sidecar {
         listener: TcpListener,
         service: impl Service,
     ) -> Result<Self, StartError> {
-        let sidecar = Self::start_agent(config, listener, service.address())?;
-        let (service, Self { server, shared }) = (Arc::new(service), &sidecar);
-        let checks = monitor::run(service.clone(), shared.clone());
-        server.spawn("health check", checks.boxed());
-        server.spawn("hook", Hooks::new(service, shared.clone()).run().boxed());
-        Ok(sidecar)
-    }
-
-    fn start_agent(
-        config: AgentConfig,
-        listener: TcpListener,
-        address: Endpoint,
-    ) -> Result<Self, StartError> {
         let gate = config.gate(Limits::default())?;
-        let shared = Arc::new(Shared::default());
-        let store = Arc::new(Store::new(address, shared.clone()));
-        let server = NodeServer::start(config, gate, store.clone())?;
-        store.follow(server.agent().guard());
-        server.fail_on(reject_durable_ring(server.agent().guard()));
+        let shared = Arc::new(Shared {
+            address: Some(service.address()),
+            ..Shared::default()
+        });
+        let server = NodeServer::start(config, gate, shared.clone())?;
+        let guard = shared.guard.get_or_init(|| server.agent().guard());
+        shared.catalog.follow(guard.clone());
+        server.fail_on(reject_durable_ring(guard.clone()));
         let input = shared.input.subscribe();
         server.serve(listener, Services::default(), move || {
             let healthy = input.borrow().healthy.then_some(());
             ready(healthy.ok_or("the service fails its health check"))
         });
+        let service = Arc::new(service);
+        let checks = monitor::run(service.clone(), shared.clone());
+        server.spawn("health check", checks.boxed());
+        server.spawn("hook", Hooks::new(service, shared.clone()).run().boxed());
         Ok(Self { server, shared })
     }
 

@@ -1,13 +1,21 @@
 //! State that connects the agent, the health monitor and the hooks.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
 
-use annulus_agent::{NodeView, Usage};
-use annulus_ring::{SessionId, Slot, Step};
+use annulus_agent::{EpochGuard, NodeView, Usage, cache::Catalog};
+use annulus_ring::{Endpoint, SessionId, Slot, Step};
 use tokio::sync::watch::Sender;
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
+    /// The service's address.
+    pub address: Option<Endpoint>,
+    pub catalog: Catalog,
+    /// Set right after the agent has started. `commit_epoch` waits for it.
+    pub guard: OnceLock<EpochGuard>,
     pub input: Sender<Input>,
     /// Incoming slots whose `prepare` has succeeded.
     pub prepared: Sender<BTreeSet<(SessionId, Slot)>>,

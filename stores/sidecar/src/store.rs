@@ -1,13 +1,10 @@
 //! The store that the agent drives. It holds no records and tracks replicas only in memory: on a
 //! cache ring, the agent recreates them from the view after a restart.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, OnceLock},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use annulus_agent::{
-    EpochGuard, Health, NodeView, StoreError, Usage, WarmUp,
+    Health, NodeView, StoreError, Usage, WarmUp,
     cache::{CacheStore, Catalog, Entries},
 };
 use annulus_ring::{Endpoint, SessionId, Slot};
@@ -17,30 +14,6 @@ use crate::shared::Shared;
 
 type Result<T = ()> = std::result::Result<T, StoreError>;
 
-pub(crate) struct Store {
-    address: Endpoint,
-    shared: Arc<Shared>,
-    catalog: Catalog,
-    /// Set right after the agent has started. `commit_epoch` waits for it.
-    guard: OnceLock<EpochGuard>,
-}
-
-impl Store {
-    pub fn new(address: Endpoint, shared: Arc<Shared>) -> Self {
-        Self {
-            address,
-            shared,
-            catalog: Catalog::default(),
-            guard: OnceLock::new(),
-        }
-    }
-
-    pub fn follow(&self, guard: EpochGuard) {
-        self.catalog
-            .follow(self.guard.get_or_init(|| guard).clone());
-    }
-}
-
 fn no_records<T>() -> Result<T> {
     Err(StoreError::Backend {
         doing: "access records",
@@ -48,7 +21,7 @@ fn no_records<T>() -> Result<T> {
     })
 }
 
-impl CacheStore for Store {
+impl CacheStore for Shared {
     const WARMS_ITSELF: bool = true;
 
     fn catalog(&self) -> &Catalog {
@@ -69,16 +42,16 @@ impl CacheStore for Store {
     }
 
     fn service(&self) -> Option<Endpoint> {
-        Some(self.address.clone())
+        self.address.clone()
     }
 
     fn usage(&self) -> Option<Usage> {
-        Some(*self.shared.usage.borrow())
+        Some(*self.usage.borrow())
     }
 
     fn health(&self) -> Health {
-        let down = self.shared.check_error.borrow().clone().map(Health::Down);
-        down.or_else(|| self.shared.hook_error.borrow().clone().map(Health::Warning))
+        let down = self.check_error.borrow().clone().map(Health::Down);
+        down.or_else(|| self.hook_error.borrow().clone().map(Health::Warning))
             .unwrap_or_default()
     }
 
@@ -87,22 +60,17 @@ impl CacheStore for Store {
             return no_records();
         }
         let view = Some(Arc::new(view.clone()));
-        self.shared.input.send_modify(|input| input.view = view);
+        self.input.send_modify(|input| input.view = view);
         Ok(())
     }
 
     fn warm_up(&self, session: SessionId, slot: Slot) -> Option<WarmUp> {
-        self.shared
-            .input
+        self.input
             .send_if_modified(|input| input.warm_up.replace(session) != Some(session));
-        let shared = self.shared.clone();
+        let mut prepared = self.prepared.subscribe();
         Some(Box::pin(async move {
-            let mut prepared = shared.prepared.subscribe();
-            drop(
-                prepared
-                    .wait_for(|slots| slots.contains(&(session, slot)))
-                    .await,
-            );
+            let warm = prepared.wait_for(|slots| slots.contains(&(session, slot)));
+            drop(warm.await);
         }))
     }
 }

@@ -18,8 +18,6 @@ use crate::{
     exit::{Failure, Kind, Result},
 };
 
-pub(super) const KEYS: &[&str] = &["join", "drain_on_exit", "operator_cert", "operator_key"];
-
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default)]
 pub(super) struct MembershipArgs {

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     io,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
@@ -19,6 +19,7 @@ use tracing::info;
 use crate::{
     entry::Entry,
     fence::{Fence, FenceError},
+    lock,
     problems::Problems,
     request::Rejected,
     server::{Server, ServerError},
@@ -76,10 +77,6 @@ struct Pass {
     keys: HashMap<Slot, Vec<Bytes>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn failed(error: impl std::error::Error + Send + Sync + 'static) -> StoreError {
     StoreError::Backend {
         doing: "query the redis server",
@@ -105,17 +102,15 @@ impl RedisStore {
             path: dir.display().to_string(),
             source,
         })?;
-        let inner = Inner {
+        let inner = Arc::new(Inner {
             server,
             catalog,
             pass: Mutex::default(),
             fence: Mutex::new(Fence::new(dir)),
             problems: Mutex::default(),
             service,
-        };
-        Ok(Self {
-            inner: Arc::new(inner),
-        })
+        });
+        Ok(Self { inner })
     }
 
     /// Checks that the server is usable, and notes which commands it rejects. Blocks.
@@ -156,10 +151,6 @@ impl RedisStore {
         lock(&self.inner.problems)
     }
 
-    fn view(&self) -> Option<Arc<NodeView>> {
-        self.catalog().guard().map(EpochGuard::view)
-    }
-
     /// Gives the store the guard whose view maps keys to slots. Call it right after the agent starts.
     pub fn follow(&self, guard: EpochGuard) {
         self.catalog().follow(guard);
@@ -169,7 +160,7 @@ impl RedisStore {
     fn pass(&self) -> Result<Arc<Pass>, StoreError> {
         // The lock is held during the scan, so that concurrent callers share its result.
         let mut kept = lock(&self.inner.pass);
-        let view = self.view();
+        let view = self.catalog().view();
         let converted = view.as_ref().map_or(Epoch(0), |view| view.converted);
         let session = view.as_ref().and_then(|view| view.session());
         if let Some(pass) = &*kept
@@ -180,14 +171,12 @@ impl RedisStore {
         }
         let mut keys: HashMap<Slot, Vec<Bytes>> = HashMap::new();
         let at = Instant::now();
-        self.inner
-            .server
-            .scan(|key| {
-                if let Some(slot) = view.as_ref().and_then(|view| view.slot(&key)) {
-                    keys.entry(slot).or_default().push(key);
-                }
-            })
-            .map_err(failed)?;
+        let add = |key: Bytes| {
+            if let Some(slot) = view.as_ref().and_then(|view| view.slot(&key)) {
+                keys.entry(slot).or_default().push(key);
+            }
+        };
+        self.inner.server.scan(add).map_err(failed)?;
         let pass = Pass {
             at,
             session,
@@ -206,7 +195,7 @@ impl CacheStore for RedisStore {
     fn scan(&self, _: &NodeView, slot: Slot) -> Result<Entries, StoreError> {
         let keys = self.pass()?.keys.get(&slot).cloned().unwrap_or_default();
         // Read the view again: the scan can take long, and the fence rejects an outdated epoch.
-        let lookup = self.view().and_then(|view| view.lookup.clone());
+        let lookup = self.catalog().view().and_then(|view| view.lookup.clone());
         let lookup = lookup.ok_or_else(|| failed(Rejected::Unready))?;
         Ok(Box::new(self.clone().dump(lookup, slot, keys)))
     }
@@ -225,12 +214,8 @@ impl CacheStore for RedisStore {
             };
             decoded.push((key, entry));
         }
-        let lookup = view.lookup.as_ref();
-        self.load(
-            lookup.ok_or_else(|| failed(Rejected::Unready))?,
-            slot,
-            decoded,
-        )
+        let unready = || failed(Rejected::Unready);
+        self.load(view.lookup.as_ref().ok_or_else(unready)?, slot, decoded)
     }
 
     fn purge(&self, view: &NodeView, slots: &BTreeSet<Slot>) -> Result<(), StoreError> {
@@ -273,7 +258,7 @@ impl CacheStore for RedisStore {
     }
 
     fn hit_permille(&self, session: SessionId) -> Result<Option<u16>, StoreError> {
-        if self.view().and_then(|view| view.session()) != Some(session) {
+        if self.catalog().view().and_then(|view| view.session()) != Some(session) {
             return Ok(None);
         }
         let (hits, misses) = self.inner.server.probes().map_err(failed)?;

@@ -19,10 +19,10 @@ use std::{
 
 use crate::{RedisTls, server::Server};
 
-/// Longest wait for anything here.
+/// The timeout of every wait in these tests.
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// A redis-server of its own, in memory only. Ends when dropped.
+/// A private `redis-server` without persistence, which is killed when dropped.
 struct Redis {
     process: Child,
     address: String,
@@ -54,7 +54,7 @@ fn spawn(address: &str, dir: &std::path::Path) -> Child {
 }
 
 impl Redis {
-    /// Starts one and waits until it answers.
+    /// Starts a server and waits until it responds.
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = format!("127.0.0.1:{}", free_port());
@@ -68,7 +68,7 @@ impl Redis {
     }
 
     fn kill(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -100,7 +100,7 @@ impl Redis {
     }
 }
 
-/// Looks until it holds.
+/// Polls until `holds` returns true, and panics after [`DEADLINE`].
 fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {

@@ -1,0 +1,31 @@
+//! The keys of each daemon's configuration file. See `docs/reference/configuration.md`.
+
+use annulus_control_plane::config::KEYS as SERVER;
+
+/// A subcommand and its keys, in space-separated groups. Keys in tables are dotted.
+#[derive(Clone, Copy)]
+pub struct Keys(pub &'static str, pub &'static [&'static str]);
+
+const GLOBAL: &str = "control tls_ca tls_cert tls_key";
+const DAEMON: &str = "listen metrics_listen insecure tls_mode";
+const NODE: &str = "ring node zone weight advertise data_dir";
+const COPYING: &str =
+    "copy_bytes_per_second serve_bytes_per_second zone_bytes_per_second copy_streams serve_streams";
+const KV_ONLY: &str = "ease_copies shadow_reads replicate_delay_ms";
+const REDIS_ONLY: &str = "server server_ca server_cert server_key service";
+const AGENT_ONLY: &str = "service health hooks hook_timeout";
+const MEMBERSHIP: &str = "join drain_on_exit operator_cert operator_key";
+const RELAY_ONLY: &str = "upstream rings cache_dir watch_streams watch_streams_per_address";
+
+pub const SERVE: Keys = Keys("serve", SERVER);
+pub const KV: Keys = Keys("kv serve", &[NODE, DAEMON, GLOBAL, COPYING, KV_ONLY]);
+pub const REDIS: Keys = Keys("redis serve", &[NODE, DAEMON, GLOBAL, COPYING, REDIS_ONLY]);
+pub const AGENT: Keys = Keys("agent", &[NODE, DAEMON, GLOBAL, AGENT_ONLY, MEMBERSHIP]);
+pub const RELAY: Keys = Keys("relay", &[DAEMON, GLOBAL, RELAY_ONLY]);
+pub const HAPROXY: Keys = Keys("haproxy sync", &["ring dir socket probes", GLOBAL]);
+
+impl Keys {
+    pub fn known(self) -> Vec<&'static str> {
+        self.1.iter().flat_map(|group| group.split(' ')).collect()
+    }
+}
